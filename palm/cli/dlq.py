@@ -16,7 +16,7 @@ from palm.cli.ps import age
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.client import Client
 from palm.client.connection import dead_letters_in
-from palm.client.dead_letters import DeadLetterStore, Kept, default_folder, plain
+from palm.client.dead_letters import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
 
@@ -93,13 +93,13 @@ def _check_choice(args: argparse.Namespace) -> None:
         raise BadRequest("give either dead-letter IDs or --all (`palm dlq ls` lists them)")
 
 
-def _chosen(args: argparse.Namespace) -> list[Kept]:
+def _chosen(args: argparse.Namespace) -> list[StoredDeadLetter]:
     _check_choice(args)
     return _store(args).all() if args.all else _store(args).get(args.ids)
 
 
 def _ls(args: argparse.Namespace) -> int:
-    letters = _store(args).headings()
+    letters = _store(args).all_without_payloads()
     if args.json:
         print(json.dumps([_entry(one) for one in letters]))
         return 0
@@ -127,7 +127,7 @@ def _show(args: argparse.Namespace) -> int:
 def _purge(args: argparse.Namespace) -> int:
     _check_choice(args)
     store = _store(args)
-    removed = store.remove([one.id for one in (store.headings() if args.all else store.get(args.ids))])
+    removed = store.remove([one.id for one in (store.all_without_payloads() if args.all else store.get(args.ids))])
     if args.json:
         print(json.dumps({"removed": removed}))
     else:
@@ -146,9 +146,9 @@ class _Replayed(NamedTuple):
 
 def _replay(args: argparse.Namespace) -> int:
     """Replay the selected dead letters. Returns exit code 0 if all were delivered, and 1 otherwise."""
-    routes: dict[str, list[Kept]] = {}
+    routes: dict[str, list[StoredDeadLetter]] = {}
     for one in _chosen(args):
-        routes.setdefault(json.dumps(plain(one.letter.route)), []).append(one)
+        routes.setdefault(json.dumps(route_as_json(one.letter.route)), []).append(one)
     total = _Replayed([], [], {})
     results: list[dict[str, str]] = []
     with open_client(args, wait=args.wait) as client:
@@ -168,7 +168,11 @@ def _replay(args: argparse.Namespace) -> int:
 
 
 def _stream(
-    client: Client, letters: list[Kept], args: argparse.Namespace, total: _Replayed, results: list[dict[str, str]]
+    client: Client,
+    letters: list[StoredDeadLetter],
+    args: argparse.Namespace,
+    total: _Replayed,
+    results: list[dict[str, str]],
 ) -> None:
     """Replay the dead letters as one job.
 
@@ -196,11 +200,11 @@ def _stream(
             total.failed[one.id] = str(error)
 
 
-def _route(one: Kept) -> str:
+def _route(one: StoredDeadLetter) -> str:
     return " -> ".join(map(str, parse_route(one.letter.route)))
 
 
-def _entry(one: Kept) -> dict[str, Any]:
+def _entry(one: StoredDeadLetter) -> dict[str, Any]:
     return {
         "id": one.id,
         "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(one.at_s)),
@@ -208,7 +212,7 @@ def _entry(one: Kept) -> dict[str, Any]:
         "client": one.client,
         "job": one.job,
         "sequence": one.letter.sequence,
-        "route": plain(one.letter.route),
+        "route": route_as_json(one.letter.route),
         "bytes": one.payload_bytes,
         "evidence": one.letter.evidence,
     }

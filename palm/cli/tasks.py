@@ -111,7 +111,7 @@ def _count(table: TaskTable, args: argparse.Namespace) -> None:
         say("tasks", f"no tasks or dispatchers for namespace {args.namespace!r} in {table.journal.url}")
     for one in backlogs:
         if one.is_stranded:
-            say("tasks", table.no_dispatcher(one.server))
+            say("tasks", table.no_dispatcher_message(one.server))
 
 
 def _list(table: TaskTable, args: argparse.Namespace) -> None:

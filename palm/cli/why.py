@@ -74,7 +74,7 @@ def _waiting_tasks(args: argparse.Namespace) -> list[dict[str, Any]]:
             "job": f"tasks/{one.server}",
             "progress": f"{one.waiting:,} waiting, {one.delayed:,} delayed, {one.running:,} running",
             "explanation": (
-                table.no_dispatcher(one.server)
+                table.no_dispatcher_message(one.server)
                 if one.is_stranded
                 else f"{one.dispatchers} dispatcher{'s are' if one.dispatchers > 1 else ' is'} running"
             ),

@@ -8,7 +8,7 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Self, TypeVar
 
-from palm.client.job_runner import FeedMaker, JobRunner
+from palm.client.job_runner import FeedFactory, JobRunner
 from palm.client.jobs import Job, Result
 from palm.client.message_outcomes import Outcome, OutcomeReader
 from palm.client.result_wait import ResultWait
@@ -19,9 +19,9 @@ from palm.runtime.client.world import ClientWorld, Offer
 from palm.runtime.user_code.scope import raise_if
 
 if TYPE_CHECKING:
-    from palm.client.progress import Bar
+    from palm.client.progress import ProgressBar
 
-RESULTS_PER_TURN = 128
+RESULTS_BEFORE_YIELD = 128
 """The iterator yields to other tasks after this many results in a row."""
 
 Value = TypeVar("Value")
@@ -44,7 +44,7 @@ class AsyncResults(AsyncIterator[Result]):
     """
 
     def __init__(
-        self, job: Job[Result], wait: ResultWait, signal: AsyncSignal, owner: object, bar: Bar | None = None
+        self, job: Job[Result], wait: ResultWait, signal: AsyncSignal, owner: object, bar: ProgressBar | None = None
     ) -> None:
         """Create the iterator. `owner` is the client, which the iterator keeps alive."""
         self.job: AsyncJob[Result] = job  # type: ignore[assignment]  # an AsyncClient makes only AsyncJobs
@@ -53,29 +53,29 @@ class AsyncResults(AsyncIterator[Result]):
         self._signal = signal
         self._owner = owner
         self._bar = bar
-        self._in_a_row = 0
+        self._results_since_yield = 0
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Result:
         try:
-            self._in_a_row += 1
-            if self._in_a_row >= RESULTS_PER_TURN:
-                self._in_a_row = 0
+            self._results_since_yield += 1
+            if self._results_since_yield >= RESULTS_BEFORE_YIELD:
+                self._results_since_yield = 0
                 await asyncio.sleep(0)
             while True:
                 outcome = self._runner.pop()
                 if outcome is None:
-                    self._in_a_row = 0
+                    self._results_since_yield = 0
                     outcome = await run_steps(self._wait.wait, self._signal)
                 if outcome is None:
                     raise self._wait.take_error() or StopAsyncIteration
                 value: Any = outcome[1]
                 is_result = isinstance(value, bytes)
-                if is_result and self._runner.values is not None:
-                    value, is_result = self._runner.values.outcome(outcome[0], value, self._runner.route[-1])
-                if is_result or self._wait.should_yield(value):
+                if is_result and self._runner.decoder is not None:
+                    value, is_result = self._runner.decoder.try_decode(outcome[0], value, self._runner.route[-1])
+                if is_result or self._wait.should_yield_error(value):
                     if self._bar is not None:
                         self._bar.step()
                     return value  # type: ignore[no-any-return]  # an error only with errors="yield"
@@ -116,7 +116,7 @@ class _AsyncOutcomes(AsyncIterator[Outcome]):
         results, pop = self._results, self._reader.pop
         self._count += 1
         try:
-            if not self._count % RESULTS_PER_TURN:
+            if not self._count % RESULTS_BEFORE_YIELD:
                 await asyncio.sleep(0)
             outcome = pop() or await run_steps(partial(results._wait.wait_for, pop=pop), results._signal)
             if outcome is None:
@@ -132,13 +132,13 @@ class _AsyncOutcomes(AsyncIterator[Outcome]):
         return outcome
 
 
-def feed_maker(world: ClientWorld, job: JobRunner) -> FeedMaker | None:
+def async_feed_factory(world: ClientWorld, job: JobRunner) -> FeedFactory | None:
     """Return a factory for an `AsyncFeed` if the job's payloads come from an async iterable, and None otherwise."""
     source = job.source
     if not isinstance(source, AsyncIterable):
         return None
     loop = running_loop()
-    return lambda offer, ended: AsyncFeed(loop, world, job, source, offer, ended)
+    return lambda offer, on_end: AsyncFeed(loop, world, job, source, offer, on_end)
 
 
 def running_loop() -> asyncio.AbstractEventLoop:
@@ -171,9 +171,9 @@ class AsyncSignal:
     def _on_set(self) -> None:
         self._is_scheduled = False
         self._is_set = True
-        self._expire()
+        self._wake_waiter()
 
-    def _expire(self) -> None:
+    def _wake_waiter(self) -> None:
         if self._waiter is not None and not self._waiter.done():
             self._waiter.set_result(None)
 
@@ -181,7 +181,7 @@ class AsyncSignal:
         """Wait for `set` and reset the signal. Returns False if `timeout_s` passed first."""
         if not self._is_set:
             self._waiter = self._loop.create_future()
-            timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._expire)
+            timer = None if timeout_s is None else self._loop.call_later(timeout_s, self._wake_waiter)
             try:
                 await self._waiter
             finally:
@@ -205,42 +205,42 @@ class AsyncFeed:
         job: JobRunner,
         source: AsyncIterable[bytes],
         offer: Offer,
-        ended: Callable[[BaseException | None], None],
+        on_end: Callable[[BaseException | None], None],
     ) -> None:
         self._loop = loop
         self._world = world
         self._job = job
         self._source = source
         self._offer = offer
-        self._ended = ended
-        self._allowed = self._until_bytes = 0
-        self._more = asyncio.Event()
+        self._on_end = on_end
+        self._demanded = self._until_bytes = 0
+        self._has_demand = asyncio.Event()
         self._buffer: deque[bytes] = deque()
-        self._announced = False
+        self._is_fetch_scheduled = False
         self._task: asyncio.Task[None] | None = None
 
     # -- Feed: called on the I/O thread -------------------------------------------------------------------------------
 
     def demand(self, count: int, until_bytes: int) -> None:
         if self._loop.is_closed():
-            self._world.submit(lambda: self._ended(loop_is_over()))
-        _call_soon(self._loop, lambda: self._allow(count, until_bytes))
+            self._world.submit(lambda: self._on_end(loop_stopped_error()))
+        _call_soon(self._loop, lambda: self._add_demand(count, until_bytes))
 
     def stop(self) -> None:
         _call_soon(self._loop, self._cancel)
 
-    def _fetch(self, withheld: int = 0) -> None:
-        self._announced = False  # cleared before draining, so that any later append notifies again
+    def _offer_buffered(self, withheld: int = 0) -> None:
+        self._is_fetch_scheduled = False  # cleared before draining, so that any later append notifies again
         buffer = self._buffer
         if buffer or withheld:
             self._offer([buffer.popleft() for _ in range(len(buffer))], withheld)
 
     # -- on the caller's loop -----------------------------------------------------------------------------------------
 
-    def _allow(self, count: int, until_bytes: int) -> None:
-        self._allowed += count
+    def _add_demand(self, count: int, until_bytes: int) -> None:
+        self._demanded += count
         self._until_bytes = until_bytes
-        self._more.set()
+        self._has_demand.set()
         if self._task is None:
             self._task = self._loop.create_task(self._run(), name="palm-feed")
 
@@ -252,11 +252,13 @@ class AsyncFeed:
         error: BaseException | None = None
         source = aiter(self._source)
         try:
-            await self._pull(source)
+            await self._read_payloads(source)
         except asyncio.CancelledError:
-            error = loop_is_over()  # The job ignores this error if it cancelled the task because it had already ended.
-        except BaseException as raised:  # any exception from the source is re-raised to the user
-            error = raised
+            error = (
+                loop_stopped_error()
+            )  # The job ignores this error if it cancelled the task because it had already ended.
+        except BaseException as source_error:  # any exception from the source is re-raised to the user
+            error = source_error
         try:
             self._world.submit(lambda: self._finish(error))
             close = getattr(source, "aclose", None)
@@ -266,48 +268,48 @@ class AsyncFeed:
             pass  # the job has already stopped
 
     def _finish(self, error: BaseException | None) -> None:
-        self._fetch()
-        self._ended(error)
+        self._offer_buffered()
+        self._on_end(error)
 
-    async def _pull(self, source: AsyncIterator[bytes]) -> None:
-        place = pulled_bytes = 0
+    async def _read_payloads(self, source: AsyncIterator[bytes]) -> None:
+        index = read_bytes = 0
         while True:
-            while place >= self._allowed:
-                self._more.clear()
-                await self._more.wait()
-            if pulled_bytes >= self._until_bytes:
-                withheld, self._allowed = self._allowed - place, place
-                self._world.submit(partial(self._fetch, withheld))
+            while index >= self._demanded:
+                self._has_demand.clear()
+                await self._has_demand.wait()
+            if read_bytes >= self._until_bytes:
+                withheld, self._demanded = self._demanded - index, index
+                self._world.submit(partial(self._offer_buffered, withheld))
                 continue
             try:
                 payload = await anext(source)
             except StopAsyncIteration:
                 return
-            payload = self._job.encode(place, payload)
-            pulled_bytes += len(payload)
+            payload = self._job.encode(index, payload)
+            read_bytes += len(payload)
             self._buffer.append(payload)
-            place += 1
-            if not self._announced:
-                self._announced = True
-                self._world.submit(self._fetch)
+            index += 1
+            if not self._is_fetch_scheduled:
+                self._is_fetch_scheduled = True
+                self._world.submit(self._offer_buffered)
 
 
 async def run_steps(steps: Callable[[Wake], Steps[Value]], signal: AsyncSignal | None = None) -> Value:
     """Drive a `Steps` generator to completion, awaiting the signal whenever it yields a wait."""
     signal = signal or AsyncSignal(running_loop())
-    running = steps(signal.set)
+    generator = steps(signal.set)
     try:
-        wait_s = next(running)
+        wait_s = next(generator)
         while True:
-            wait_s = running.send(await signal.wait(wait_s))
+            wait_s = generator.send(await signal.wait(wait_s))
     except StopIteration as end:
         value: Value = end.value
         return value
     finally:
-        running.close()
+        generator.close()
 
 
-def loop_is_over() -> ClientClosed:
+def loop_stopped_error() -> ClientClosed:
     return ClientClosed(
         "the job's payloads are async, and the event loop has stopped: `await job.wait()` first, or use `async with`"
     )

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Any, AsyncIterable, Iterable, Literal, Mapping, TypeVar, Unpack, overload
 
-from palm.client.aresults import AsyncJob, AsyncResults, AsyncSignal, feed_maker, run_steps, running_loop
+from palm.client.aresults import AsyncJob, AsyncResults, AsyncSignal, async_feed_factory, run_steps, running_loop
 from palm.client.client_core import ClientCore
 from palm.client.job_runner import JobRunner
 from palm.client.jobs import Result, check_source, runner_of
 from palm.client.options import Errors, JobOptions, MapOptions
-from palm.client.progress import Bar
+from palm.client.progress import ProgressBar
 from palm.client.remote import AnyRoute, LazyRoute, PlainRoute, resolve
 from palm.client.result_wait import ResultWait
 from palm.core.route import RouteText
@@ -190,8 +190,8 @@ class AsyncJobMethods:
         runner = runner_of(submitted_job)
         wait = ResultWait(self._core, runner, timeout)
         signal = AsyncSignal(running_loop())
-        bar = Bar(runner) if progress else None
-        self._core.start_job(runner, signal.set, feed_maker(self._core.world, runner), running_loop())
+        bar = ProgressBar(runner) if progress else None
+        self._core.start_job(runner, signal.set, async_feed_factory(self._core.world, runner), running_loop())
         return AsyncResults(submitted_job, wait, signal, self, bar)
 
     @overload

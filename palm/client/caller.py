@@ -10,7 +10,7 @@ from palm.client.dead_letters import DeadLetterStore
 from palm.client.engine_handle import EngineHandle
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
 from palm.client.options import check_priority, check_seconds, check_trace
-from palm.client.payloads import Values, encoded_payload, form_of_results
+from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
 from palm.client.steps import Steps, Wake
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
@@ -154,7 +154,7 @@ class Call(PendingCall):
     ) -> None:
         # This code delays every call, so it skips validating arguments that have their default values.
         self._route = parse_route(route)
-        self._decoder = None if returns is None else Values(returns)
+        self._decoder = None if returns is None else ResultDecoder(returns)
         if type(payload) is bytes and len(payload) <= caller.max_payload_bytes:
             self.payload, self.form = payload, _OTHER
         else:
@@ -226,8 +226,8 @@ class Call(PendingCall):
         decoder = self._decoder
         if decoder is None:
             return answer
-        decoder.given = form_of_results(self._engine.directory, self._route)
-        return decoder.result(0, answer, self._route[-1])
+        decoder.source_form = form_of_results(self._engine.directory, self._route)
+        return decoder.decode(0, answer, self._route[-1])
 
     def finish(self) -> Steps[Any]:
         """Wait for the answer, and return the result or raise the error. A wait that takes too long ends in an error

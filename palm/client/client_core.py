@@ -14,13 +14,13 @@ from weakref import WeakKeyDictionary
 from palm.client.caller import Caller
 from palm.client.dead_letters import DeadLetterStore
 from palm.client.engine_handle import EngineHandle
-from palm.client.job_runner import FeedMaker, JobRunner
+from palm.client.job_runner import FeedFactory, JobRunner
 from palm.client.jobs import Job, runner_of
 from palm.client.middleware import ClientMiddleware, JobScope
 from palm.client.missing_servers import MissingServerReporter
 from palm.client.notebook import Cluster
 from palm.client.options import Errors, check_count, check_priority, check_seconds, check_trace
-from palm.client.payloads import Values
+from palm.client.payloads import ResultDecoder
 from palm.client.steps import Steps, Value, Wake, client_closed_error
 from palm.client.stopwatch import POLL_INTERVAL_S
 from palm.core.limits import PAYLOAD_CEILING_BYTES
@@ -111,7 +111,7 @@ class ClientCore(EngineHandle):
                 return False
             self.is_closed = True
         for job in list(self._jobs.values()):
-            job.report_taken()
+            job.report_consumed()
             job.stop_source()
         if self._journal is not None:
             self._journal.close()
@@ -185,12 +185,12 @@ class ClientCore(EngineHandle):
             window=self._window if window is None else check_count("window", window, MAX_WINDOW_OPTION),
             window_bytes=self._window_bytes,
             max_payload_bytes=self.max_payload_bytes,
-            letters=self._dead_letter_store,
+            dead_letter_store=self._dead_letter_store,
             route_text=route,
             trace=check_trace(trace),
             priority=check_priority(priority),
             session=check_name("session", session) if session else "",
-            values=None if returns is None else Values(returns),
+            decoder=None if returns is None else ResultDecoder(returns),
             metadata=encode_metadata(headers),
         )
 
@@ -220,7 +220,7 @@ class ClientCore(EngineHandle):
         self,
         job: JobRunner,
         wake: Wake,
-        make_feed: FeedMaker | None = None,
+        make_feed: FeedFactory | None = None,
         loop: asyncio.AbstractEventLoop | None = None,
     ) -> None:
         """Start sending a job's messages once the client is connected. `wake` is called when the job has new results or

@@ -9,11 +9,11 @@ from weakref import finalize
 from palm.client.client_core import ClientCore
 from palm.client.dead_letters import DeadLetterStore, default_folder
 from palm.client.durable.jobs import NamedJobs
-from palm.client.journal_letters import JournalLetterStore
+from palm.client.fire_and_forget import finish_at_exit
+from palm.client.journal_dead_letters import JournalDeadLetterStore
 from palm.client.middleware import ClientMiddleware, check_middleware
-from palm.client.notebook import row_of, table
+from palm.client.notebook import html_table, job_row
 from palm.client.options import check_seconds
-from palm.client.unattended import finish_at_exit
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.text.names import check_name
@@ -96,7 +96,7 @@ class ClientConnection:
 
     def _repr_html_(self) -> str:
         """Render the client's jobs for a notebook, without any network request."""
-        return table(self._state(), [row_of(job) for job in self._core.jobs])
+        return html_table(self._state(), [job_row(job) for job in self._core.jobs])
 
     def _state(self) -> str:
         core = self._core
@@ -163,7 +163,7 @@ def dead_letters_in(
     """
     url = os.environ.get("PALM_JOURNAL", "") if journal is None else os.fspath(journal)
     if folder is None and url:
-        return JournalLetterStore(url, default_folder(), namespace)
+        return JournalDeadLetterStore(url, default_folder(), namespace)
     folder = default_folder() if folder is None else folder
     return DeadLetterStore(folder, namespace) if folder else None
 

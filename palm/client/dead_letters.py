@@ -26,7 +26,7 @@ MAX_LETTERS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
 """The limit on the total size of saved payloads. The oldest dead letters are deleted first, in any namespace."""
 
-WRITE_WAIT_S = 0.1
+MAX_WRITE_WAIT_S = 0.1
 """How long the I/O thread waits for a write to finish. Heartbeats are delayed by this much at most."""
 
 LOCK_TIMEOUT_S = 10.0
@@ -53,7 +53,7 @@ class DeadLetter(NamedTuple):
     evidence: str
 
 
-class Kept(NamedTuple):
+class StoredDeadLetter(NamedTuple):
     """A saved dead letter. `at_s` is Unix time. `payload_bytes` is set even if the payload was not loaded."""
 
     id: int
@@ -69,35 +69,35 @@ class _Writer:
     """Runs writes in order in a background thread. The thread exits when idle, and Python joins it at exit."""
 
     def __init__(self) -> None:
-        self._begin()
-        os.register_at_fork(after_in_child=self._begin)
+        self._reset()
+        os.register_at_fork(after_in_child=self._reset)
 
-    def _begin(self) -> None:
+    def _reset(self) -> None:
         """Reset the writer's state. This also runs in a forked child, since pending writes belong to the parent."""
         self._lock = Lock()
-        self._waiting: deque[Callable[[], None]] = deque()
+        self._pending: deque[Callable[[], None]] = deque()
         self._thread: Thread | None = None
 
     def add(self, write: Callable[[], None]) -> None:
         with self._lock:
-            self._waiting.append(write)
+            self._pending.append(write)
             if self._thread is None:
                 self._thread = Thread(target=self._run, name="palm-dead-letters", daemon=False)
                 self._thread.start()
 
-    def wait(self, most_s: float | None = None) -> None:
-        """Wait until all pending writes are done, or for `most_s` seconds at most."""
+    def wait(self, timeout_s: float | None = None) -> None:
+        """Wait until all pending writes are done, or for `timeout_s` seconds at most."""
         thread = self._thread
         if thread is not None:
-            thread.join(most_s)
+            thread.join(timeout_s)
 
     def _run(self) -> None:
         while True:
             with self._lock:
-                if not self._waiting:
+                if not self._pending:
                     self._thread = None
                     return
-                write = self._waiting.popleft()
+                write = self._pending.popleft()
             write()
 
 
@@ -106,9 +106,9 @@ _WRITER = _Writer()
 
 def default_folder() -> str:
     """Return PALM_DLQ if it is set, and otherwise `palm` in the user's state directory."""
-    named = os.environ.get("PALM_DLQ")
-    if named:
-        return named
+    folder = os.environ.get("PALM_DLQ")
+    if folder:
+        return folder
     state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
     return os.path.join(state, "palm")
 
@@ -116,11 +116,13 @@ def default_folder() -> str:
 class DeadLetterStore:
     """The saved dead letters of one namespace. The file is created when the first letter is saved."""
 
-    def __init__(self, folder: str, namespace: str, *, most: int = MAX_LETTERS, most_bytes: int = MAX_BYTES) -> None:
+    def __init__(
+        self, folder: str, namespace: str, *, max_letters: int = MAX_LETTERS, max_bytes: int = MAX_BYTES
+    ) -> None:
         self.path = Path(folder) / FILE
         self._namespace = namespace
-        self._most = most
-        self._most_bytes = most_bytes
+        self._max_letters = max_letters
+        self._max_bytes = max_bytes
 
     @property
     def location(self) -> str:
@@ -131,126 +133,132 @@ class DeadLetterStore:
         """Return a value that is cheap to read and changes when dead letters are added or removed."""
         return self.path.stat().st_mtime_ns if self.path.exists() else 0
 
-    def keep(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
+    def save(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
         """Save dead letters on a background thread. The write completes before this process reads the store or exits.
 
         A write error is only logged, because the job still has its dead letters in memory.
         """
-        who = (time.time(), self._namespace, client, job)
-        rows = [(*who, one.sequence, json.dumps(plain(one.route)), one.evidence, one.payload) for one in letters]
+        common_columns = (time.time(), self._namespace, client, job)
+        rows = [
+            (*common_columns, letter.sequence, json.dumps(route_as_json(letter.route)), letter.evidence, letter.payload)
+            for letter in letters
+        ]
         _WRITER.add(partial(self._write, rows))
-        _WRITER.wait(WRITE_WAIT_S)
+        _WRITER.wait(MAX_WRITE_WAIT_S)
 
     def _write(self, rows: Sequence[LetterRow]) -> None:
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with closing(self._open()) as store, store:
-                store.execute(SCHEMA)
-                store.executemany(
+            with closing(self._open()) as connection, connection:
+                connection.execute(SCHEMA)
+                connection.executemany(
                     "INSERT INTO letter (at, namespace, client, job, sequence, route, evidence, payload) "
                     "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
                     rows,
                 )
-                self._evict_oldest(store)
+                self._evict_oldest(connection)
         except (OSError, sqlite3.Error) as error:
             log = logging.getLogger("palm.client")
             log.warning("%d dead letters could not be saved in %s: %s", len(rows), self.path, error)
 
-    def _evict_oldest(self, store: sqlite3.Connection) -> None:
-        store.execute("DELETE FROM letter WHERE id <= (SELECT MAX(id) FROM letter) - ?", (self._most,))
-        if self._used_bytes(store) <= self._most_bytes:
+    def _evict_oldest(self, connection: sqlite3.Connection) -> None:
+        connection.execute("DELETE FROM letter WHERE id <= (SELECT MAX(id) FROM letter) - ?", (self._max_letters,))
+        if self._used_bytes(connection) <= self._max_bytes:
             return  # the whole file is within the limit, so there is no need to sum the payload sizes
-        total, *_ = store.execute("SELECT COALESCE(SUM(LENGTH(payload)), 0) FROM letter").fetchone()
-        while total > self._most_bytes:
-            oldest, size = store.execute("SELECT id, LENGTH(payload) FROM letter ORDER BY id LIMIT 1").fetchone()
-            store.execute("DELETE FROM letter WHERE id = ?", (oldest,))
+        total, *_ = connection.execute("SELECT COALESCE(SUM(LENGTH(payload)), 0) FROM letter").fetchone()
+        while total > self._max_bytes:
+            oldest, size = connection.execute("SELECT id, LENGTH(payload) FROM letter ORDER BY id LIMIT 1").fetchone()
+            connection.execute("DELETE FROM letter WHERE id = ?", (oldest,))
             total -= size
 
-    def _used_bytes(self, store: sqlite3.Connection) -> int:
+    def _used_bytes(self, connection: sqlite3.Connection) -> int:
         size, pages, free = (
-            store.execute(f"PRAGMA {what}").fetchone()[0] for what in ("page_size", "page_count", "freelist_count")
+            connection.execute(f"PRAGMA {pragma}").fetchone()[0]
+            for pragma in ("page_size", "page_count", "freelist_count")
         )
         return int(size * (pages - free))
 
-    def all(self) -> list[Kept]:
+    def all(self) -> list[StoredDeadLetter]:
         """Return the namespace's dead letters, oldest first. Raises BadRequest if the file cannot be read."""
         return self._select(True)
 
-    def headings(self) -> list[Kept]:
+    def all_without_payloads(self) -> list[StoredDeadLetter]:
         """Return the namespace's dead letters without their payloads, which can add up to hundreds of megabytes."""
         return self._select(False)
 
-    def get(self, ids: Sequence[int]) -> list[Kept]:
+    def get(self, ids: Sequence[int]) -> list[StoredDeadLetter]:
         """Return the dead letters with these ids, oldest first. Raises BadRequest if an id does not exist."""
-        known = {one.id for one in self.headings()}
+        known_ids = {one.id for one in self.all_without_payloads()}
         for one in ids:
-            if one not in known:
-                there = f"the ids are {min(known)} to {max(known)}" if known else "there are none"
-                raise BadRequest(f"no dead letter {one} in namespace {self._namespace!r} of {self.location}; {there}")
+            if one not in known_ids:
+                hint = f"the ids are {min(known_ids)} to {max(known_ids)}" if known_ids else "there are none"
+                raise BadRequest(f"no dead letter {one} in namespace {self._namespace!r} of {self.location}; {hint}")
         return [letter for one in sorted(set(ids)) for letter in self._select(True, one)]
 
     def remove(self, ids: Sequence[int]) -> int:
         """Delete dead letters and return how many existed. The file shrinks unless another process is writing to it."""
         _WRITER.wait()
-        if self._is_new:
+        if self._is_empty:
             return 0
         try:
-            with closing(self._open()) as store:
-                with store:
+            with closing(self._open()) as connection:
+                with connection:
                     count = 0
-                    for one in ids:
-                        count += store.execute(
-                            "DELETE FROM letter WHERE id = ? AND namespace = ?", (one, self._namespace)
+                    for letter_id in ids:
+                        count += connection.execute(
+                            "DELETE FROM letter WHERE id = ? AND namespace = ?", (letter_id, self._namespace)
                         ).rowcount
                 if count:
                     # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
                     with suppress(sqlite3.OperationalError):
-                        store.execute("VACUUM")
+                        connection.execute("VACUUM")
                 return count
         except sqlite3.Error as error:
-            raise self._unreadable(error) from error
+            raise self._unreadable_error(error) from error
 
-    def _select(self, with_payloads: bool, number: int | None = None) -> list[Kept]:
-        """Load the namespace's dead letters, or only the one whose id is `number`."""
+    def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
+        """Load the namespace's dead letters, or only the one whose id is `letter_id`."""
         payload = "payload" if with_payloads else "x''"
         _WRITER.wait()
-        if self._is_new:
+        if self._is_empty:
             return []
         try:
-            with closing(self._open()) as store:
-                rows = store.execute(
+            with closing(self._open()) as connection:
+                rows = connection.execute(
                     f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload) "
                     "FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
-                    (self._namespace, number),
+                    (self._namespace, letter_id),
                 ).fetchall()
         except sqlite3.Error as error:
-            raise self._unreadable(error) from error
+            raise self._unreadable_error(error) from error
         return [
-            Kept(id, at, name, client, job, DeadLetter(sequence, bytes(data), json.loads(route), evidence), size)
+            StoredDeadLetter(
+                id, at, name, client, job, DeadLetter(sequence, bytes(data), json.loads(route), evidence), size
+            )
             for id, at, name, client, job, sequence, route, evidence, data, size in rows
         ]
 
     @property
-    def _is_new(self) -> bool:
+    def _is_empty(self) -> bool:
         """Whether the file is missing or empty, because nothing was saved yet or the disk was full."""
         return not self.path.exists() or self.path.stat().st_size == 0
 
     def _open(self) -> sqlite3.Connection:
-        new = not self.path.exists()
-        store = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
-        if new:
+        is_new = not self.path.exists()
+        connection = sqlite3.connect(self.path, timeout=LOCK_TIMEOUT_S)
+        if is_new:
             os.chmod(self.path, 0o600)  # payloads may be confidential
-        return store
+        return connection
 
-    def _unreadable(self, error: sqlite3.Error) -> BadRequest:
+    def _unreadable_error(self, error: sqlite3.Error) -> BadRequest:
         return BadRequest(f"{self.path} cannot be read as a store of dead letters: {error} (choose another with --dlq)")
 
 
-def plain(route: object) -> object:
+def route_as_json(route: object) -> object:
     """Convert a route to plain lists and dicts, for JSON."""
     if isinstance(route, str):
         return route
     if isinstance(route, Mapping):
-        return {name: plain(branch) for name, branch in route.items()}
+        return {name: route_as_json(branch) for name, branch in route.items()}
     assert isinstance(route, Sequence), "a route consists of strings, mappings and lists"
-    return [plain(part) for part in route]
+    return [route_as_json(part) for part in route]

@@ -8,7 +8,7 @@ from palm.client.client_core import ClientCore
 from palm.client.job_runner import JobRunner
 from palm.client.jobs import Job, Result, check_source, runner_of
 from palm.client.options import Errors, JobOptions, MapOptions
-from palm.client.progress import Bar
+from palm.client.progress import ProgressBar
 from palm.client.remote import AnyRoute, LazyRoute, PlainRoute, resolve
 from palm.client.result_wait import ResultWait
 from palm.client.results import Results
@@ -239,7 +239,7 @@ class JobMethods:
         runner = runner_of(job)
         wait = ResultWait(self._core, runner, timeout)
         signal = self._core.world.create_signal()
-        bar = Bar(runner) if progress else None
+        bar = ProgressBar(runner) if progress else None
         self._core.start_job(runner, signal.set)
         return Results(job, wait, signal, self, bar)
 

@@ -8,15 +8,15 @@ from contextlib import suppress
 from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
-from palm.client.given_results import GivenResults
-from palm.client.kept_payloads import KeptPayloads
+from palm.client.failure_log import FailureLog, log_job_error
 from palm.client.list_feed import ListFeed
+from palm.client.message_errors import dead_letters_of, with_reduction_key
 from palm.client.middleware import JobScope
 from palm.client.options import Errors
-from palm.client.outcomes import dead_letters_of, named
-from palm.client.payloads import Values, encoded_payload, form_of_results
+from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
 from palm.client.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer
-from palm.client.unattended_log import UnattendedLog, log_reason
+from palm.client.retained_payloads import RetainedPayloads
+from palm.client.streamed_results import StreamedResults
 from palm.core.client.window import WINDOW
 from palm.core.effect import Deliver
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
@@ -29,7 +29,7 @@ from palm.runtime.client.tally import length_of
 from palm.runtime.client.world import ClientWorld, Feed, Offer
 from palm.wire.declared import Form
 
-CALLER, NOBODY = "caller", "nobody"
+CALLER, NO_CONSUMER = "caller", "nobody"
 """The possible consumers of a job's results: the caller's iterator, or none, in which case the results are
 discarded.
 """
@@ -37,7 +37,7 @@ discarded.
 MAX_DEAD_LETTERS = 1_000
 """The number of dead letters that a job keeps in memory."""
 
-FeedMaker = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
+FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
 """A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
 callbacks: one for payloads and one for the end of the iterable.
 """
@@ -66,18 +66,18 @@ class JobRunner:
         window: int = WINDOW,
         window_bytes: int = WINDOW_BYTES,
         max_payload_bytes: int = MAX_PAYLOAD_BYTES,
-        letters: DeadLetterStore | None = None,
+        dead_letter_store: DeadLetterStore | None = None,
         route_text: RouteText | None = None,
         trace: bytes = b"",
         priority: int = 0,
         session: str = "",
-        values: Values | None = None,
+        decoder: ResultDecoder | None = None,
         metadata: bytes = b"",
     ) -> None:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
         self.source = source
-        self.payloads = KeptPayloads(source)
+        self.payloads = RetainedPayloads(source)
         self._length = length_of(source)
         self.route = route
         self.ordered = ordered
@@ -106,18 +106,18 @@ class JobRunner:
         """Whether the route has a reduction. This is set before the first payload is read."""
         self.priority = priority
         self.session = session
-        self.values = values
+        self.decoder = decoder
         self._form = Form.OTHER
         self._route_text = route_text or [str(stage) for stage in route]
-        self._letters = letters
-        self._dead: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
+        self._dead_letter_store = dead_letter_store
+        self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
         self.number: int | None = None
         self.is_part_of_named_job = False
         """Whether this job sends messages for a named job, which then handles middleware and dead letters itself."""
         self.was_submitted = False
         self.is_ready = False
         self.has_ended = False
-        self.is_over = False
+        self.is_closed = False
         """Whether the job has ended and no more results will be consumed."""
         self.error: BaseException | None = None
         """The error that failed the whole job, because the job was refused or its payload iterable raised. The error is
@@ -131,20 +131,20 @@ class JobRunner:
         self.engine: ClientEngine | None = None
         self._world: ClientWorld | None = None
         self._feed: Feed | None = None
-        self._make_feed: FeedMaker | None = None
+        self._make_feed: FeedFactory | None = None
         self._wake: Callable[[], None] = lambda: None
         self._watchers: list[Callable[[], None]] = []
-        self._forget: Callable[[JobRunner], None] = lambda job: None
+        self._on_closed: Callable[[JobRunner], None] = lambda job: None
         self._consumer: dict[str, str] = {}  # holds one entry, so that `setdefault` decides atomically between threads
         self._source_has_ended = False
-        self._lost_source: PalmError | None = None
-        self._is_taking = False
+        self._source_error: PalmError | None = None
+        self._is_reading = False
         self.is_abandoned = False
         """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
         self._is_cancelled = False
-        self._unattended: UnattendedLog | None = None
-        self._given: GivenResults | None = None
-        self._piece = max(1, window >> 2)
+        self._failure_log: FailureLog | None = None
+        self._streamed_results: StreamedResults | None = None
+        self._report_interval = max(1, window >> 2)
         self.buffer = self._new_buffer()
         self._last_ledger = Ledger()
         self._emitted = 0
@@ -157,19 +157,19 @@ class JobRunner:
         Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
         not started.
         """
-        self._given = GivenResults()
+        self._streamed_results = StreamedResults()
         self._consumer["is"] = CALLER
 
     def attach(
-        self, wake: Callable[[], None], forget: Callable[[JobRunner], None], make_feed: FeedMaker | None = None
+        self, wake: Callable[[], None], on_closed: Callable[[JobRunner], None], make_feed: FeedFactory | None = None
     ) -> None:
         """Set the job's callbacks, before the job is opened.
 
-        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `forget` is
-        called when a job whose results are being discarded has finished. `make_feed` replaces the default reader of the
-        payload iterable.
+        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `on_closed`
+        is called when a job whose results are being discarded has finished. `make_feed` replaces the default reader of
+        the payload iterable.
         """
-        self._wake, self._forget, self._make_feed = wake, forget, make_feed
+        self._wake, self._on_closed, self._make_feed = wake, on_closed, make_feed
 
     def open(self, world: ClientWorld, engine: ClientEngine) -> None:
         """Open the job in the engine. Runs on the I/O thread."""
@@ -189,29 +189,29 @@ class JobRunner:
             priority=self.priority,
             session=self.session,
             metadata=self.metadata,
-            early=None if self._given is None else self._deliver_early,
+            early=None if self._streamed_results is None else self._deliver_early,
         )
         if self._is_cancelled:
             engine.cancel(self.number)
-        if self._lost_source is not None:
-            self._source_ended(self._lost_source)
+        if self._source_error is not None:
+            self._source_ended(self._source_error)
         if self.is_abandoned:
-            self._drop_results()
+            self._start_discarding()
         self._notify()
 
     def pop(self) -> Outcome | None:
         """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
-        if not self._is_taking and not self._claim_results():
+        if not self._is_reading and not self._claim_results():
             return None
         buffer = self.buffer
         outcome = buffer.pop()
-        if buffer.taken >= self._piece:
-            self.report_taken()
+        if buffer.consumed >= self._report_interval:
+            self.report_consumed()
         return outcome
 
     def claim_outcomes(self) -> None:
         """Keep each payload until the caller has read its outcome. Raises ValueError if results were already read."""
-        if self._is_taking or self._given is not None:
+        if self._is_reading or self._streamed_results is not None:
             raise ValueError(
                 "outcomes() must be called once, on a job from submit or map whose results you have not read"
             )
@@ -223,25 +223,25 @@ class JobRunner:
 
         The caller must then mark the outcomes as consumed with `report_chunk` or `count_message`.
         """
-        return self.buffer.pop_chunk() if self._is_taking or self._claim_results() else None
+        return self.buffer.pop_chunk() if self._is_reading or self._claim_results() else None
 
     def count_message(self, ending: Ending) -> None:
         self.buffer.count_message(ending)
-        if self.buffer.taken >= self._piece:
-            self.report_taken()
+        if self.buffer.consumed >= self._report_interval:
+            self.report_consumed()
 
     def report_chunk(self, chunk: Chunk) -> None:
         self.report(*_totals_of(chunk))
 
     def _new_buffer(self) -> ResultBuffer:
-        return ResultBuffer(self.route, ordered=self.ordered, piece=self._piece)
+        return ResultBuffer(self.route, ordered=self.ordered, report_interval=self._report_interval)
 
     def take_scope(self) -> JobScope | None:
         """Return the job's active middleware for the caller to finish. Later calls return None."""
         scope, self.scope = self.scope, None
         return scope
 
-    def report_taken(self) -> None:
+    def report_consumed(self) -> None:
         """Report to the client engine how many results the caller has consumed. Called periodically, and before the
         caller waits.
         """
@@ -260,7 +260,7 @@ class JobRunner:
             self._refresh_ledger()
             job = engine.node.jobs.get(number)
             if job is not None:
-                self._piece = self.buffer.piece = max(1, job.window.size >> 2)
+                self._report_interval = self.buffer.report_interval = max(1, job.window.size >> 2)
 
         try:
             self._world.submit(report)
@@ -291,8 +291,8 @@ class JobRunner:
             if self._make_feed is not None:
                 self._feed = self._make_feed(self._offer, self._source_ended)
             elif self._is_source_in_memory and self.engine is not None:
-                soon = self.engine.host.call_soon
-                self._feed = ListFeed(self._encoded_payloads(), self._offer, self._source_ended, soon)
+                call_soon = self.engine.host.call_soon
+                self._feed = ListFeed(self._encoded_payloads(), self._offer, self._source_ended, call_soon)
             else:
                 self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
         self._feed.demand(count, until_bytes)
@@ -306,37 +306,38 @@ class JobRunner:
         if self.engine is not None and self.number is not None:
             self.reduces = self.engine.reduces(self.number)
             self._form = self.engine.directory.declared(self.route[0]).takes
-            if self.values is not None:
-                self.values.given = form_of_results(self.engine.directory, self.route)
+            if self.decoder is not None:
+                self.decoder.source_form = form_of_results(self.engine.directory, self.route)
 
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
-        dead = dead_letters_of(sequences, payloads, statuses, self._route_text)
-        if dead and not self.is_part_of_named_job:
-            self._dead.extend(dead)
-            if self._letters is not None and self.engine is not None and self.number is not None:
-                self._letters.keep(self.engine.node.peer, self.number, dead)
-        if self._unattended is not None:
-            self._drop((sequences, payloads, statuses))
+        dead_letters = dead_letters_of(sequences, payloads, statuses, self._route_text)
+        if dead_letters and not self.is_part_of_named_job:
+            self._dead_letters.extend(dead_letters)
+            if self._dead_letter_store is not None and self.engine is not None and self.number is not None:
+                self._dead_letter_store.save(self.engine.node.peer, self.number, dead_letters)
+        if self._failure_log is not None:
+            self._discard_chunk((sequences, payloads, statuses))
             return
         keys = outcomes.keys
         if keys and statuses is not None:
             payloads = [
-                named(payload, keys.get(sequence)) for sequence, payload in zip(sequences, payloads, strict=True)
+                with_reduction_key(payload, keys.get(sequence))
+                for sequence, payload in zip(sequences, payloads, strict=True)
             ]
         if outcomes.emitted:
             sequences = ReducedIndexes(sequences)
         elif self.reduces:
             self.payloads.set_aside(sequences)
         chunk: Chunk = (sequences, payloads, statuses)
-        if self._given is not None:
-            chunk, error = self._given.rest(chunk, self.route)
+        if self._streamed_results is not None:
+            chunk, error = self._streamed_results.filter_final(chunk, self.route)
             self.error = self.error or error
         self._put(chunk, outcomes.in_order)
 
     def _deliver_early(self, results: Early) -> None:
-        chunk = None if self._given is None else self._given.next(results)
-        if chunk is not None and self._unattended is None:
+        chunk = None if self._streamed_results is None else self._streamed_results.filter_partial(results)
+        if chunk is not None and self._failure_log is None:
             self._put(chunk)
 
     def _put(self, chunk: Chunk, in_order: bool = True) -> None:
@@ -352,7 +353,7 @@ class JobRunner:
             self._feed = None  # breaks a reference cycle, so that a dropped job is freed at once
         self._refresh_ledger()
         self.has_ended = True
-        if self._unattended is not None:
+        if self._failure_log is not None:
             self._close()
         elif self.engine is None and self.is_abandoned:
             self._log_start_error()
@@ -403,7 +404,7 @@ class JobRunner:
     @property
     def dead_letters(self) -> list[DeadLetter]:
         """The job's most recent dead letters. See `Job.dead_letters`."""
-        return list(self._dead)
+        return list(self._dead_letters)
 
     def cancel(self) -> None:
         """Cancel the job and notify its servers. See `Job.cancel`."""
@@ -414,7 +415,7 @@ class JobRunner:
 
     def fail_source(self, error: PalmError) -> None:
         """Stop reading the job's payload iterable, and report `error` as the reason."""
-        self._lost_source = error  # set before `_world` is read; `open` does the reverse
+        self._source_error = error  # set before `_world` is read; `open` does the reverse
         if self._world is not None:
             self._world.submit(lambda: self._source_ended(error))
 
@@ -431,7 +432,7 @@ class JobRunner:
     # -- ownership of the results -------------------------------------------------------------------------------------
 
     @property
-    def is_taken(self) -> bool:
+    def has_reader(self) -> bool:
         """Whether the caller has started consuming the results."""
         return self._consumer.get("is") == CALLER
 
@@ -446,78 +447,78 @@ class JobRunner:
 
         This cancels the job if the caller had started consuming them. Otherwise the job runs to completion.
         """
-        self._choose_consumer(NOBODY)
-        if self.is_abandoned or self.is_over:
+        self._choose_consumer(NO_CONSUMER)
+        if self.is_abandoned or self.is_closed:
             return
         self.is_abandoned = True  # set before `_world` is read; `open` does the reverse
-        self._is_taking = False
-        if self.is_taken:
-            self.report_taken()
+        self._is_reading = False
+        if self.has_reader:
+            self.report_consumed()
             self.buffer.ready.clear()
         if self.engine is None and self.has_ended:
             self._log_start_error()
         try:
             if self._world is not None:
-                self._world.submit(self._drop_results)
+                self._world.submit(self._start_discarding)
         except ClientClosed:
             pass  # the job has already stopped
 
     def _log_start_error(self) -> None:
         """Log the error of a job that never started, since no caller will see it."""
-        if self.error is not None and not (self.is_taken or self._watchers):
+        if self.error is not None and not (self.has_reader or self._watchers):
             error, self.error = self.error, None
-            log_reason(logging.getLogger("palm.client"), self.route, error)
+            log_job_error(logging.getLogger("palm.client"), self.route, error)
 
     def disown_after_fork(self) -> None:
         """Mark the job as over in a forked child, because it belongs to the parent."""
         self.buffer = self._new_buffer()
-        self.is_over = self.has_ended = True
+        self.is_closed = self.has_ended = True
         self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
 
     def watch(self, watcher: Callable[[], None]) -> None:
         """Call `watcher` on the I/O thread when the job is opened and when it ends."""
         self._watchers.append(watcher)
 
-    def _drop_results(self) -> None:
+    def _start_discarding(self) -> None:
         """Start discarding results. Runs on the I/O thread, and has an effect only once."""
-        if self._unattended is not None or self.is_over or self.engine is None or self.number is None:
+        if self._failure_log is not None or self.is_closed or self.engine is None or self.number is None:
             return
         # A caller that stops iterating cancels the job on purpose, so its failures are not logged.
-        told = not self.is_taken and self.errors != "skip"
-        self._unattended = UnattendedLog(self.route, logging.getLogger("palm.client") if told else None)
+        should_log = not self.has_reader and self.errors != "skip"
+        self._failure_log = FailureLog(self.route, logging.getLogger("palm.client") if should_log else None)
         buffer, self.buffer = self.buffer, self._new_buffer()
-        if self.is_taken:
+        if self.has_reader:
             if not self.has_ended:
                 self.engine.cancel(self.number)
         else:
-            for chunk in buffer.untouched():
-                self._drop(chunk)
+            for chunk in buffer.all_chunks():
+                self._discard_chunk(chunk)
         if self.has_ended:
             self._close()
 
-    def _drop(self, chunk: Chunk) -> None:
+    def _discard_chunk(self, chunk: Chunk) -> None:
         """Count the outcomes as consumed and log the failures among them."""
-        assert self.engine is not None and self.number is not None and self._unattended is not None, "it was opened"
+        assert self.engine is not None and self.number is not None and self._failure_log is not None, "it was opened"
         sequences, payloads, statuses = chunk
-        count, good, size = _totals_of(chunk)
-        self.engine.taken(self.number, count, good, size)
-        if statuses is not None and good < count:
-            self._unattended.failures(sequences, payloads, statuses, self.engine.host.now())
+        count, successes, size = _totals_of(chunk)
+        self.engine.taken(self.number, count, successes, size)
+        if statuses is not None and successes < count:
+            self._failure_log.log_failures(sequences, payloads, statuses, self.engine.host.now())
 
     def _close(self) -> None:
         """Finish a job that has ended and whose results are being discarded. The remaining results count as
         delivered.
         """
-        if self.is_over:
+        if self.is_closed:
             return
         ledger = self.ledger
         self._last_ledger = ledger.all_taken()
         if self.engine is not None and self.number is not None:
             self.engine.close(self.number)
-        self.is_over = True
-        self._forget(self)
-        if self._unattended is not None:
-            self._unattended.end(self._last_ledger, None if self._watchers else self.error)
+        self.is_closed = True
+        self._on_closed(self)
+        if self._failure_log is not None:
+            self._failure_log.log_totals(self._last_ledger, None if self._watchers else self.error)
 
     # -- claiming results and reading the source ----------------------------------------------------------------------
 
@@ -538,8 +539,8 @@ class JobRunner:
                 f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
                 "iterate before closing the client, and do not call job.wait() first"
             )
-        self._is_taking = not self.is_abandoned
-        return self._is_taking
+        self._is_reading = not self.is_abandoned
+        return self._is_reading
 
     @property
     def _is_source_in_memory(self) -> bool:
@@ -553,21 +554,21 @@ class JobRunner:
 
     def _encoded_payloads(self) -> Iterator[bytes]:
         """Iterate over the source, encoding each payload and checking its size."""
-        limit, kept = self.max_payload_bytes, self.payloads
+        limit, kept_payloads = self.max_payload_bytes, self.payloads
         assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
-        for place, payload in enumerate(self.source):
+        for index, payload in enumerate(self.source):
             if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
-                payload = self.encode(place, payload)
-            elif (by_sequence := kept.by_sequence) is not None:
-                by_sequence[place] = payload
+                payload = self.encode(index, payload)
+            elif (by_sequence := kept_payloads.by_sequence) is not None:
+                by_sequence[index] = payload
             yield payload
 
-    def encode(self, place: int, payload: object) -> bytes:
-        """Encode the payload with index `place`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
-        what = f"message {place} of the job to {self.route[0]}"
+    def encode(self, index: int, payload: object) -> bytes:
+        """Encode the payload with index `index`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
+        description = f"message {index} of the job to {self.route[0]}"
         if (by_sequence := self.payloads.by_sequence) is not None:
-            by_sequence[place] = payload
-        return encoded_payload(payload, self.max_payload_bytes, what, self._form)
+            by_sequence[index] = payload
+        return encoded_payload(payload, self.max_payload_bytes, description, self._form)
 
 
 def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
@@ -575,5 +576,5 @@ def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
     sequences, payloads, statuses = chunk
     if statuses is None:
         return len(sequences), len(sequences), sum(map(len, payloads))
-    good = sum(status in (Status.OK, Status.MANY) for status in statuses)
-    return len(sequences), good, sum(map(results_bytes, payloads, statuses))
+    successes = sum(status in (Status.OK, Status.MANY) for status in statuses)
+    return len(sequences), successes, sum(map(results_bytes, payloads, statuses))

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any, AsyncIterable, Callable, Generic, Iterabl
 
 from palm.client.dead_letters import DeadLetter
 from palm.client.job_runner import JobRunner
-from palm.client.notebook import row_of, table
+from palm.client.notebook import html_table, job_row
 from palm.observe.ledger import Ledger
 
 if TYPE_CHECKING:
@@ -90,10 +90,10 @@ class Job(Generic[Result]):
 
     def __repr__(self) -> str:
         runner = self._runner
-        return f"<job to {' -> '.join(map(str, runner.route))}: {row_of(runner)['state']}, {self.ledger}>"
+        return f"<job to {' -> '.join(map(str, runner.route))}: {job_row(runner)['state']}, {self.ledger}>"
 
     def _repr_html_(self) -> str:
-        return table("Job", [row_of(self._runner)])
+        return html_table("Job", [job_row(self._runner)])
 
 
 def runner_of(job: Job[Any]) -> JobRunner:

@@ -12,59 +12,60 @@ from palm.runtime.client.world import Offer
 
 
 class ListFeed:
-    """Supplies a job's payloads from memory, without a reader thread. `soon` schedules a callback on the I/O thread."""
+    """Supplies a job's payloads from memory, without a reader thread. `call_soon` schedules a callback on the I/O
+    thread."""
 
     def __init__(
         self,
         payloads: Iterator[bytes],
         offer: Offer,
-        ended: Callable[[BaseException | None], None],
-        soon: Callable[[Callable[[], None]], object],
+        on_end: Callable[[BaseException | None], None],
+        call_soon: Callable[[Callable[[], None]], object],
     ) -> None:
         self._payloads = payloads
         self._offer = offer
-        self._ended = ended
-        self._soon = soon
+        self._on_end = on_end
+        self._call_soon = call_soon
         self._demanded = 0
         self._until_bytes = self._offered_bytes = 0
-        self._pulled: list[bytes] = []
+        self._unsent: list[bytes] = []
         """Payloads that have been read from the list but not yet offered to the engine."""
         self._error: BaseException | None = None
-        self._is_over = False
+        self._has_ended = False
 
     def demand(self, count: int, until_bytes: int) -> None:
         if not self._demanded:
-            self._soon(self._read)
+            self._call_soon(self._read)
         self._demanded += count
         self._until_bytes = until_bytes
 
     def stop(self) -> None:
-        self._is_over = True
+        self._has_ended = True
 
     def _read(self) -> None:
         count, self._demanded = self._demanded, 0
-        if self._is_over:
+        if self._has_ended:
             return
-        payloads = self._pulled
+        payloads = self._unsent
         try:
             payloads.extend(islice(self._payloads, max(0, count - len(payloads))))
-        except Exception as wrong:  # an invalid payload is re-raised to the user, like any error from a source
-            self._error = wrong
-        has_all = len(payloads) < count
-        fitting = self._fitting(payloads[:count])
-        self._pulled = payloads[len(fitting) :]
-        if fitting:
-            self._offer(fitting, 0 if has_all and not self._pulled else count - len(fitting))
-        if has_all and not self._pulled:
-            self._is_over = True
-            self._ended(self._error)
+        except Exception as error:  # an invalid payload is re-raised to the user, like any error from a source
+            self._error = error
+        is_exhausted = len(payloads) < count
+        batch = self._within_byte_limit(payloads[:count])
+        self._unsent = payloads[len(batch) :]
+        if batch:
+            self._offer(batch, 0 if is_exhausted and not self._unsent else count - len(batch))
+        if is_exhausted and not self._unsent:
+            self._has_ended = True
+            self._on_end(self._error)
 
-    def _fitting(self, payloads: list[bytes]) -> list[bytes]:
-        room = self._until_bytes - self._offered_bytes
+    def _within_byte_limit(self, payloads: list[bytes]) -> list[bytes]:
+        free_bytes = self._until_bytes - self._offered_bytes
         size = sum(map(len, payloads))
-        if size > room:
-            sums = list(accumulate(map(len, payloads)))
-            payloads = payloads[: bisect_left(sums, room) + 1]
-            size = sums[len(payloads) - 1]
+        if size > free_bytes:
+            cumulative_sizes = list(accumulate(map(len, payloads)))
+            payloads = payloads[: bisect_left(cumulative_sizes, free_bytes) + 1]
+            size = cumulative_sizes[len(payloads) - 1]
         self._offered_bytes += size
         return payloads

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from palm.client.job_runner import JobRunner
-from palm.client.payloads import Values
+from palm.client.payloads import ResultDecoder
 from palm.client.result_buffer import Ending, ReducedIndexes, endings_of
 from palm.errors import MessageFailed, PalmError
 
@@ -33,10 +33,10 @@ class Outcome:
     id: str = ""
 
 
-def decoded(outcome: Outcome, values: Values, stage: object) -> Outcome:
+def decode_outcome(outcome: Outcome, decoder: ResultDecoder, stage: object) -> Outcome:
     """Decode an outcome's results in place. If one is not of the expected type, the outcome gets that error."""
     try:
-        outcome.results = [values.result(outcome.sequence or 0, result, stage) for result in outcome.results]
+        outcome.results = [decoder.decode(outcome.sequence or 0, result, stage) for result in outcome.results]
     except MessageFailed as error:
         outcome.results, outcome.error = [], error
     return outcome
@@ -48,40 +48,40 @@ class OutcomeReader:
     def __init__(self, job: JobRunner) -> None:
         job.claim_outcomes()
         self._job = job
-        self._arrived: deque[tuple[int | None, Ending]] = deque()
-        self._early: dict[int, Ending] = {}
+        self._ready: deque[tuple[int | None, Ending]] = deque()
+        self._held_back: dict[int, Ending] = {}
         """In an ordered job, the results and errors that are held back until all earlier messages have finished."""
         self._next_sequence = 0
 
     def pop(self) -> Outcome | None:
         """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
         job = self._job
-        while not self._arrived:
-            if not self._fetch():
+        while not self._ready:
+            if not self._read_chunk():
                 return None
         if job.is_abandoned:
             return None
-        sequence, ending = self._arrived.popleft()
+        sequence, ending = self._ready.popleft()
         job.count_message(ending)
         payload = None if sequence is None else job.payloads.pop(sequence)
         if isinstance(ending, PalmError):
             return Outcome(sequence, payload, [], ending)
         outcome = Outcome(sequence, payload, [ending] if isinstance(ending, bytes) else list(ending), None)
-        return outcome if job.values is None else decoded(outcome, job.values, job.route[-1])
+        return outcome if job.decoder is None else decode_outcome(outcome, job.decoder, job.route[-1])
 
-    def _fetch(self) -> bool:
+    def _read_chunk(self) -> bool:
         job = self._job
         chunk = job.pop_chunk()
         if chunk is None:
             return False
         sequences, endings = chunk[0], endings_of(chunk, job.route)
         if isinstance(sequences, ReducedIndexes):
-            self._arrived.extend((None, ending) for ending in endings)
+            self._ready.extend((None, ending) for ending in endings)
         elif not job.ordered or job.reduces:
-            self._arrived.extend(zip(sequences, endings, strict=True))
+            self._ready.extend(zip(sequences, endings, strict=True))
         else:
-            self._early.update(zip(sequences, endings, strict=True))
-            while self._next_sequence in self._early:
-                self._arrived.append((self._next_sequence, self._early.pop(self._next_sequence)))
+            self._held_back.update(zip(sequences, endings, strict=True))
+            while self._next_sequence in self._held_back:
+                self._ready.append((self._next_sequence, self._held_back.pop(self._next_sequence)))
                 self._next_sequence += 1
         return True

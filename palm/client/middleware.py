@@ -38,18 +38,18 @@ ClientMiddleware = Callable[[ClientCall], object]
 
 def check_middleware(middleware: Iterable[ClientMiddleware]) -> tuple[ClientMiddleware, ...]:
     """Return the `middleware` argument of a client as a tuple. Raises BadRequest unless it is a list of functions."""
-    if isinstance(middleware, Iterable) and all(map(callable, found := tuple(middleware))):
-        return found
+    if isinstance(middleware, Iterable) and all(map(callable, functions := tuple(middleware))):
+        return functions
     raise BadRequest(f"middleware is {middleware!r:.80}; it must be a list of functions")
 
 
 def call_within(
-    own: Sequence[ClientMiddleware], route: RouteText, headers: Headers, send: Callable[[Headers], Any]
+    middleware: Sequence[ClientMiddleware], route: RouteText, headers: Headers, send: Callable[[Headers], Any]
 ) -> Any:
     """Run the client's middleware around a blocking call. `send` makes the call with the final headers."""
-    _refuse_async(own)
-    scope, call = Scope(), _described(parse_route(route), headers)
-    raise_if(complete(scope.enter(_all(own), call)))
+    _reject_async(middleware)
+    scope, call = Scope(), _describe_call(parse_route(route), headers)
+    raise_if(complete(scope.enter(_with_tracing(middleware), call)))
     try:
         result = send(call.headers)
     except BaseException as error:  # raised again, unless a middleware replaces it
@@ -59,11 +59,14 @@ def call_within(
 
 
 async def acall_within(
-    own: Sequence[ClientMiddleware], route: RouteText, headers: Headers, send: Callable[[Headers], Awaitable[Any]]
+    middleware: Sequence[ClientMiddleware],
+    route: RouteText,
+    headers: Headers,
+    send: Callable[[Headers], Awaitable[Any]],
 ) -> Any:
     """The asyncio version of `call_within`."""
-    scope, call = Scope(), _described(parse_route(route), headers)
-    raise_if(await scope.enter(_all(own), call))
+    scope, call = Scope(), _describe_call(parse_route(route), headers)
+    raise_if(await scope.enter(_with_tracing(middleware), call))
     try:
         result = await send(call.headers)
     except BaseException as error:  # raised again, unless a middleware replaces it
@@ -85,24 +88,24 @@ class JobScope:
     """
 
     def __init__(
-        self, own: Sequence[ClientMiddleware], job: _Job, loop: asyncio.AbstractEventLoop | None = None
+        self, middleware: Sequence[ClientMiddleware], job: _Job, loop: asyncio.AbstractEventLoop | None = None
     ) -> None:
         if loop is None:
-            _refuse_async(own)
-        self._loop = loop if any(map(is_async, own)) else None
-        self._middleware = _all(own)
+            _reject_async(middleware)
+        self._loop = loop if any(map(is_async, middleware)) else None
+        self._middleware = _with_tracing(middleware)
         self._job = job
         self._scope = Scope(copy_context())
         self._entering: asyncio.Task[None] | None = None
 
-    def enter(self, then: Callable[[BaseException | None], None]) -> None:
-        """Let the middleware set the job's headers, and then call `then` with None or the middleware's exception.
+    def enter(self, on_entered: Callable[[BaseException | None], None]) -> None:
+        """Let the middleware set the job's headers, and then call `on_entered` with None or the middleware's exception.
 
         Async middleware runs in a separate task. Synchronous middleware runs before this method returns.
         """
 
         async def run() -> None:
-            then(await self._enter())
+            on_entered(await self._enter())
 
         if self._loop is None:
             complete(run())
@@ -111,7 +114,7 @@ class JobScope:
 
     async def _enter(self) -> BaseException | None:
         metadata = decode_metadata(self._job.metadata)
-        call = _described(self._job.route, metadata.headers)
+        call = _describe_call(self._job.route, metadata.headers)
         error = await self._scope.enter(self._middleware, call)
         try:
             self._job.metadata = encode_metadata(call.headers, id=metadata.id, id_offset=metadata.id_offset)
@@ -138,21 +141,21 @@ class JobScope:
             self._loop.call_soon_threadsafe(lambda loop: _spawn(loop, run()), self._loop)
 
 
-def _all(own: Sequence[ClientMiddleware]) -> Sequence[ClientMiddleware]:
-    return (TRACING[0].around_call, *own) if TRACING else own
+def _with_tracing(middleware: Sequence[ClientMiddleware]) -> Sequence[ClientMiddleware]:
+    return (TRACING[0].around_call, *middleware) if TRACING else middleware
 
 
-def _described(route: Route, headers: Headers) -> ClientCall:
+def _describe_call(route: Route, headers: Headers) -> ClientCall:
     if headers is not None and not isinstance(headers, Mapping):
         encode_metadata(headers)  # raises the usual error
     return ClientCall(tuple(map(str, route)), dict(headers or {}))
 
 
-def _refuse_async(own: Sequence[ClientMiddleware]) -> None:
-    for one in filter(is_async, own):
+def _reject_async(middleware: Sequence[ClientMiddleware]) -> None:
+    for function in filter(is_async, middleware):
         raise BadRequest(
-            f"middleware {getattr(one, '__name__', one)!r} is async, but this is blocking code: write it with a plain "
-            "`def`, which works for both kinds of client"
+            f"middleware {getattr(function, '__name__', function)!r} is async, but this is blocking code: "
+            "write it with a plain `def`, which works for both kinds of client"
         )
 
 

@@ -13,14 +13,17 @@ if TYPE_CHECKING:
     from palm.client.job_runner import JobRunner
 
 
-def table(title: str, rows: Sequence[Mapping[str, object]]) -> str:
+def html_table(title: str, rows: Sequence[Mapping[str, object]]) -> str:
     """Render an HTML table. All rows must have the same keys."""
-    head = "".join(f"<th>{_text(name)}</th>" for name in rows[0]) if rows else ""
-    body = "".join(f"<tr>{''.join(f'<td>{_text(value)}</td>' for value in row.values())}</tr>" for row in rows)
-    return f"<p>{_text(title)}</p>" + f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>" * bool(rows)
+    head = "".join(f"<th>{_escape_cell(name)}</th>" for name in rows[0]) if rows else ""
+    body = "".join(f"<tr>{''.join(f'<td>{_escape_cell(value)}</td>' for value in row.values())}</tr>" for row in rows)
+    return (
+        f"<p>{_escape_cell(title)}</p>"
+        + f"<table><thead><tr>{head}</tr></thead><tbody>{body}</tbody></table>" * bool(rows)
+    )
 
 
-def row_of(job: JobRunner) -> dict[str, object]:
+def job_row(job: JobRunner) -> dict[str, object]:
     """Return a table row with a job's route, state and message counts."""
     ledger = job.ledger
     if job.has_ended:
@@ -31,7 +34,7 @@ def row_of(job: JobRunner) -> dict[str, object]:
     return {"route": " → ".join(map(str, job.route)), "state": state, **counts}
 
 
-def _text(value: object) -> str:
+def _escape_cell(value: object) -> str:
     return escape(one_line("" if value is None else value))
 
 
@@ -39,19 +42,19 @@ class Cluster(list[InstanceStatus]):
     """A list of instances, each with its state at the time of the survey."""
 
     def _repr_html_(self) -> str:
-        return table(
+        return html_table(
             "Cluster" if self else "Cluster: no servers",
             [
                 {
-                    "server": one.instance.server,
-                    "instance": one.instance.peer,
-                    "host": one.instance.host,
-                    "state": one.state,
-                    "role": one.instance.role,
-                    "in flight": None if one.pong is None else one.pong.in_flight,
-                    "messages/s": None if one.rate is None else round(one.rate, 1),
-                    "detail": one.detail,
+                    "server": status.instance.server,
+                    "instance": status.instance.peer,
+                    "host": status.instance.host,
+                    "state": status.state,
+                    "role": status.instance.role,
+                    "in flight": None if status.pong is None else status.pong.in_flight,
+                    "messages/s": None if status.rate is None else round(status.rate, 1),
+                    "detail": status.detail,
                 }
-                for one in self
+                for status in self
             ],
         )

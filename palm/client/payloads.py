@@ -27,66 +27,67 @@ from palm.wire.payloads import (
 
 
 @lru_cache(maxsize=256)
-def _decoding(returns: Any, way: Way | None) -> tuple[ValueCodec | None, Form, bool]:
+def _decoder_for(returns: Any, way: Way | None) -> tuple[ValueCodec | None, Form, bool]:
     """Return how to decode the type `returns`. The result is cached, because building a decoder takes longer than
     decoding a value.
     """
     return codec_of(returns, way), form_of(returns, way), allows_none(returns)
 
 
-class Values:
+class ResultDecoder:
     """Decodes the results of one job or call into the `returns` type."""
 
-    __slots__ = ("_codec", "_form", "allows_none", "given")
+    __slots__ = ("_codec", "_form", "allows_none", "source_form")
 
     def __init__(self, returns: Any) -> None:
         """Create a decoder. `returns` is a type, or the `Hint` for a method's return type."""
-        self.given = Form.OTHER
+        self.source_form = Form.OTHER
         """The encoding that the route's last stage uses for string results. This attribute is set once the stage's
         registry record has been read.
         """
         hint = returns if type(returns) is Hint else (returns, None)
         try:
-            self._codec, self._form, self.allows_none = _decoding(*hint)
+            self._codec, self._form, self.allows_none = _decoder_for(*hint)
         except TypeError as error:
             raise BadRequest(f"returns is {in_words(returns)}: {error}; use bytes or a JSON-compatible type") from error
 
-    def result(self, sequence: int, result: bytes, where: object) -> Any:
-        """Decode a result from stage `where`. Raises MessageFailed if it is not of the expected type."""
+    def decode(self, sequence: int, result: bytes, stage: object) -> Any:
+        """Decode a result from stage `stage`. Raises MessageFailed if it is not of the expected type."""
         if self._codec is None:
             return result
         try:
-            return self._codec.decode(convert(result, self.given, self._form))
+            return self._codec.decode(convert(result, self.source_form, self._form))
         except BadPayload as error:
-            failed = MessageFailed(
-                f"the result of message {sequence} from {where} is not the {self._codec.kind} that `returns` asks for: "
+            failure = MessageFailed(
+                f"the result of message {sequence} from {stage} is not the {self._codec.kind} that `returns` asks for: "
                 f"{error} (it is {result!r:.80})"
             )
-            failed.sequence = sequence
-            raise failed from error
+            failure.sequence = sequence
+            raise failure from error
 
-    def outcome(self, sequence: int, result: bytes, where: object) -> tuple[Any, bool]:
+    def try_decode(self, sequence: int, result: bytes, stage: object) -> tuple[Any, bool]:
         """Return `(value, True)`, or `(error, False)` if the result cannot be decoded."""
         try:
-            return self.result(sequence, result, where), True
+            return self.decode(sequence, result, stage), True
         except MessageFailed as error:
             return error, False
 
 
-def encoded_payload(value: object, limit_bytes: int, what: str, form: Form = Form.OTHER) -> bytes:
+def encoded_payload(value: object, limit_bytes: int, description: str, form: Form = Form.OTHER) -> bytes:
     """Encode a payload for a function. `form` says how that function expects strings to be encoded.
 
-    Raises TypeError or PayloadTooLarge if the payload cannot be sent. `what` names the payload in the error message.
+    Raises TypeError or PayloadTooLarge if the payload cannot be sent. `description` names the payload in the error
+    message.
     """
     try:
         payload = encode_value(value)
     except (TypeError, ValueError) as error:
-        raise TypeError(f"{what} cannot be sent: {error}") from error
+        raise TypeError(f"{description} cannot be sent: {error}") from error
     if form is not Form.OTHER:
         payload = convert(payload, form_of_value(value, payload), form)
     if len(payload) > limit_bytes:
         raise PayloadTooLarge(
-            f"{what} cannot be sent: payload of {len(payload)} bytes exceeds {limit_bytes} "
+            f"{description} cannot be sent: payload of {len(payload)} bytes exceeds {limit_bytes} "
             "(raise max_payload_bytes, or split it)"
         )
     return payload

@@ -12,24 +12,24 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 REFRESH_HZ = 8
-RATE_OVER_S = 5.0
+RATE_WINDOW_S = 5.0
 
 
 class ResultRate:
-    """Measures results per second over the last `RATE_OVER_S` seconds."""
+    """Measures results per second over the last `RATE_WINDOW_S` seconds."""
 
     def __init__(self) -> None:
-        self._seen = deque([(0.0, 0)])
+        self._samples = deque([(0.0, 0)])
 
-    def at(self, now_s: float, count: int) -> float:
-        self._seen.append((now_s, count))
-        while self._seen[1][0] <= now_s - RATE_OVER_S:
-            self._seen.popleft()
-        begin_s, before = self._seen[0]
-        return (count - before) / (now_s - begin_s) if now_s > begin_s else 0.0
+    def update(self, now_s: float, count: int) -> float:
+        self._samples.append((now_s, count))
+        while self._samples[1][0] <= now_s - RATE_WINDOW_S:
+            self._samples.popleft()
+        start_s, start_count = self._samples[0]
+        return (count - start_count) / (now_s - start_s) if now_s > start_s else 0.0
 
 
-class Bar:
+class ProgressBar:
     """A progress bar that counts results. The bar appears with the first result. After `stop`, the next result shows it
     again.
     """
@@ -71,10 +71,10 @@ def _progress(job: JobRunner) -> Progress:
     class Rate(ProgressColumn):
         """A column with the current rate, updated on every refresh even if no result has arrived."""
 
-        pace = ResultRate()
+        rate = ResultRate()
 
         def render(self, task: Task) -> Text:
-            return Text(f"{self.pace.at(task.elapsed or 0.0, int(task.completed)):>9,.0f}/s")
+            return Text(f"{self.rate.update(task.elapsed or 0.0, int(task.completed)):>9,.0f}/s")
 
     progress = Progress(
         TextColumn("{task.description}"),

@@ -63,25 +63,27 @@ class RemoteMethod:
         """Inspect the method. Raises BadRequest unless it is a public method with usable type hints."""
         owner, class_name = _class_of(method)
         self.server, self.name = default_name(class_name), method.__name__
-        hooks = {name: _bound(getattr(owner, name)) for name in ("scatter", "gather") if _scatters(owner)}
+        hooks = {
+            name: _without_self(getattr(owner, name)) for name in ("scatter", "gather") if _is_scatter_gather(owner)
+        }
         is_source = getattr(owner, "kind", "") == "SourceServer"
-        self.signature = signature_of(_bound(method), hooks, names_branches=is_source)
+        self.signature = signature_of(_without_self(method), hooks, names_branches=is_source)
         receiver = self.signature.receiver
-        self._python = inspect.signature(receiver)
+        self._python_signature = inspect.signature(receiver)
         self._parameters = parameters_of(receiver, self.name) if options_of(receiver).rpc else None
 
     def route(self, server: str | None = None) -> str:
         return f"{self.server if server is None else check_name('server', server)}.{self.name}"
 
-    def payload(self, arguments: tuple[Any, ...], named: Mapping[str, Any]) -> Any:
+    def payload(self, arguments: tuple[Any, ...], keywords: Mapping[str, Any]) -> Any:
         """Return the payload for a call. Raises TypeError if the arguments do not fit the method."""
         try:
-            given = self._python.bind(*arguments, **named).arguments
+            bound_arguments = self._python_signature.bind(*arguments, **keywords).arguments
             if self._parameters is not None:
-                return self._parameters.encode(given)
-            if len(given) != 1 or list(given) != list(self._python.parameters)[:1]:
+                return self._parameters.encode(bound_arguments)
+            if len(bound_arguments) != 1 or list(bound_arguments) != list(self._python_signature.parameters)[:1]:
                 raise TypeError("only the first parameter can be sent, because the method has no @palm.rpc")
-            [value] = given.values()
+            [value] = bound_arguments.values()
             codec = _codec(*self.signature.payload)
             return value if codec is None else codec.encode(value)
         except (TypeError, ValueError) as error:
@@ -100,12 +102,12 @@ def remote_function(
     options: Mapping[str, object],
 ) -> Callable[..., Any]:
     """Return a function that passes its arguments to `call`, or to `stream` if the method is a generator."""
-    remote = _describe(method)
+    remote = _inspect_method(method)
     route, returns = remote.route(server), remote.signature.result
     send = stream if remote.signature.streams else call
 
-    def function(*arguments: Any, **named: Any) -> Any:
-        return send(route, remote.payload(arguments, named), returns=returns, **options)
+    def function(*arguments: Any, **keywords: Any) -> Any:
+        return send(route, remote.payload(arguments, keywords), returns=returns, **options)
 
     function.__name__, function.__qualname__, function.__doc__ = remote.name, route, method.__doc__
     return function
@@ -119,20 +121,20 @@ def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
         return route, returns
     last = route[-1] if isinstance(route, list | tuple) and route else route
     if returns is None and callable(last):
-        returns = _describe(last).signature.result
-    return with_names(route), returns
+        returns = _inspect_method(last).signature.result
+    return route_with_names(route), returns
 
 
-def with_names(route: Any) -> Any:
+def route_with_names(route: Any) -> Any:
     """Return the route with `"server.function"` in place of each method."""
     if callable(route):
-        return _describe(route).route()
+        return _inspect_method(route).route()
     if isinstance(route, Mapping):
-        return {name: with_names(branch) for name, branch in route.items()}
-    return [with_names(one) for one in route] if isinstance(route, list | tuple) else route
+        return {name: route_with_names(branch) for name, branch in route.items()}
+    return [route_with_names(stage) for stage in route] if isinstance(route, list | tuple) else route
 
 
-def _describe(method: Callable[..., Any]) -> RemoteMethod:
+def _inspect_method(method: Callable[..., Any]) -> RemoteMethod:
     # Bound methods are not cached, because the cache would keep their objects alive.
     return RemoteMethod(method) if inspect.ismethod(method) else _remote_method(method)
 
@@ -149,10 +151,10 @@ def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
     return reduce(lambda outer, inner: getattr(outer, inner, None), path[1:], outermost), path[-1]
 
 
-def _scatters(owner: Any) -> bool:
+def _is_scatter_gather(owner: Any) -> bool:
     return getattr(owner, "kind", "") == "ScatterGatherServer"
 
 
-def _bound(method: Callable[..., Any]) -> Callable[..., Any]:
+def _without_self(method: Callable[..., Any]) -> Callable[..., Any]:
     """Return `method` without the parameter `self` in its signature. Bound and static methods are unchanged."""
     return MethodType(method, object()) if next(iter(inspect.signature(method).parameters), "") == "self" else method

@@ -10,7 +10,7 @@ from collections import deque
 from itertools import accumulate
 from typing import Any, Sequence
 
-from palm.client.outcomes import error_of
+from palm.client.message_errors import error_of
 from palm.core.message import Payload, Status
 from palm.core.route import Route
 from palm.errors import PalmError
@@ -48,13 +48,13 @@ class ResultBuffer:
     """A queue of one job's outcomes that counts what the caller has consumed, so that the job can send further
     messages.
 
-    `put` and `untouched` are called on the I/O thread, and all other methods on the caller's thread.
+    `put` and `all_chunks` are called on the I/O thread, and all other methods on the caller's thread.
     """
 
-    def __init__(self, route: Route, *, ordered: bool, piece: int) -> None:
-        self.piece = piece
+    def __init__(self, route: Route, *, ordered: bool, report_interval: int) -> None:
+        self.report_interval = report_interval
         """How many outcomes the caller consumes between two updates of the consumed count."""
-        self.taken = 0
+        self.consumed = 0
         """The number of outcomes that the caller has consumed since the last report to the client engine."""
         self.next_sequence = 0
         """In an ordered job, the sequence number of the next message to deliver."""
@@ -65,22 +65,22 @@ class ResultBuffer:
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
-        # Indexes into the current batch: the caller has read the outcomes before `_at`, those before `_counted` are
+        # Indexes into the current batch: the caller has read the outcomes before `_index`, those before `_counted` are
         # included in the totals, and the totals are next updated at `_stop`.
         self._sequences: Sequence[int] = ()
         self._values: Sequence[Ending] = ()
-        self._at = self._counted = self._stop = 0
-        self._is_plain = False
+        self._index = self._counted = self._stop = 0
+        self._has_only_results = False
         """Whether the current chunk has only successful results and the job is unordered."""
         self._is_caller_waiting = True
         # The results of the current message, if it does not have exactly one. The message counts as consumed once its
         # last result has been read.
-        self._many: tuple[bytes, ...] | None = None
-        self._early: dict[int, Ending] = {}
+        self._multi_results: tuple[bytes, ...] | None = None
+        self._held_back: dict[int, Ending] = {}
         # Messages that failed before a reduction have no position in the order of results.
         self._unordered: deque[Chunk] = deque()
-        self._rest: deque[bytes] = deque()
-        self._ok = self._bytes = 0
+        self._remaining_results: deque[bytes] = deque()
+        self._result_count = self._result_bytes = 0
 
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
         """Add a chunk, and return True if the caller found the buffer empty and may need waking.
@@ -93,15 +93,15 @@ class ResultBuffer:
         else:
             sequences, payloads, statuses = chunk
             assert statuses is not None, "only failures are outside the order of a reduction"
-            kind = ReducedIndexes if isinstance(sequences, ReducedIndexes) else list
+            list_class = ReducedIndexes if isinstance(sequences, ReducedIndexes) else list
             self._unordered.extend(
-                (kind([one]), [payload], [status])
-                for one, payload, status in zip(sequences, payloads, statuses, strict=True)
+                (list_class([sequence]), [payload], [status])
+                for sequence, payload, status in zip(sequences, payloads, statuses, strict=True)
             )
         was_waiting, self._is_caller_waiting = self._is_caller_waiting, False
         return was_waiting
 
-    def untouched(self) -> list[Chunk]:
+    def all_chunks(self) -> list[Chunk]:
         """Return all chunks. Valid only if nothing has been consumed yet."""
         return [*self._chunks, *self._unordered]
 
@@ -109,13 +109,13 @@ class ResultBuffer:
         """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
         if self._ordered:
             return self._pop_ordered()
-        at = self._at
-        if at == self._stop:
+        index = self._index
+        if index == self._stop:
             if not self._advance():
                 return None
-            at = self._at
-        self._at = at + 1
-        return self._sequences[at], self._values[at]  # type: ignore[return-value]  # tuples occur only in ordered jobs
+            index = self._index
+        self._index = index + 1
+        return self._sequences[index], self._values[index]  # type: ignore[return-value]  # tuples occur only in ordered jobs
 
     def pop_chunk(self) -> Chunk | None:
         """Return the next batch of outcomes in arrival order, or None. The caller must count them as consumed
@@ -130,54 +130,54 @@ class ResultBuffer:
 
     def count_message(self, ending: Ending) -> None:
         """Count one message of a chunk from `pop_chunk` as consumed."""
-        self.taken += 1
+        self.consumed += 1
         if not isinstance(ending, PalmError):
-            self._ok += 1
-            self._bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
+            self._result_count += 1
+            self._result_bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
     def prefetch(self) -> None:
         """Move the available part of the current chunk to `ready`, if the job is unordered and the chunk has only
         successful results.
         """
-        if self._is_plain:
-            self.ready.extend(self._values[self._at : self._stop])  # type: ignore[arg-type]  # bytes only
-            self._at = self._stop
+        if self._has_only_results:
+            self.ready.extend(self._values[self._index : self._stop])  # type: ignore[arg-type]  # bytes only
+            self._index = self._stop
 
-    def pop_results(self, most: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
-        """Pop up to `most` results, of about `until_bytes` in total, if the job is unordered and the current chunk has
-        only successful results.
+    def pop_results(self, max_count: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
+        """Pop up to `max_count` results, of about `until_bytes` in total, if the job is unordered and the current chunk
+        has only successful results.
 
         Returns their sequence numbers, their payloads and their total size.
         """
-        if not self._is_plain:
+        if not self._has_only_results:
             return (), (), 0
-        self._count_piece()
-        at = self._at
-        values: Sequence[Any] = self._values[at : min(self._stop, at + most)]
+        self._update_counts()
+        index = self._index
+        values: Sequence[Any] = self._values[index : min(self._stop, index + max_count)]
         size = sum(map(len, values))
         if size > until_bytes:
             sizes = list(accumulate(map(len, values)))
             last = bisect_left(sizes, until_bytes)
             values, size = values[: last + 1], sizes[last]
-        self._at = self._counted = at + len(values)
-        self.taken += len(values)
-        self._ok += len(values)
-        self._bytes += size
-        return self._sequences[at : self._at], values, size
+        self._index = self._counted = index + len(values)
+        self.consumed += len(values)
+        self._result_count += len(values)
+        self._result_bytes += size
+        return self._sequences[index : self._index], values, size
 
     def count(self) -> tuple[int, int, int]:
         """Return the number of outcomes, successful results and result bytes consumed since the last call."""
-        self._count_piece()
-        taken = self.taken, self._ok, self._bytes
-        self.taken = self._ok = self._bytes = 0
-        return taken
+        self._update_counts()
+        counts = self.consumed, self._result_count, self._result_bytes
+        self.consumed = self._result_count = self._result_bytes = 0
+        return counts
 
     def _advance(self) -> bool:
         """Move to the next part of this chunk, or to the next chunk. Returns False if there is none."""
-        self._count_piece()
-        while self._at == len(self._values):
+        self._update_counts()
+        while self._index == len(self._values):
             self._sequences, self._values = (), ()
-            self._at = self._counted = self._stop = 0
+            self._index = self._counted = self._stop = 0
             self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
             if not self._chunks:
                 return False
@@ -188,8 +188,8 @@ class ResultBuffer:
             else:
                 self._sequences = sequences
                 self._values = endings_of((sequences, payloads, statuses), self._route)
-            self._is_plain = statuses is None and not self._ordered
-        self._stop = min(len(self._values), self._at + self.piece)
+            self._has_only_results = statuses is None and not self._ordered
+        self._stop = min(len(self._values), self._index + self.report_interval)
         return True
 
     def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
@@ -198,71 +198,71 @@ class ResultBuffer:
         If the chunk's first message has several results, read those. Otherwise read up to the first such message. The
         rest of the chunk goes back into the queue.
         """
-        cut = statuses.index(Status.MANY) or 1
-        if len(sequences) > cut:
-            self._chunks.appendleft((sequences[cut:], payloads[cut:], statuses[cut:]))
+        split_at = statuses.index(Status.MANY) or 1
+        if len(sequences) > split_at:
+            self._chunks.appendleft((sequences[split_at:], payloads[split_at:], statuses[split_at:]))
         results = payloads[0]
         if statuses[0] == Status.MANY and isinstance(results, tuple):
             self._sequences = [sequences[0]] * len(results)
-            self._values = self._many = results  # type: ignore[assignment]  # results for a caller are always bytes
+            self._values = self._multi_results = results  # type: ignore[assignment]  # results for a caller are always bytes
             if not results:
-                self._count_piece()
+                self._update_counts()
         else:
-            self._sequences = sequences[:cut]
-            self._values = endings_of((sequences[:cut], payloads[:cut], statuses[:cut]), self._route)
+            self._sequences = sequences[:split_at]
+            self._values = endings_of((sequences[:split_at], payloads[:split_at], statuses[:split_at]), self._route)
 
     def _pop_ordered(self) -> Outcome | None:
-        early = self._early
-        if self._unordered and not self._rest:
+        held_back = self._held_back
+        if self._unordered and not self._remaining_results:
             sequences, payloads, statuses = self._unordered.popleft()
             [error] = endings_of((sequences, payloads, statuses), self._route)
             assert isinstance(error, PalmError), "only failures are outside the order of a reduction"
             self._count((error,))
             return sequences[0], error
-        while not self._rest:
-            while self.next_sequence not in early:
-                if self._at == self._stop and not self._advance():
+        while not self._remaining_results:
+            while self.next_sequence not in held_back:
+                if self._index == self._stop and not self._advance():
                     return None
-                early[self._sequences[self._at]] = self._values[self._at]
-                self._at += 1
+                held_back[self._sequences[self._index]] = self._values[self._index]
+                self._index += 1
             sequence = self.next_sequence
             self.next_sequence += 1
-            value = early.pop(sequence)
+            value = held_back.pop(sequence)
             if isinstance(value, bytes | PalmError):
                 self._count((value,))
                 return sequence, value
-            self._many = value
-            self._rest.extend(value)
+            self._multi_results = value
+            self._remaining_results.extend(value)
             if not value:
-                self._count_many()
-        result = self._rest.popleft()
-        if not self._rest:
-            self._count_many()
+                self._count_multi_result()
+        result = self._remaining_results.popleft()
+        if not self._remaining_results:
+            self._count_multi_result()
         return self.next_sequence - 1, result
 
-    def _count_piece(self) -> None:
+    def _update_counts(self) -> None:
         """Add the outcomes read from the current batch to the totals. Ordered jobs count each outcome as it is read."""
         if self._ordered:
             return
-        at = self._at - len(self.ready)
-        if self._many is None:
-            self._count(self._values[self._counted : at])
-        elif at == len(self._many):
-            self._count_many()
-        self._counted = at
+        index = self._index - len(self.ready)
+        if self._multi_results is None:
+            self._count(self._values[self._counted : index])
+        elif index == len(self._multi_results):
+            self._count_multi_result()
+        self._counted = index
 
-    def _count_many(self) -> None:
+    def _count_multi_result(self) -> None:
         """Count a message with several results as consumed, after the caller has read its last result."""
-        assert self._many is not None
-        if type(self._many) is not PartialResults:
-            self.taken += 1
-            self._ok += 1
-            self._bytes += sum(map(len, self._many))
-        self._many = None
+        assert self._multi_results is not None
+        if type(self._multi_results) is not PartialResults:
+            self.consumed += 1
+            self._result_count += 1
+            self._result_bytes += sum(map(len, self._multi_results))
+        self._multi_results = None
 
     def _count(self, values: Sequence[Ending]) -> None:
-        are_results = self._is_plain or set(map(type, values)) <= {bytes}
+        are_results = self._has_only_results or set(map(type, values)) <= {bytes}
         results: Any = values if are_results else [value for value in values if isinstance(value, bytes)]
-        self.taken += len(values)
-        self._ok += len(results)
-        self._bytes += sum(map(len, results))
+        self.consumed += len(values)
+        self._result_count += len(results)
+        self._result_bytes += sum(map(len, results))

@@ -32,10 +32,10 @@ class ResultWait:
         self._core = core
         self.timeout = check_seconds("timeout", timeout) or core.timeout
         """The limit on the wait for each result. With None, a wait lasts as long as the servers make progress."""
-        self._ready_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
-        self._hinted = False
+        self._ready_timeout_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
+        self._has_warned = False
 
-    def should_yield(self, error: PalmError) -> bool:
+    def should_yield_error(self, error: PalmError) -> bool:
         """Return whether the result iterator should yield this error. Raises the error if the job has
         `errors="raise"`.
         """
@@ -55,28 +55,28 @@ class ResultWait:
     def wait_for(self, wake: Wake, pop: Callable[[], Value | None]) -> Steps[Value | None]:
         """Like `wait`, but get the next value from the given `pop` function instead of `JobRunner.pop`."""
         job = self.job
-        engine = job.engine or (yield from self._started(wake))
+        engine = job.engine or (yield from self._wait_for_engine(wake))
         if engine is None:
             return None
-        job.report_taken()
+        job.report_consumed()
         stopwatch = Stopwatch(engine.host.now)
         while True:
-            ended = job.has_ended  # read before `pop`, as nothing is delivered once it is set
+            has_ended = job.has_ended  # read before `pop`, as nothing is delivered once it is set
             outcome = pop()
             if outcome is not None:
                 return outcome
             if job.is_abandoned:
                 return None
-            if ended:
+            if has_ended:
                 yield from self._finish(wake)
                 return None
             waited_s = stopwatch.seconds()
-            left_s = self._time_left(engine, waited_s)
-            if left_s <= 0:
+            remaining_s = self._time_left(engine, waited_s)
+            if remaining_s <= 0:
                 raise (yield from self._timeout_error(wake, waited_s))
-            if waited_s >= WAIT_WARNING_S and (yield from self._hint(wake, engine, left_s)):
+            if waited_s >= WAIT_WARNING_S and (yield from self._warn_if_servers_missing(wake, engine, remaining_s)):
                 continue
-            yield min(POLL_INTERVAL_S, left_s)
+            yield min(POLL_INTERVAL_S, remaining_s)
             if self._core.is_closed and job.number is None:
                 raise client_closed_error()
 
@@ -86,23 +86,25 @@ class ResultWait:
         """
         job = self.job
         job.watch(wake)
-        if not job.is_taken:
+        if not job.has_reader:
             job.abandon_results()
-        engine = job.engine or (yield from self._started(wake))
+        engine = job.engine or (yield from self._wait_for_engine(wake))
         if engine is None:
             raise self.take_error() or client_closed_error()
         stopwatch = Stopwatch(engine.host.now)
-        while not (job.is_over or (job.has_ended and job.is_taken)):
+        while not (job.is_closed or (job.has_ended and job.has_reader)):
             waited_s = stopwatch.seconds()
             if timeout_s is not None and waited_s >= timeout_s:
-                described = yield from self._core.call_on_io_thread(wake, job.describe)
-                raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {described}")
-            left_s = self._ready_s - waited_s if not job.is_ready else self._time_to_stall(engine, waited_s)
-            if left_s <= 0:
+                description = yield from self._core.call_on_io_thread(wake, job.describe)
+                raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {description}")
+            remaining_s = (
+                self._ready_timeout_s - waited_s if not job.is_ready else self._time_to_stall(engine, waited_s)
+            )
+            if remaining_s <= 0:
                 raise (yield from self._timeout_error(wake, waited_s))
-            if waited_s >= WAIT_WARNING_S and (yield from self._hint(wake, engine, left_s)):
+            if waited_s >= WAIT_WARNING_S and (yield from self._warn_if_servers_missing(wake, engine, remaining_s)):
                 continue
-            yield min(POLL_INTERVAL_S, left_s, left_s if timeout_s is None else timeout_s - waited_s)
+            yield min(POLL_INTERVAL_S, remaining_s, remaining_s if timeout_s is None else timeout_s - waited_s)
             if self._core.is_closed and job.number is None:
                 raise client_closed_error()
         error = self.take_error()
@@ -110,7 +112,7 @@ class ResultWait:
             raise error
         return job.ledger
 
-    def _started(self, wake: Wake) -> Steps[ClientEngine | None]:
+    def _wait_for_engine(self, wake: Wake) -> Steps[ClientEngine | None]:
         """Wait for the client to connect, and return the engine, or None if connecting failed."""
         while self.job.engine is None and not self.job.has_ended:
             if self._core.is_closed:
@@ -118,20 +120,20 @@ class ResultWait:
             yield POLL_INTERVAL_S
         return self.job.engine
 
-    def _hint(self, wake: Wake, engine: ClientEngine, left_s: float) -> Steps[bool]:
+    def _warn_if_servers_missing(self, wake: Wake, engine: ClientEngine, remaining_s: float) -> Steps[bool]:
         """Warn about missing servers, once per job. Returns whether this call logged the warning."""
         job = self.job
-        if self._hinted or job.number is None or job.is_ready:
+        if self._has_warned or job.number is None or job.is_ready:
             return False
-        self._hinted = True
-        yield from self._core.missing_servers.warn(wake, engine, job.number, left_s)
+        self._has_warned = True
+        yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
         return True
 
     def _time_left(self, engine: ClientEngine, waited_s: float) -> float:
         """Return the seconds left before the current wait times out."""
         job = self.job
         if not job.is_ready:
-            return min(self._ready_s, self.timeout or self._ready_s) - waited_s
+            return min(self._ready_timeout_s, self.timeout or self._ready_timeout_s) - waited_s
         if self.timeout is not None:
             return self.timeout - waited_s
         return self._time_to_stall(engine, waited_s)
@@ -153,18 +155,18 @@ class ResultWait:
         if missing and not job.is_ready:
             job.cancel()
             return (yield from core.missing_servers.build_error(wake, missing, waited_s))
-        described = yield from core.call_on_io_thread(wake, job.describe)
-        return WaitTimeout(f"no result within {waited_s:g} s: {described}")
+        description = yield from core.call_on_io_thread(wake, job.describe)
+        return WaitTimeout(f"no result within {waited_s:g} s: {description}")
 
     def _finish(self, wake: Wake) -> Steps[None]:
         """Close the job after its last outcome was consumed, and check that its message counts add up."""
         core, job, number = self._core, self.job, self.job.number
         engine = job.engine
-        job.report_taken()
-        if job.is_over or number is None or engine is None:
+        job.report_consumed()
+        if job.is_closed or number is None or engine is None:
             return
         core.remove_job(job)
         if not core.is_closed:
             yield from core.call_on_io_thread(wake, lambda: engine.close(number))
-        job.is_over = True
+        job.is_closed = True
         assert job.ledger.adds_up, f"the ledger does not add up: {job.ledger}"

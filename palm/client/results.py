@@ -12,7 +12,7 @@ from palm.ports.host import Signal
 from palm.runtime.user_code.scope import complete, raise_if
 
 if TYPE_CHECKING:
-    from palm.client.progress import Bar
+    from palm.client.progress import ProgressBar
 
 Value = TypeVar("Value")
 
@@ -24,12 +24,14 @@ class Results(Iterator[Result]):
     job runs to completion and its results are discarded.
     """
 
-    def __init__(self, job: Job[Result], wait: ResultWait, gate: Signal, owner: object, bar: Bar | None = None) -> None:
+    def __init__(
+        self, job: Job[Result], wait: ResultWait, signal: Signal, owner: object, bar: ProgressBar | None = None
+    ) -> None:
         """Create the iterator. `owner` is the client, which the iterator keeps alive."""
         self.job = job
         self._runner = wait.job
         self._wait = wait
-        self._signal = gate
+        self._signal = signal
         self._owner = owner
         self._bar = bar
 
@@ -49,12 +51,12 @@ class Results(Iterator[Result]):
                     raise wait.take_error() or StopIteration
                 value: Any = outcome[1]
                 is_result = isinstance(value, bytes)
-                if is_result and job.values is not None:
-                    value, is_result = job.values.outcome(outcome[0], value, job.route[-1])
-                if is_result or wait.should_yield(value):
+                if is_result and job.decoder is not None:
+                    value, is_result = job.decoder.try_decode(outcome[0], value, job.route[-1])
+                if is_result or wait.should_yield_error(value):
                     if self._bar is not None:
                         self._bar.step()
-                    elif job.values is None:
+                    elif job.decoder is None:
                         job.buffer.prefetch()
                     return value  # type: ignore[no-any-return]  # an error only with errors="yield"
         except BaseException as error:  # re-raised
@@ -124,14 +126,14 @@ class _Outcomes(Iterator[Outcome]):
         return outcome
 
 
-def run_steps(steps: Steps[Value], gate: Signal) -> Value:
+def run_steps(steps: Steps[Value], signal: Signal) -> Value:
     """Drive a `Steps` generator to completion, blocking on the signal whenever it yields a
     wait.
     """
     try:
         wait_s = next(steps)
         while True:
-            wait_s = steps.send(gate.wait(wait_s))
+            wait_s = steps.send(signal.wait(wait_s))
     except StopIteration as end:
         value: Value = end.value
         return value

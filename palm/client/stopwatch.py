@@ -12,22 +12,22 @@ MAX_STEP_S = 5 * POLL_INTERVAL_S
 
 
 class Stopwatch:
-    """Counts the seconds since `began` or its creation, excluding pauses of the process. The stopwatch
+    """Counts the seconds since `started_ns` or its creation, excluding pauses of the process. The stopwatch
     must be read at least every `POLL_INTERVAL_S`.
 
     A paused client could not have received an answer, so the pause must not use up its timeout.
     """
 
-    __slots__ = ("_now", "_read_at", "_elapsed")
+    __slots__ = ("_now", "_read_at_ns", "_elapsed_ns")
 
-    def __init__(self, now: Callable[[], int], began: int | None = None) -> None:
+    def __init__(self, now: Callable[[], int], started_ns: int | None = None) -> None:
         self._now = now
-        self._read_at = now() if began is None else began
-        self._elapsed = 0
+        self._read_at_ns = now() if started_ns is None else started_ns
+        self._elapsed_ns = 0
 
     def seconds(self) -> float:
         now = self._now()
-        step, self._read_at = now - self._read_at, now
+        step, self._read_at_ns = now - self._read_at_ns, now
         if step <= MAX_STEP_S * 1e9:
-            self._elapsed += step
-        return self._elapsed / 1e9
+            self._elapsed_ns += step
+        return self._elapsed_ns / 1e9

@@ -8,7 +8,7 @@ from palm.client.options import check_seconds
 from palm.client.steps import Steps, Wake
 from palm.client.store_operations import RETRY_INTERVAL_S as RETRY_INTERVAL_S
 from palm.client.store_operations import Change as Change
-from palm.client.store_operations import Operations as Operations
+from palm.client.store_operations import StoreOperations as StoreOperations
 from palm.client.store_operations import Version as Version
 from palm.client.store_operations import ttl_ms
 from palm.core.store_data.protocol import Ttl
@@ -25,7 +25,7 @@ def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
     return store._run_steps(lambda wake: store._operations.changes(wake, prefix, after))
 
 
-Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
+RunSteps = Callable[[Callable[[Wake], Steps[Any]]], Any]
 """A function that drives a `Steps` generator, and returns its result or an awaitable of that
 result.
 """
@@ -34,15 +34,15 @@ result.
 class _StoreBase:
     """The state that `Store` and `AsyncStore` share."""
 
-    def __init__(self, operations: Operations, run_steps: Perform) -> None:
+    def __init__(self, operations: StoreOperations, run_steps: RunSteps) -> None:
         self._operations = operations
         self._run_steps = run_steps
 
-    def _session_operations(self, name: str, ttl: float | None) -> Operations:
-        mine = self._operations
-        prefix = f"{mine.prefix}{check_name('session', name)}/"
-        operations = Operations(mine.core, mine.server, prefix, mine.timeout, mine.attach)
-        operations.session_ttl = mine.session_ttl if ttl is None else Ttl(session=prefix, session_ms=ttl_ms(ttl))
+    def _session_operations(self, name: str, ttl: float | None) -> StoreOperations:
+        parent = self._operations
+        prefix = f"{parent.prefix}{check_name('session', name)}/"
+        operations = StoreOperations(parent.core, parent.server, prefix, parent.timeout, parent.attach)
+        operations.session_ttl = parent.session_ttl if ttl is None else Ttl(session=prefix, session_ms=ttl_ms(ttl))
         return operations
 
 
@@ -90,8 +90,8 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key or value is too large, or a disk is full.
         """
-        made: str = self._run_steps(lambda wake: self._operations.set(wake, value, key, ttl))
-        return made
+        written_key: str = self._run_steps(lambda wake: self._operations.set(wake, value, key, ttl))
+        return written_key
 
     def put(self, key: str, value: bytes, *, ttl: float | None = None) -> None:
         """Write a value, replacing any previous one.
@@ -190,8 +190,8 @@ class Store(_StoreBase):
         Raises:
             StoreRefused: The key is empty or too long.
         """
-        was: bool = self._run_steps(lambda wake: self._operations.delete(wake, key))
-        return was
+        existed: bool = self._run_steps(lambda wake: self._operations.delete(wake, key))
+        return existed
 
     def list(self, prefix: str = "") -> list[str]:
         """List keys. The keys are read in pages of 1,000, so a longer list is not a consistent snapshot.
@@ -265,39 +265,44 @@ class _WatchBase(Generic[Value]):
     """The logic that `Watch` and `AsyncWatch` share."""
 
     def __init__(
-        self, operations: Operations, run_steps: Perform, prefix: str, after: Version | None, timeout: float | None
+        self,
+        operations: StoreOperations,
+        run_steps: RunSteps,
+        prefix: str,
+        after: Version | None,
+        timeout: float | None,
     ) -> None:
         self._operations = operations
         self._run_steps = run_steps
         self._prefix = prefix
         self._timeout = check_seconds("timeout", timeout)
-        self._ready: list[Change] = []
+        self._pending: list[Change] = []
         self._version = after
-        self._handed = after
+        self._reported_version = after
 
     @property
     def version(self) -> Version | None:
         """The version up to which all changes have been reported. Pass it to `watch(after=...)` to resume."""
-        return self._handed if self._ready else self._version
+        return self._reported_version if self._pending else self._version
 
     def _next(self, wake: Wake) -> Steps[Change]:
         """Wait for the next change."""
-        begin: int | None = None
-        while not self._ready:
+        started_ns: int | None = None
+        while not self._pending:
             if self._version is None:
-                self._version = self._handed = yield from self._operations.now(wake)
+                self._version = self._reported_version = yield from self._operations.now(wake)
             engine = yield from self._operations.core.connect(wake)
             now = engine.host.now()
-            begin = now if begin is None else begin
-            if self._timeout is not None and now - begin >= self._timeout * 1e9:
+            started_ns = now if started_ns is None else started_ns
+            if self._timeout is not None and now - started_ns >= self._timeout * 1e9:
                 raise WaitTimeout(
                     f"no change under {self._prefix!r:.200} in the store of {self._operations.server!r} within "
                     f"{self._timeout:g} s"
                 )
-            self._handed = self._version
-            self._ready, self._version = yield from self._operations.changes(wake, self._prefix, self._version)
-        change = self._ready.pop(0)
-        self._handed = change.version
+            self._reported_version = self._version
+            self._pending, self._version = yield from self._operations.changes(wake, self._prefix, self._version)
+        change = self._pending.pop(0)
+        self._reported_version = change.version
         return change
 
 

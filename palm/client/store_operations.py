@@ -35,7 +35,7 @@ RETRY_INTERVAL_S = 0.05
 that it is unavailable.
 """
 
-DIAGNOSIS_S = 2.5
+DIAGNOSIS_TIMEOUT_S = 2.5
 """The part of a write's timeout that is reserved for asking the store why the write was not answered. An unavailable
 store takes 2 s to reply with the reason.
 """
@@ -60,11 +60,11 @@ class Change(NamedTuple):
     version: Version
 
 
-AttachOrigin = Callable[["Operations", Wake, Request], Steps[Request]]
+AttachOrigin = Callable[["StoreOperations", Wake, Request], Steps[Request]]
 """A function that adds the identity of the message being processed to a store request made by a server function."""
 
 
-class Operations:
+class StoreOperations:
     """Implements every store operation as a generator, on the whole store or on the keys of one session."""
 
     def __init__(
@@ -80,7 +80,7 @@ class Operations:
         self._route: str = f"{server}.{FUNCTION}"
 
     def get(self, wake: Wake, key: str) -> Steps[bytes | None]:
-        reply = yield from self._request(wake, Request(Op.GET, self._key(key)))
+        reply = yield from self._request(wake, Request(Op.GET, self._full_key(key)))
         return None if reply.code == Code.MISSING else reply.value
 
     def set(self, wake: Wake, value: bytes, key: str | None, ttl: float | None) -> Steps[str]:
@@ -89,23 +89,29 @@ class Operations:
                 f"the store of {self.server!r} got the key {value!r:.200} as its value: set takes the value first; "
                 "use put(key, value)"
             )
-        made = key is None
-        full = self.prefix if key is None else self._key(key)
-        reply = yield from self._request(wake, Request(Op.SET, full, self._bytes(value, key), made, ttl=self._ttl(ttl)))
+        generates_key = key is None
+        full_key = self.prefix if key is None else self._full_key(key)
+        reply = yield from self._request(
+            wake, Request(Op.SET, full_key, self._check_bytes(value, key), generates_key, ttl=self._ttl(ttl))
+        )
         return reply.key[len(self.prefix) :]
 
     def append(self, wake: Wake, value: bytes, key: str) -> Steps[int]:
         reply = yield from self._request(
-            wake, Request(Op.APPEND, self._key(key), self._bytes(value, key), ttl=self._ttl())
+            wake, Request(Op.APPEND, self._full_key(key), self._check_bytes(value, key), ttl=self._ttl())
         )
         return reply.size
 
     def compare_and_set(
         self, wake: Wake, key: str, expected: bytes | None, value: bytes, ttl: float | None
     ) -> Steps[bool]:
-        expected = None if expected is None else self._bytes(expected, key)
+        expected = None if expected is None else self._check_bytes(expected, key)
         request = Request(
-            Op.COMPARE_AND_SET, self._key(key), self._bytes(value, key), expected=expected, ttl=self._ttl(ttl)
+            Op.COMPARE_AND_SET,
+            self._full_key(key),
+            self._check_bytes(value, key),
+            expected=expected,
+            ttl=self._ttl(ttl),
         )
         reply = yield from self._request(wake, request)
         return bool(reply.size)
@@ -116,12 +122,12 @@ class Operations:
         if int(amount) not in COUNTER_RANGE:
             raise StoreRefused(f"the amount to add to {key!r:.200} is not a signed 64-bit integer")
         reply = yield from self._request(
-            wake, Request(Op.INCREMENT, self._key(key), b"%d" % amount, ttl=self._ttl(ttl))
+            wake, Request(Op.INCREMENT, self._full_key(key), b"%d" % amount, ttl=self._ttl(ttl))
         )
         return int(reply.value)
 
     def delete(self, wake: Wake, key: str) -> Steps[bool]:
-        reply = yield from self._request(wake, Request(Op.DELETE, self._key(key), ttl=self._ttl()))
+        reply = yield from self._request(wake, Request(Op.DELETE, self._full_key(key), ttl=self._ttl()))
         return reply.code == Code.OK
 
     def drop(self, wake: Wake) -> Steps[int]:
@@ -129,10 +135,10 @@ class Operations:
         return reply.size
 
     def keys(self, wake: Wake, prefix: str) -> Steps[list[str]]:
-        full = self.prefix + self._text(prefix, "prefix")
+        full_key = self.prefix + self._check_text(prefix, "prefix")
         keys: list[str] = []
         while True:
-            reply = yield from self._request(wake, Request(Op.LIST, full, start=keys[-1] if keys else ""))
+            reply = yield from self._request(wake, Request(Op.LIST, full_key, start=keys[-1] if keys else ""))
             keys += reply.keys
             if not reply.more or not reply.keys:
                 return [key[len(self.prefix) :] for key in keys]
@@ -145,8 +151,8 @@ class Operations:
         """Return the changes after a version, and the version to resume from. The changes are empty if nothing has been
         written.
         """
-        full = self.prefix + self._text(prefix, "prefix")
-        reply = yield from self._request(wake, Request(Op.WATCH, full, after=after.number, epoch=after.epoch))
+        full_key = self.prefix + self._check_text(prefix, "prefix")
+        reply = yield from self._request(wake, Request(Op.WATCH, full_key, after=after.number, epoch=after.epoch))
         changes = [self._change(change, reply.epoch) for change in reply.changes]
         return changes, Version(reply.epoch, reply.version)
 
@@ -158,21 +164,23 @@ class Operations:
         ttl = self.session_ttl._replace(key_ms=ttl_ms(key_s))
         return ttl if ttl.key_ms or ttl.session_ms else None
 
-    def _key(self, key: str) -> str:
-        if not self._text(key, "key"):
+    def _full_key(self, key: str) -> str:
+        if not self._check_text(key, "key"):
             raise StoreRefused(
                 f"a key of the store of {self.server!r} must be 1 to 512 bytes of text, but this one is empty"
             )
         return self.prefix + key
 
-    def _text(self, text: object, what: str) -> str:
+    def _check_text(self, text: object, argument_name: str) -> str:
         if not isinstance(text, str):
             hint = ": decode it, e.g. key.decode()" if isinstance(text, bytes) else ", e.g. str(key)"
-            kind = type(text).__name__
-            raise TypeError(f"a {what} of the store of {self.server!r} is {kind}, but text (str) is needed{hint}")
+            type_name = type(text).__name__
+            raise TypeError(
+                f"a {argument_name} of the store of {self.server!r} is {type_name}, but text (str) is needed{hint}"
+            )
         return text
 
-    def _bytes(self, value: object, key: str | None) -> bytes:
+    def _check_bytes(self, value: object, key: str | None) -> bytes:
         if not isinstance(value, bytes):
             hint = ": encode it, e.g. text.encode()" if isinstance(value, str) else ""
             raise TypeError(
@@ -183,31 +191,31 @@ class Operations:
 
     def _request(self, wake: Wake, request: Request) -> Steps[Reply]:
         """Send a request, and retry until the timeout for as long as the store is unavailable."""
-        wrong = denial_reason(request)
-        if wrong:
-            raise StoreRefused(f"store of {self.server!r}: {wrong}")
+        problem = denial_reason(request)
+        if problem:
+            raise StoreRefused(f"store of {self.server!r}: {problem}")
         if self.attach is not None and request.op != Op.WATCH:
             request = yield from self.attach(self, wake, request)
-        limit_s = self.timeout or self.core.timeout or CALL_TIMEOUT_S
+        timeout_s = self.timeout or self.core.timeout or CALL_TIMEOUT_S
         payload = write_request(request)
         engine = yield from self.core.connect(wake)
-        begin = engine.host.now()
-        waits_for = ""
-        writes = request.op in WRITES
+        started_ns = engine.host.now()
+        unavailable_reason = ""
+        is_write = request.op in WRITES
         while True:
-            left_s = limit_s - (engine.host.now() - begin) / 1e9
-            if left_s <= 0:
-                raise StoreUnavailable(f"{waits_for} (waited {limit_s:g} s)")
+            remaining_s = timeout_s - (engine.host.now() - started_ns) / 1e9
+            if remaining_s <= 0:
+                raise StoreUnavailable(f"{unavailable_reason} (waited {timeout_s:g} s)")
             try:
                 # Reserve part of a write's timeout for asking why it was not answered.
-                call_s = max(0.75 * left_s, left_s - DIAGNOSIS_S) if writes else left_s
-                raw = yield from self.core.call(wake, self._route, payload, call_s)
+                call_s = max(0.75 * remaining_s, remaining_s - DIAGNOSIS_TIMEOUT_S) if is_write else remaining_s
+                encoded_reply = yield from self.core.call(wake, self._route, payload, call_s)
             except WaitTimeout as error:
-                why = (yield from self._diagnose(wake, left_s - call_s)) if writes else waits_for
-                if why:
-                    raise StoreUnavailable(f"{why} (waited {limit_s:g} s)") from error
+                reason = (yield from self._diagnose(wake, remaining_s - call_s)) if is_write else unavailable_reason
+                if reason:
+                    raise StoreUnavailable(f"{reason} (waited {timeout_s:g} s)") from error
                 raise
-            reply = read_reply(raw)
+            reply = read_reply(encoded_reply)
             if reply.code == Code.REFUSED:
                 raise StoreRefused(reply.text)
             if reply.code == Code.GAP:
@@ -216,14 +224,14 @@ class Operations:
                 raise StoreRefused(old_release_reason(request, f"the leader of {self.server!r}"))
             if reply.code != Code.WAITING:
                 return reply
-            waits_for = reply.text
-            yield min(RETRY_INTERVAL_S, max(0.001, left_s))
+            unavailable_reason = reply.text
+            yield min(RETRY_INTERVAL_S, max(0.001, remaining_s))
 
-    def _diagnose(self, wake: Wake, left_s: float) -> Steps[str]:
+    def _diagnose(self, wake: Wake, remaining_s: float) -> Steps[str]:
         """Ask the store why a write timed out. Returns "" if it gives no reason."""
-        ask = write_request(Request(Op.WATCH))
+        probe = write_request(Request(Op.WATCH))
         try:
-            reply = read_reply((yield from self.core.call(wake, self._route, ask, left_s)))
+            reply = read_reply((yield from self.core.call(wake, self._route, probe, remaining_s)))
         except PalmError:
             return ""
         return f"{reply.text}; the write may still take effect" if reply.code == Code.WAITING else ""

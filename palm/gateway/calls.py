@@ -16,7 +16,7 @@ from aiohttp import web
 from palm.client.aresults import AsyncResults
 from palm.client.jobs import runner_of
 from palm.client.json_results import as_json
-from palm.client.payloads import Values
+from palm.client.payloads import ResultDecoder
 from palm.errors import MessageFailed, PalmError
 from palm.gateway import request_params
 from palm.gateway.body import read_payload
@@ -73,7 +73,7 @@ class CallRoutes:
                     headers=headers,
                 )
                 if not is_text:
-                    runner_of(job).values = NumberedResults(bytes)
+                    runner_of(job).decoder = NumberedResults(bytes)
                 with self._drain.interruptible():
                     runner_of(job).window_bytes = await reservation.reserve_window()
                     await upload.start()
@@ -123,10 +123,10 @@ class CallRoutes:
             return stream.response
 
 
-class NumberedResults(Values):
+class NumberedResults(ResultDecoder):
     """Makes a job yield `(index, result)`, where `index` is the position of the message in the job."""
 
-    def outcome(self, sequence: int, result: bytes, where: object) -> tuple[Any, bool]:
+    def try_decode(self, sequence: int, result: bytes, stage: object) -> tuple[Any, bool]:
         return (sequence, result), True
 
 

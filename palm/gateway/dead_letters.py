@@ -9,7 +9,7 @@ from typing import Any
 from aiohttp import web
 
 from palm.client.aclient import AsyncClient
-from palm.client.dead_letters import DeadLetterStore, Kept
+from palm.client.dead_letters import DeadLetterStore, StoredDeadLetter
 from palm.core.route import parse_route
 from palm.errors import DeadLettered
 from palm.gateway import request_params
@@ -54,12 +54,12 @@ class DeadLetterRoutes:
         await asyncio.to_thread(self._store.remove, [stored.id])
         return web.json_response({"results": count, "first": _preview(first)})
 
-    async def _load(self, request: web.Request) -> Kept:
+    async def _load(self, request: web.Request) -> StoredDeadLetter:
         [stored] = await asyncio.to_thread(self._store.get, [int(request.match_info["id"])])
         return stored
 
 
-def as_dict(stored: Kept) -> dict[str, Any]:
+def as_dict(stored: StoredDeadLetter) -> dict[str, Any]:
     """Return a dead letter as JSON, without its payload."""
     return {
         "id": stored.id,

@@ -10,7 +10,7 @@ from typing import Any, Sequence
 
 from aiohttp import web
 
-from palm.client.dead_letters import DeadLetterStore, Kept
+from palm.client.dead_letters import DeadLetterStore, StoredDeadLetter
 from palm.errors import JournalError, PalmError
 from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers
@@ -41,7 +41,7 @@ class DashboardEvents:
         self._observation: Observation | None = None
         self._snapshot = b""
         self._letters_version: object = None
-        self._letters: list[Kept] = []
+        self._letters: list[StoredDeadLetter] = []
 
     async def stream(self, request: web.Request) -> web.StreamResponse:
         """`GET /events`: send a snapshot every second or two, until the page is closed."""
@@ -78,11 +78,14 @@ class DashboardEvents:
         """
         with suppress(JournalError):  # the dashboard already reports journal errors
             if (version := self._store.version()) != self._letters_version:
-                self._letters, self._letters_version = self._store.headings(), version
+                self._letters, self._letters_version = self._store.all_without_payloads(), version
 
 
 def snapshot(
-    observation: Observation, totals: ClusterTotals, letters: Sequence[Kept] = (), journal: JournalView = JournalView()
+    observation: Observation,
+    totals: ClusterTotals,
+    letters: Sequence[StoredDeadLetter] = (),
+    journal: JournalView = JournalView(),
 ) -> dict[str, Any]:
     """Return everything that the dashboard shows, as JSON values. Pass `observation` to `totals.record` first."""
     jobs, backlog = observation.jobs(), observation.backlog()

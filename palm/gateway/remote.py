@@ -280,7 +280,7 @@ class RemoteJob(JobRunner):
         self._popped += len(indexes)
         return indexes, values
 
-    def report_taken(self) -> None:
+    def report_consumed(self) -> None:
         """Do nothing, because results count as in flight until the remote client acknowledges them."""
 
     def _send_demand(self, count: int, until_bytes: int) -> None:

@@ -151,7 +151,7 @@ class RpcServer:
                     session=begin.session,
                     headers=begin.headers,
                 )
-                runner_of(job).values = NumberedResults(bytes)
+                runner_of(job).decoder = NumberedResults(bytes)
                 runner_of(job).window_bytes = window_bytes
                 async with aclosing(self._client.submit(job, timeout=begin.timeout_s)) as results:
                     async for result in results:

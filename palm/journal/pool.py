@@ -19,7 +19,7 @@ MAX_CONNECTIONS = 8
 PostgreSQL allows only 100 connections in total by default.
 """
 
-TURN_TIMEOUT_S = 30.0
+ACQUIRE_TIMEOUT_S = 30.0
 
 
 class Connection(Transaction, Protocol):
@@ -50,7 +50,7 @@ class PooledJournal:
         self._is_migrated = False
         self._idle: dict[int, list[Connection]] = {}
         """The idle connections by process id. A forked child must neither use nor close those of its parent."""
-        self._turns: dict[tuple[int, bool], threading.Semaphore] = {}
+        self._semaphores: dict[tuple[int, bool], threading.Semaphore] = {}
         """Semaphores that limit concurrent transactions, keyed by process id and by whether the transaction needs
         SQLite's write lock. Writers queue here because SQLite itself would make them poll for the lock.
         """
@@ -63,18 +63,18 @@ class PooledJournal:
     @contextmanager
     def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
         key = os.getpid(), self.dialect == "sqlite" and not read_only
-        turn = self._turns.get(key) or self._turns.setdefault(
+        semaphore = self._semaphores.get(key) or self._semaphores.setdefault(
             key, threading.Semaphore(1 if key[1] else MAX_CONNECTIONS)
         )
-        if not turn.acquire(timeout=TURN_TIMEOUT_S):
-            raise JournalError(f"the journal {self.url} has been busy for {TURN_TIMEOUT_S:g} s", "unavailable")
+        if not semaphore.acquire(timeout=ACQUIRE_TIMEOUT_S):
+            raise JournalError(f"the journal {self.url} has been busy for {ACQUIRE_TIMEOUT_S:g} s", "unavailable")
         try:
             if not self._is_migrated:
                 self._migrate()
             with self._transaction(read_only) as tx:
                 yield tx
         finally:
-            turn.release()
+            semaphore.release()
 
     def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
         channels = self._subscriptions.setdefault(os.getpid(), {})

@@ -43,7 +43,7 @@ class PostgresDatabase:
     dialect: Dialect = "postgresql"
 
     def __init__(self, url: str) -> None:
-        self.url = _PASSWORD.sub(lambda found: f"{found[2]}=***" if found[2] else found[1], url)
+        self.url = _PASSWORD.sub(lambda match: f"{match[2]}=***" if match[2] else match[1], url)
         try:
             self._parameters: dict[str, Any] = DEFAULTS | conninfo_to_dict(url)
         except psycopg.Error:
@@ -54,7 +54,7 @@ class PostgresDatabase:
         try:
             return PostgresConnection(psycopg.connect(**self._parameters, autocommit=True), self.url)
         except psycopg.Error as error:
-            raise _translated(error, self.url) from error
+            raise _journal_error(error, self.url) from error
 
     def listen(self, channel: str) -> PostgresConnection:
         connection = self.connect()
@@ -82,14 +82,14 @@ class PostgresConnection:
                     cursor.execute(sql)
                 return cursor.fetchall() if cursor.description else []
         except _FAILURES as error:
-            raise _translated(error, self._url) from error
+            raise _journal_error(error, self._url) from error
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         try:
             with self._raw.cursor() as cursor:
                 cursor.executemany(_with_percent_placeholders(sql), rows)
         except _FAILURES as error:
-            raise _translated(error, self._url) from error
+            raise _journal_error(error, self._url) from error
 
     def notify(self, channel: str, text: str = "") -> None:
         self.execute("SELECT pg_notify(?, ?)", [channel_id(channel), text])
@@ -101,7 +101,7 @@ class PostgresConnection:
         try:
             return [notification.payload for notification in self._raw.notifies(timeout=0)]
         except _FAILURES as error:
-            raise _translated(error, self._url) from error
+            raise _journal_error(error, self._url) from error
 
     def begin(self, read_only: bool) -> None:
         self.execute(_BEGIN_READ_ONLY if read_only else _BEGIN)
@@ -123,7 +123,7 @@ def _with_percent_placeholders(sql: str) -> str:
     return _TOKEN.sub(lambda token: "%s" if token[0] == "?" else token[0], sql.replace("%", "%%"))
 
 
-def _translated(error: Exception, url: str) -> JournalError:
+def _journal_error(error: Exception, url: str) -> JournalError:
     text, state = " ".join(str(error).split()), getattr(error, "sqlstate", None) or ""
     if state == "53100":
         return JournalError(f"the journal {url} cannot be written: the disk is full ({text})", "full")

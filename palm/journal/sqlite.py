@@ -86,13 +86,13 @@ class SqliteConnection:
         try:
             return self._raw.execute(sql, parameters).fetchall()
         except _FAILURES as error:
-            raise self._translated(error) from error
+            raise self._journal_error(error) from error
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         try:
             self._raw.executemany(sql, rows)
         except _FAILURES as error:
-            raise self._translated(error) from error
+            raise self._journal_error(error) from error
 
     def notify(self, channel: str, text: str = "") -> None:
         self._notifications[channel, text] = None
@@ -125,7 +125,7 @@ class SqliteConnection:
     def close(self) -> None:
         self._raw.close()
 
-    def _translated(self, error: Exception) -> JournalError:
+    def _journal_error(self, error: Exception) -> JournalError:
         journal = f"the journal {self._url}"
         match getattr(error, "sqlite_errorcode", 0) & 0xFF:
             case sqlite3.SQLITE_FULL:

@@ -11,7 +11,7 @@ from typing import Callable, Protocol
 
 from palm.errors import JournalError
 
-RECONNECT_S = 1.0
+RECONNECT_DELAY_S = 1.0
 
 
 class Listener(Protocol):
@@ -40,31 +40,31 @@ class Subscriptions:
     def __init__(self, listen: Callable[[], Listener]) -> None:
         self._listen = listen
         self._callbacks: dict[object, Callable[[str], None]] = {}
-        self._stop_fd = self._stopper_fd = -1
+        self._stop_read_fd = self._stop_write_fd = -1
         self._is_started = threading.Lock()
 
     def add(self, callback: Callable[[str], None]) -> Callable[[], object]:
         key = object()
         self._callbacks[key] = callback
         if self._is_started.acquire(blocking=False):
-            self._stop_fd, self._stopper_fd = os.pipe()
+            self._stop_read_fd, self._stop_write_fd = os.pipe()
             threading.Thread(target=self._run, name="palm-journal-listener", daemon=True).start()
         return partial(self._callbacks.pop, key, None)
 
     def close(self) -> None:
-        if self._stopper_fd >= 0:
-            os.write(self._stopper_fd, b"x")
+        if self._stop_write_fd >= 0:
+            os.write(self._stop_write_fd, b"x")
 
     def _run(self) -> None:
         with selectors.DefaultSelector() as selector:
-            selector.register(self._stop_fd, selectors.EVENT_READ)
+            selector.register(self._stop_read_fd, selectors.EVENT_READ)
             while not selector.select(0):
                 try:
                     self._relay(self._listen(), selector)
                 except JournalError:  # safe to ignore: subscribers also poll the journal, and see the error then
-                    selector.select(RECONNECT_S)
-        os.close(self._stop_fd)
-        os.close(self._stopper_fd)
+                    selector.select(RECONNECT_DELAY_S)
+        os.close(self._stop_read_fd)
+        os.close(self._stop_write_fd)
 
     def _relay(self, listener: Listener, selector: selectors.BaseSelector) -> None:
         fd = listener.fileno()
@@ -75,7 +75,7 @@ class Subscriptions:
                 for text in dict.fromkeys(texts):
                     for callback in list(self._callbacks.values()):
                         callback(text)
-                if any(key.fd == self._stop_fd for key, _ in selector.select()):
+                if any(key.fd == self._stop_read_fd for key, _ in selector.select()):
                     return
                 texts = listener.receive()
         finally:

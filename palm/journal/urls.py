@@ -13,7 +13,7 @@ from palm.journal.sqlite import SqliteDatabase
 from palm.ports.journal import Journal
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?://(.*)", re.DOTALL)
-_FORMS = "use sqlite:///relative/path.db, sqlite:////absolute/path.db or postgresql://user@host/database"
+_URL_ADVICE = "use sqlite:///relative/path.db, sqlite:////absolute/path.db or postgresql://user@host/database"
 
 
 def open_journal(url: str = "", migrations: Sequence[Migration] = MIGRATIONS) -> Journal:
@@ -35,10 +35,10 @@ def database_at(url: str) -> Database:
     scheme, rest = (parts[1].lower(), parts[2]) if parts else ("sqlite", f"/{url}")
     if scheme == "sqlite":
         if not rest.startswith("/") or rest[1:] in ("", ":memory:") or rest.startswith("/sqlite:"):
-            raise BadRequest(f"the journal {url!r} does not name a file: {_FORMS}")
+            raise BadRequest(f"the journal {url!r} does not name a file: {_URL_ADVICE}")
         return SqliteDatabase(rest[1:])
     if scheme not in ("postgresql", "postgres"):
-        raise BadRequest(f"a journal cannot be a {scheme}:// URL: {_FORMS}")
+        raise BadRequest(f"a journal cannot be a {scheme}:// URL: {_URL_ADVICE}")
     try:
         from palm.journal.postgres import PostgresDatabase
     except ImportError as error:

@@ -14,7 +14,7 @@ from palm.client.client import Client
 from palm.client.client_core import ClientCore
 from palm.client.middleware import Headers
 from palm.client.steps import Steps, Wake
-from palm.client.store import AsyncStore, Operations, Store
+from palm.client.store import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
@@ -117,10 +117,10 @@ def astore(server: object) -> AsyncStore:
     return AsyncStore(_store_operations(server), nested(server).aclient.run_steps)
 
 
-def _store_operations(server: object) -> Operations:
+def _store_operations(server: object) -> StoreOperations:
     clients = nested(server)
     attach = partial(clients.origins.attach, server)
-    return Operations(clients.core, context_of(server).server, "", _time_left(), attach)
+    return StoreOperations(clients.core, context_of(server).server, "", _time_left(), attach)
 
 
 def _time_left() -> float | None:

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from hashlib import blake2b
 
 from palm.client.steps import Steps, Wake
-from palm.client.store import Operations
+from palm.client.store import StoreOperations
 from palm.core.delivery.parts import path_of
 from palm.core.store.key_value import MAX_CALLERS
 from palm.core.store_data.protocol import WRITES, Op, Origin, Request
@@ -24,7 +24,7 @@ class Origins:
         self._tokens: OrderedDict[str, int] = OrderedDict()
         """The fencing token for each job. This cache holds at most as many jobs as the store itself tracks."""
 
-    def attach(self, server: object, operations: Operations, wake: Wake, request: Request) -> Steps[Request]:
+    def attach(self, server: object, operations: StoreOperations, wake: Wake, request: Request) -> Steps[Request]:
         """Return `request`, tagged with the identity of the message being processed if the store needs it.
 
         The store needs the identity to reject a stale write (fencing) or to deduplicate an increment.

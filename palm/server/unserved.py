@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from palm.client.client_core import ClientCore
 from palm.client.steps import Steps, Wake
-from palm.client.store import RETRY_INTERVAL_S, AsyncStore, Operations, Store
+from palm.client.store import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.core.store.key_value import StoreContent
@@ -48,10 +48,10 @@ def astore(server: object) -> AsyncStore:
     return AsyncStore(_operations(server), _run_steps_async)
 
 
-def _operations(server: object) -> Operations:
+def _operations(server: object) -> StoreOperations:
     if MEMORY_STORE not in vars(server):
         vars(server).setdefault(MEMORY_STORE, _MemoryCore())
-    return Operations(cast(ClientCore, vars(server)[MEMORY_STORE]), "test", "", None)  # duck-typed ClientCore
+    return StoreOperations(cast(ClientCore, vars(server)[MEMORY_STORE]), "test", "", None)  # duck-typed ClientCore
 
 
 class _MemoryCore:

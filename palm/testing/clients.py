@@ -20,7 +20,7 @@ from palm.client.client import Client
 from palm.client.connection import ClientConnection
 from palm.client.durable.run import AsyncRun, Run
 from palm.client.jobs import Job, runner_of
-from palm.client.remote import with_names
+from palm.client.remote import route_with_names
 from palm.client.steps import Steps, Value, Wake
 from palm.core.message import JobId
 from palm.core.route import RouteText
@@ -160,11 +160,11 @@ class RecordedClient(Client):
 
     def job(self, payloads: Iterable[Any], route: Any, **options: Any) -> Job:
         job = super().job(payloads, route, **options)
-        self.process.record_source(job, with_names(route), options)
+        self.process.record_source(job, route_with_names(route), options)
         return job
 
     def call(self, route: Any, payload: Any, **options: Any) -> Any:
-        self.process.sim.recording.record_call(with_names(route), payload, options)
+        self.process.sim.recording.record_call(route_with_names(route), payload, options)
         try:
             return super().call(route, payload, **options)
         except PalmError:
@@ -183,11 +183,11 @@ class RecordedAsyncClient(AsyncClient):
 
     def job(self, payloads: Iterable[Any] | AsyncIterable[Any], route: Any, **options: Any) -> AsyncJob[Any]:
         job = super().job(payloads, route, **options)
-        self.process.record_source(job, with_names(route), options)
+        self.process.record_source(job, route_with_names(route), options)
         return job
 
     async def call(self, route: Any, payload: Any, **options: Any) -> Any:
-        self.process.sim.recording.record_call(with_names(route), payload, options)
+        self.process.sim.recording.record_call(route_with_names(route), payload, options)
         result = await self.process.unless_killed(super().call(route, payload, **options))
         while not self.process.sim.is_settled():
             await asyncio.sleep(SETTLE_POLL_S)

@@ -41,7 +41,7 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     with pytest.MonkeyPatch.context() as patch, cluster() as made:
         # a private folder, without other tests' dead letters
         patch.setenv("PALM_DLQ", str(tmp_path_factory.mktemp("letters")))
-        DeadLetterStore(os.environ["PALM_DLQ"], "palm").keep("client", 1, [letter])
+        DeadLetterStore(os.environ["PALM_DLQ"], "palm").save("client", 1, [letter])
         made.serve()
         yield gateway(made)
 
@@ -112,7 +112,7 @@ def test_dead_letters_are_replayed_and_purged(opened: Open, served: Served) -> N
     """Delivered and purged letters are removed. One that fails again stays."""
     store = DeadLetterStore(os.environ["PALM_DLQ"], "palm")
     routes = ("letters.shout", "letters.odd", "letters.echo")
-    store.keep("client", 1, [DeadLetter(0, b"harbour", [route], "") for route in routes])
+    store.save("client", 1, [DeadLetter(0, b"harbour", [route], "") for route in routes])
     shown = opened(served.url)
     shown.on("dialog", lambda dialog: dialog.accept())
     for route, button, said in (
@@ -124,7 +124,7 @@ def test_dead_letters_are_replayed_and_purged(opened: Open, served: Served) -> N
         letter.locator("summary").click(timeout=20_000)
         letter.get_by_role("button", name=button).click()
         expect(shown.locator("#notice")).to_contain_text(said, timeout=20_000)
-    assert [one.letter.route for one in store.headings()] == [["letters.die"], ["letters.odd"]]
+    assert [one.letter.route for one in store.all_without_payloads()] == [["letters.die"], ["letters.odd"]]
     expect(shown.locator("#dead-letters details")).to_have_count(2, timeout=20_000)
 
 

@@ -87,7 +87,7 @@ def test_replay_keeps_letters_that_fail_again(sick: Cluster, folder: str) -> Non
     """Delivered letters are removed, and the exit code reports the failures."""
     letters = DeadLetterStore(folder, "palm")
     kept = [DeadLetter(n, payload, "sick.measure", "died") for n, payload in enumerate([b"good", b"bad"])]
-    letters.keep("a-client", 1, kept)
+    letters.save("a-client", 1, kept)
     assert len(letters.all()) == 2
     done = dlq(sick, "replay", "--all", "--json", "--dlq", folder)
     said = json.loads(done.stdout)
@@ -100,7 +100,7 @@ def test_replay_keeps_letters_that_fail_again(sick: Cluster, folder: str) -> Non
 def test_purge_removes_the_named_letters(folder: str) -> None:
     """The command needs ids or `--all`, and says so if both are missing."""
     letters = DeadLetterStore(folder, "palm")
-    letters.keep("a-client", 1, [DeadLetter(n, b"x", ["a.f", "b.g"], "died") for n in range(3)])
+    letters.save("a-client", 1, [DeadLetter(n, b"x", ["a.f", "b.g"], "died") for n in range(3)])
     assert palm("dlq", "purge", "--dlq", folder).returncode == 1
     assert json.loads(palm("dlq", "purge", "2", "--json", "--dlq", folder).stdout) == {"removed": 1}
     assert b"a.f -> b.g  died" in palm("dlq", "ls", "--dlq", folder).stdout

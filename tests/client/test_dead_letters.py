@@ -21,7 +21,7 @@ def letter(sequence: int, payload: bytes = b"x") -> DeadLetter:
 
 def test_letters_round_trip(tmp_path: Path) -> None:
     """Another store on the same file reads them, oldest first. Only the owner can read the file."""
-    DeadLetterStore(str(tmp_path / "new"), "palm").keep("me", 3, [letter(5, bytes(range(256))), letter(7)])
+    DeadLetterStore(str(tmp_path / "new"), "palm").save("me", 3, [letter(5, bytes(range(256))), letter(7)])
     store = DeadLetterStore(str(tmp_path / "new"), "palm")
     first, second = store.all()
     assert first.letter == letter(5, bytes(range(256))) and second.letter == letter(7)
@@ -32,10 +32,10 @@ def test_letters_round_trip(tmp_path: Path) -> None:
 def test_removed_ids_are_not_reused(tmp_path: Path) -> None:
     """A replay must remove only the letters that it read, and not newer ones."""
     store = DeadLetterStore(str(tmp_path), "palm")
-    store.keep("me", 1, [letter(0)])
+    store.save("me", 1, [letter(0)])
     [old] = store.all()
     assert store.remove([old.id, 99]) == 1 and store.all() == []
-    store.keep("me", 1, [letter(1)])
+    store.save("me", 1, [letter(1)])
     assert store.all()[0].id > old.id
     with pytest.raises(BadRequest, match=f"no dead letter {old.id} in namespace 'palm'"):
         store.get([old.id])
@@ -43,19 +43,19 @@ def test_removed_ids_are_not_reused(tmp_path: Path) -> None:
 
 def test_oldest_letters_are_evicted(tmp_path: Path) -> None:
     """Both the number of letters and their total size are limited."""
-    few = DeadLetterStore(str(tmp_path / "few"), "palm", most=3)
-    few.keep("me", 1, [letter(n) for n in range(10)])
+    few = DeadLetterStore(str(tmp_path / "few"), "palm", max_letters=3)
+    few.save("me", 1, [letter(n) for n in range(10)])
     assert [one.letter.sequence for one in few.all()] == [7, 8, 9]
-    small = DeadLetterStore(str(tmp_path / "small"), "palm", most_bytes=250)
+    small = DeadLetterStore(str(tmp_path / "small"), "palm", max_bytes=250)
     for n in range(4):
-        small.keep("me", 1, [letter(n, bytes(100))])
+        small.save("me", 1, [letter(n, bytes(100))])
     assert [one.letter.sequence for one in small.all()] == [2, 3]
 
 
 def test_namespaces_do_not_see_each_other(tmp_path: Path) -> None:
     """Several clusters share one file."""
     one, two = DeadLetterStore(str(tmp_path), "one"), DeadLetterStore(str(tmp_path), "two")
-    one.keep("me", 1, [letter(0)])
+    one.save("me", 1, [letter(0)])
     assert two.all() == [] and two.remove([one.all()[0].id]) == 0 and len(one.all()) == 1
 
 
@@ -64,7 +64,7 @@ def test_a_store_that_cannot_be_written_is_a_warning(tmp_path: Path, caplog: pyt
     (tmp_path / "file").write_text("in the way")
     with caplog.at_level(logging.WARNING, "palm.client"):
         store = DeadLetterStore(str(tmp_path / "file"), "palm")
-        store.keep("me", 1, [letter(0)])
+        store.save("me", 1, [letter(0)])
         assert store.all() == []
     assert "1 dead letters could not be saved in" in caplog.text
 
@@ -72,12 +72,12 @@ def test_a_store_that_cannot_be_written_is_a_warning(tmp_path: Path, caplog: pyt
 def test_only_readers_wait_for_the_disk(tmp_path: Path) -> None:
     """Letters are saved from the heartbeat thread, so saving must return while the file is locked."""
     store = DeadLetterStore(str(tmp_path), "palm")
-    store.keep("me", 1, [letter(0)])
+    store.save("me", 1, [letter(0)])
     assert len(store.all()) == 1
     with closing(sqlite3.connect(store.path)) as other:
         other.execute("BEGIN EXCLUSIVE")
-        store.keep("me", 1, [letter(1)])
-        store.keep("me", 1, [letter(2)])
+        store.save("me", 1, [letter(1)])
+        store.save("me", 1, [letter(2)])
         other.rollback()
     assert [one.letter.sequence for one in store.all()] == [0, 1, 2]
 
@@ -95,7 +95,7 @@ def test_an_empty_file_holds_no_letters(tmp_path: Path) -> None:
     store = DeadLetterStore(str(tmp_path), "palm")
     store.path.touch()
     assert (store.all(), store.remove([1])) == ([], 0)
-    store.keep("client", 1, [letter(1)])
+    store.save("client", 1, [letter(1)])
     assert [one.letter for one in store.all()] == [letter(1)]
 
 
@@ -114,8 +114,8 @@ def test_default_folder_follows_the_environment(monkeypatch: pytest.MonkeyPatch)
 def test_listing_skips_payloads_and_purging_shrinks_the_file(tmp_path: Path) -> None:
     """The listing still gives each payload's size."""
     letters = DeadLetterStore(str(tmp_path), "palm")
-    letters.keep("client", 1, [letter(number, bytes(1_000_000)) for number in range(8)])
-    headings = letters.headings()
+    letters.save("client", 1, [letter(number, bytes(1_000_000)) for number in range(8)])
+    headings = letters.all_without_payloads()
     assert [(one.payload_bytes, one.letter.payload) for one in headings] == [(1_000_000, b"")] * 8
     assert letters.remove([one.id for one in headings[1:]]) == 7
     assert letters.path.stat().st_size < 2_000_000

@@ -10,7 +10,7 @@ from tests.core.cast import FIRST
 
 def test_only_results_that_the_caller_took_count_as_taken() -> None:
     """Prefetched results do not count until they are consumed."""
-    buffer = ResultBuffer(FIRST, ordered=False, piece=4)
+    buffer = ResultBuffer(FIRST, ordered=False, report_interval=4)
     buffer.put((range(6), [b"%d" % one for one in range(6)], None))
     assert buffer.pop() == (0, b"0") and not buffer.ready
     buffer.prefetch()
@@ -24,7 +24,7 @@ def test_failures_and_ordered_results_are_never_prefetched() -> None:
     failure = Failure("HANDLER_RAISED", "ValueError", "no")
     one_failed: list[int] = [Status.OK, Status.FAILED]
     for ordered, statuses in ((False, one_failed), (True, None)):
-        buffer = ResultBuffer(FIRST, ordered=ordered, piece=4)
+        buffer = ResultBuffer(FIRST, ordered=ordered, report_interval=4)
         buffer.put((range(2), [b"0", b"1" if statuses is None else failure], statuses))
         assert buffer.pop() == (0, b"0")
         buffer.prefetch()
@@ -35,7 +35,7 @@ def test_failures_and_ordered_results_are_never_prefetched() -> None:
 
 def test_results_that_are_taken_together_count_once() -> None:
     """They can be mixed with results that are popped one at a time."""
-    buffer = ResultBuffer(FIRST, ordered=False, piece=6)
+    buffer = ResultBuffer(FIRST, ordered=False, report_interval=6)
     buffer.put((range(8), [b"12"] * 8, None))
     assert buffer.pop() == (0, b"12")
     assert buffer.pop_results(9, 5) == (range(1, 4), [b"12"] * 3, 6)

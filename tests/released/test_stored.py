@@ -80,7 +80,7 @@ def test_dead_letters_are_listed_and_can_be_added_to(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / FILE)) as file:
         file.executescript(LETTER)
     letters = DeadLetterStore(str(tmp_path), "palm")
-    letters.keep("client", 2, [DeadLetter(0, b"new", ["a.f"], "four died")])
+    letters.save("client", 2, [DeadLetter(0, b"new", ["a.f"], "four died")])
     old, new = letters.all()
     assert (old.id, old.client, old.job, old.at_s) == (7, "aee70df5a86bccb42536", 1, 1797556314.5)
     assert old.letter == DeadLetter(4, b"bad", ["poison.eat"], "three died")

@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm import LateEvent, RegisteredServer, Window, WindowedServer, WindowResult
-from palm.client.durable.streams.flow import MAX_BATCH, MIN_BATCH, BatchSize
+from palm.client.durable.streams.sender import MAX_BATCH, MIN_BATCH, BatchSize
 from palm.core.windows import WindowSpec
 from palm.errors import BadRequest, JobChanged
 from palm.testing import simulate

@@ -19,7 +19,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from palm.client.payloads import Values, encoded_payload
+from palm.client.payloads import ResultDecoder, encoded_payload
 from palm.wire.payloads import BadPayload, codec_of, encode_value, form_of
 
 
@@ -117,10 +117,10 @@ def as_argument(value: Any, hint: Any) -> Any:
 
 
 def as_result(value: Any, hint: Any, returns: Any) -> Any:
-    codec, values = codec_of(hint), Values(returns)
+    codec, values = codec_of(hint), ResultDecoder(returns)
     assert codec is not None
     values.given = form_of(hint)
-    return values.result(0, codec.encode(value), "stage")
+    return values.decode(0, codec.encode(value), "stage")
 
 
 @settings(max_examples=120, deadline=None)

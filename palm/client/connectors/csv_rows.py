@@ -45,7 +45,7 @@ class CsvRows:
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self._text = text
         self._row_lines: list[str] = []
-        self._again: deque[str] = deque()
+        self._lines_to_reparse: deque[str] = deque()
         """Lines that must be parsed again, because an unclosed quote made the parser treat them as part of one
         field.
         """
@@ -53,7 +53,9 @@ class CsvRows:
         if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
         deque(islice(text, skip_lines), maxlen=0)
-        self._delimiter = delimiter or max(_DELIMITERS, key=lambda one: _fit(_sample_rows(sample, one)))
+        self._delimiter = delimiter or max(
+            _DELIMITERS, key=lambda candidate: _delimiter_score(_sample_rows(sample, candidate))
+        )
         rows = _sample_rows(sample, self._delimiter)
         self._is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
         self._columns = list(columns) if columns else self._read_header(rows[1:])
@@ -72,17 +74,17 @@ class CsvRows:
             else:
                 record: dict[str, Any] = dict(zip(columns, row, strict=False))
                 try:
-                    for name, kind in self._types.items():
-                        record[name] = _converted(record[name], kind, name)
+                    for name, column_type in self._types.items():
+                        record[name] = _convert_cell(record[name], column_type, name)
                     yield encode(record)
                 except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
                     yield self._unreadable(str(error))
 
     def tell(self) -> Any:
-        return None if self._again else self._text.tell()
+        return None if self._lines_to_reparse else self._text.tell()
 
-    def seek(self, mark: Any) -> None:
-        self._text.seek(mark)
+    def seek(self, offset: Any) -> None:
+        self._text.seek(offset)
 
     def _read_header(self, rows: list[list[str]]) -> list[str]:
         header = next(self._rows(), [])
@@ -91,15 +93,17 @@ class CsvRows:
         if problem := self._text.encoding_problem("".join(header)):
             raise BadRequest(f"in its header, {problem}")
         names = _without_trailing_blanks([name.strip() for name in header])
-        where = f"line {self._text.number} ({self._delimiter.join(names)!r:.60})"
+        header_location = f"line {self._text.line_number} ({self._delimiter.join(names)!r:.60})"
         if _is_title(names, rows):
-            raise BadRequest(f"{where} does not name all the columns of the rows below it: {_HEADER_ADVICE}")
+            raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {_HEADER_ADVICE}")
         if names and all(re.fullmatch(r"-?\d+[.,]\d+|-?\d{1,3}", name) for name in names):
-            raise BadRequest(f"{where} has numbers instead of column names: {_HEADER_ADVICE}")
+            raise BadRequest(f"{header_location} has numbers instead of column names: {_HEADER_ADVICE}")
         names = [name or f"column_{number}" for number, name in enumerate(names, 1)]
         for name, count in Counter(names).items():
             if count > 1:
-                raise BadRequest(f"{where} has {count} columns called {name!r}: pass skip_lines=1 and columns=")
+                raise BadRequest(
+                    f"{header_location} has {count} columns called {name!r}: pass skip_lines=1 and columns="
+                )
         return names
 
     def _rows(self) -> Iterator[list[str] | Unreadable]:
@@ -115,13 +119,13 @@ class CsvRows:
                     self._row_lines.clear()
                 return
             except csv.Error as error:
-                self._again.extendleft(reversed(self._row_lines[1:]))
+                self._lines_to_reparse.extendleft(reversed(self._row_lines[1:]))
                 del self._row_lines[1:]
                 yield self._unreadable(f"a quoted field is not closed properly ({error})")
 
     def _lines(self) -> Iterator[str]:
-        while self._again:
-            self._row_lines.append(self._again.popleft())
+        while self._lines_to_reparse:
+            self._row_lines.append(self._lines_to_reparse.popleft())
             yield self._row_lines[-1]
         for line in self._text:
             self._row_lines.append(line)
@@ -130,23 +134,29 @@ class CsvRows:
             yield line
 
     def _unreadable(self, problem: str) -> Unreadable:
-        number = self._text.number - len(self._again) - len(self._row_lines) + 1
+        number = self._text.line_number - len(self._lines_to_reparse) - len(self._row_lines) + 1
         return self._text.unreadable(number, "".join(self._row_lines), problem)
 
 
-def _converted(cell: str, kind: Any, name: str) -> Any:
-    if kind is str:
+def _convert_cell(cell: str, column_type: Any, name: str) -> Any:
+    if column_type is str:
         return cell
     if not cell.strip():
         return None
     try:
         # Parse numbers with Python, because msgspec follows JSON and rejects "007", "+1" and ".5".
-        number = re.fullmatch(r"[-+]?\d+" if kind is int else r"[-+.\deE]+", cell.strip())
-        value = kind(cell) if number and kind in (int, float) else msgspec.convert(cell.strip(), kind, strict=False)
+        number = re.fullmatch(r"[-+]?\d+" if column_type is int else r"[-+.\deE]+", cell.strip())
+        value = (
+            column_type(cell)
+            if number and column_type in (int, float)
+            else msgspec.convert(cell.strip(), column_type, strict=False)
+        )
     except ValueError:
         value = None
     if value is None or isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(f"{cell!r:.60} in column {name!r} is not a valid {getattr(kind, '__name__', kind)}")
+        raise ValueError(
+            f"{cell!r:.60} in column {name!r} is not a valid {getattr(column_type, '__name__', column_type)}"
+        )
     return value
 
 
@@ -155,7 +165,7 @@ def _sample_rows(lines: list[str], delimiter: str) -> list[list[str]]:
     return list(islice(rows, _SAMPLE_ROWS))
 
 
-def _fit(rows: list[list[str]]) -> tuple[bool, int, int]:
+def _delimiter_score(rows: list[list[str]]) -> tuple[bool, int, int]:
     """Score how well a candidate delimiter has split the sample `rows`.
 
     In order of importance, a good delimiter splits the header, gives many rows the same width, and gives many columns.

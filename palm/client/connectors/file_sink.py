@@ -19,7 +19,7 @@ from urllib.parse import quote
 from palm.client.connectors.locations import Location, split_compression
 from palm.client.connectors.parquet import import_pyarrow
 from palm.client.connectors.readers import Format, ReadOptions, format_of
-from palm.client.connectors.writers import as_lines, write_file
+from palm.client.connectors.writers import encode_lines, write_file
 from palm.client.durable.connector import JobContext, Output
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 
@@ -40,44 +40,44 @@ class FileSink:
         self._location = location
         self._job = job
         self._target = target = location.pattern
-        self._is_single = "{id}" not in target
+        self._is_single_file = "{id}" not in target
         stem = split_compression(target)[0]
         fallback: Format = "jsonl" if stem.lower().endswith(".json") else "lines"
-        self._format: Format = options.format or format_of(stem) or (fallback if self._is_single else "whole")
+        self._format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
         self._delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
         self._scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
         self.linger_s = 0.0 if self._format == "whole" else LINGER_S
-        with self._named_errors():
-            is_special = self._is_single and (self._format == "whole" or location.is_special())
+        with self._translate_errors():
+            is_special = self._is_single_file and (self._format == "whole" or location.is_special())
         if "*" in target or is_special:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
         if options.encoding or options.columns or options.types or options.skip_lines:
             raise BadRequest("encoding, skip_lines, columns and types apply only to reading, and not to a sink")
         if self._format == "parquet":
             import_pyarrow()
-        with self._named_errors():  # fails before any work is done if the directory is not writable
-            with location.writing(f"{self._scratch}/opened", self._scratch):
+        with self._translate_errors():  # fails before any work is done if the directory is not writable
+            with location.open_for_writing(f"{self._scratch}/opened", self._scratch):
                 pass
 
     def write(self, output: Output) -> None:
-        with self._named_errors():
+        with self._translate_errors():
             if self._format == "whole":
                 for name, payload in zip([*map(self._name_for, output.ids)], output.payloads, strict=True):
-                    with self._location.writing(name, self._scratch, compress_as=name) as file:
+                    with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
                         file.write(payload)
                 return
-            lines = as_lines(output.payloads, output.form, self._format)
-            if self._is_single:
-                with self._location.writing(f"{self._scratch}/{output.id}.part", self._scratch) as file:
+            lines = encode_lines(output.payloads, output.form, self._format)
+            if self._is_single_file:
+                with self._location.open_for_writing(f"{self._scratch}/{output.id}.part", self._scratch) as file:
                     file.write(lines)
                 return
             name = self._name_for(f"{self._job.token}-{output.id}")
-            with self._location.writing(name, self._scratch, compress_as=name) as file:
+            with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
                 write_file(file, self._format, [lambda: io.BytesIO(lines)], delimiter=self._delimiter)
 
     def finish(self) -> None:
-        with self._named_errors():
-            if self._is_single:
+        with self._translate_errors():
+            if self._is_single_file:
                 self._merge()
             self._location.remove_directory(self._scratch)
 
@@ -94,15 +94,15 @@ class FileSink:
         if f"{merged}.merged" in names:
             location.rename(f"{scratch}/{merged}.merged", self._target)
         ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
-        ids = [one for one in ids if not merged or one > merged]
+        ids = [part_id for part_id in ids if not merged or part_id > merged]
         if merged is not None and not ids:
             return
         last = ids[-1] if ids else ""
-        parts = [partial(location.reading, f"{scratch}/{one}.part") for one in ids]
+        parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
         is_appending = merged is not None and location.fs.exists(location.root + self._target)
-        earlier = partial(location.reading, self._target) if is_appending else None
-        with location.writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
-            write_file(file, self._format, parts, delimiter=self._delimiter, earlier=earlier)
+        open_existing = partial(location.open_for_reading, self._target) if is_appending else None
+        with location.open_for_writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
+            write_file(file, self._format, parts, delimiter=self._delimiter, open_existing=open_existing)
         self._record_merge(merged, last)
         location.rename(f"{scratch}/{last}.merged", self._target)
 
@@ -126,14 +126,14 @@ class FileSink:
             raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
 
     def _name_for(self, id: str) -> str:
-        safe = _UNSAFE_IN_NAME.sub(lambda found: "%2E" if found[0] == "." else quote(found[0], safe=""), id)
+        safe = _UNSAFE_IN_NAME.sub(lambda match: "%2E" if match[0] == "." else quote(match[0], safe=""), id)
         name = self._target.replace("{id}", safe)
         if not safe or max(len(part.encode()) for part in name.split("/")) > _MAX_NAME_BYTES:
             raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
         return posixpath.normpath(name)
 
     @contextmanager
-    def _named_errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
         except PalmError:

@@ -15,7 +15,7 @@ import msgspec
 
 from palm.client.connectors.locations import FileInfo, Location
 from palm.client.connectors.readers import Format, Reader, ReadOptions, open_reader
-from palm.client.connectors.writers import as_lines, write_file
+from palm.client.connectors.writers import encode_lines, write_file
 from palm.client.durable.connector import Batch, Unreadable
 from palm.errors import BadRequest, ConnectorError, JobChanged
 from palm.wire.declared import Form
@@ -63,10 +63,10 @@ class FileSource:
         self._chunk = chunk
         self._stack = ExitStack()
         self._files: list[FileInfo] = []
-        self._next = 0
+        self._next_file = 0
         """The index of the next file to open."""
-        self._at = _Position()
-        self._returned: Any = ()
+        self._current = _Position()
+        self._returned_position: Any = ()
         """The position that `read` last returned. If `read` receives a different one, it lists and opens the files
         again.
         """
@@ -75,18 +75,18 @@ class FileSource:
         self._format: Format = "whole"
 
     def read(self, position: Any) -> Batch | None:
-        returned, self._returned = self._returned, ()
+        returned, self._returned_position = self._returned_position, ()
         try:
             batch = self._restore(position) if position != returned else None
             batch = batch or self._next_batch()
         except (JobChanged, ConnectorError):
             raise
         except Exception as error:  # every filesystem and decompressor has its own exceptions
-            name = f"{self._at.file} in {self._location.url}" if self._at.file else self._location.url
-            name = self._location.url if self._at.file == self._location.pattern else name
+            name = f"{self._current.file} in {self._location.url}" if self._current.file else self._location.url
+            name = self._location.url if self._current.file == self._location.pattern else name
             reason = error if isinstance(error, BadRequest | OSError) else f"{type(error).__name__}: {error}"
             raise ConnectorError(f"{name} cannot be read: {reason}") from error
-        self._returned = batch.position if batch else position
+        self._returned_position = batch.position if batch else position
         return batch
 
     def close(self) -> None:
@@ -98,62 +98,77 @@ class FileSource:
         """
         payloads: list[bytes | Unreadable] = []
         ids: list[str] = []
-        room = BATCH_BYTES
+        free_bytes = BATCH_BYTES
         for _ in range(BATCH_FILES):
-            if self._at.is_at_end and not self._open_next():
+            if self._current.is_at_end and not self._open_next():
                 break
             is_whole = self._format == "whole"
             if payloads and is_whole != bool(ids):
                 break
             if self._chunk and not is_whole:
-                return Batch(self._as_chunk(self._take(self._chunk, BATCH_BYTES)[0]), self._position())
-            records, size = self._take(2, 1 << 62) if is_whole else self._take(BATCH_RECORDS - len(payloads), room)
+                return Batch(self._as_chunk(self._read_records(self._chunk, BATCH_BYTES)[0]), self._position())
+            records, size = (
+                self._read_records(2, 1 << 62)
+                if is_whole
+                else self._read_records(BATCH_RECORDS - len(payloads), free_bytes)
+            )
             payloads += records
-            ids += [_printable(self._at.file)] if is_whole else []
-            room -= size
-            if room <= 0 or len(payloads) >= BATCH_RECORDS:
+            ids += [_printable(self._current.file)] if is_whole else []
+            free_bytes -= size
+            if free_bytes <= 0 or len(payloads) >= BATCH_RECORDS:
                 break
         else:
             return Batch(payloads, self._position(), ids or None)
         return Batch(payloads, self._position(), ids or None) if payloads else None
 
-    def _take(self, count: int, room: int) -> tuple[list[bytes | Unreadable], int]:
+    def _read_records(self, count: int, free_bytes: int) -> tuple[list[bytes | Unreadable], int]:
         """Return up to `count` records of the current file, and their size."""
         records: list[bytes | Unreadable] = []
-        size, checksum = 0, self._at.checksum
+        size, checksum = 0, self._current.checksum
         for record in self._records:
             records.append(record)
             payload = record if isinstance(record, bytes) else record.raw
             size += len(payload)
             checksum = zlib.crc32(payload, checksum + 1)
-            if len(records) == count or size >= room:
+            if len(records) == count or size >= free_bytes:
                 break
         else:
-            self._at.is_at_end = True
-        self._at.records += len(records)
-        self._at.checksum = checksum
+            self._current.is_at_end = True
+        self._current.records += len(records)
+        self._current.checksum = checksum
         return records, size
 
     def _as_chunk(self, records: list[bytes | Unreadable]) -> list[bytes | Unreadable]:
-        failures: list[bytes | Unreadable] = [one for one in records if isinstance(one, Unreadable)]
+        failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
         if len(failures) == len(records):
             return failures
-        lines, chunk = as_lines([one for one in records if isinstance(one, bytes)], Form.OTHER, "lines"), io.BytesIO()
+        lines, chunk = (
+            encode_lines([record for record in records if isinstance(record, bytes)], Form.OTHER, "lines"),
+            io.BytesIO(),
+        )
         write_file(chunk, self._format, [lambda: io.BytesIO(lines)])
         return [chunk.getvalue(), *failures]
 
     def _position(self) -> Any:
-        self._at.mark = None if self._at.is_at_end or self._reader is None else self._reader.tell()
-        return msgspec.structs.asdict(self._at)
+        self._current.mark = None if self._current.is_at_end or self._reader is None else self._reader.tell()
+        return msgspec.structs.asdict(self._current)
 
     def _open_next(self) -> bool:
-        if self._next == len(self._files):
+        if self._next_file == len(self._files):
             return False
-        file, at = self._files[self._next], self._at
-        at.earlier_checksum = _summary(self._files[at.earlier_files : self._next], at.earlier_checksum)
-        at.earlier_files = self._next
-        self._next += 1
-        at.file, at.version, at.records, at.checksum, at.is_at_end = file.name, self._version(file), 0, 0, False
+        file, current = self._files[self._next_file], self._current
+        current.earlier_checksum = _files_checksum(
+            self._files[current.earlier_files : self._next_file], current.earlier_checksum
+        )
+        current.earlier_files = self._next_file
+        self._next_file += 1
+        current.file, current.version, current.records, current.checksum, current.is_at_end = (
+            file.name,
+            self._version(file),
+            0,
+            0,
+            False,
+        )
         self._stack.close()
         self._reader, self._format = open_reader(
             self._location, file.name, self._options, self._hinted_types, self._stack
@@ -166,57 +181,61 @@ class FileSource:
 
     def _restore(self, position: Any) -> Batch | None:
         """List the files and seek to `position`. If a partly read file was removed, return a batch that reports it."""
-        self._at, self._reader = _Position(), None
+        self._current, self._reader = _Position(), None
         self._files = files = self._location.matches()
         if position is None and not files:
             raise ConnectorError(f"no file matches {self._location.url}")
-        old = _Position(**position or {})
-        earlier = [file for file in files if file.name < old.file]
-        self._check_earlier(earlier, old)
-        self._next = len(earlier)
-        listed_at = max([old.listed_at, *(file.changed_at for file in files)])
-        self._at = msgspec.structs.replace(
-            old, is_at_end=True, earlier_files=len(earlier), earlier_checksum=_summary(earlier), listed_at=listed_at
+        saved = _Position(**position or {})
+        earlier = [file for file in files if file.name < saved.file]
+        self._check_earlier(earlier, saved)
+        self._next_file = len(earlier)
+        listed_at = max([saved.listed_at, *(file.changed_at for file in files)])
+        self._current = msgspec.structs.replace(
+            saved,
+            is_at_end=True,
+            earlier_files=len(earlier),
+            earlier_checksum=_files_checksum(earlier),
+            listed_at=listed_at,
         )
-        if self._next < len(files) and files[self._next].name == old.file:
-            self._continue_file(old)
-        elif not old.is_at_end:
-            lost = Unreadable(f"{old.file} was removed after its first {old.records} records had been read")
-            return Batch([lost], self._position())
+        if self._next_file < len(files) and files[self._next_file].name == saved.file:
+            self._continue_file(saved)
+        elif not saved.is_at_end:
+            removed = Unreadable(f"{saved.file} was removed after its first {saved.records} records had been read")
+            return Batch([removed], self._position())
         return None
 
-    def _check_earlier(self, earlier: list[FileInfo], old: _Position) -> None:
-        if _summary(earlier) == old.earlier_checksum:
+    def _check_earlier(self, earlier: list[FileInfo], saved: _Position) -> None:
+        if _files_checksum(earlier) == saved.earlier_checksum:
             return
-        newer = [file.name for file in earlier if file.changed_at > old.listed_at]
-        if newer or len(earlier) >= old.earlier_files:  # otherwise, finished files were only removed
+        newer = [file.name for file in earlier if file.changed_at > saved.listed_at]
+        if newer or len(earlier) >= saved.earlier_files:  # otherwise, finished files were only removed
             raise JobChanged(
                 f"{', '.join(newer[:3]) or 'a file'} in {self._location.url} was added or changed after the job had "
-                f"read up to {old.file}: undo that, or give new files names that sort later"
+                f"read up to {saved.file}: undo that, or give new files names that sort later"
             )
 
-    def _continue_file(self, old: _Position) -> None:
-        is_unchanged = old.version == self._version(self._files[self._next])
-        if is_unchanged and old.is_at_end:
-            self._next += 1
+    def _continue_file(self, saved: _Position) -> None:
+        is_unchanged = saved.version == self._version(self._files[self._next_file])
+        if is_unchanged and saved.is_at_end:
+            self._next_file += 1
             return
         self._open_next()
-        if is_unchanged and old.mark is not None and self._reader is not None:
-            self._reader.seek(old.mark)
-            self._at.records, self._at.checksum = old.records, old.checksum
+        if is_unchanged and saved.mark is not None and self._reader is not None:
+            self._reader.seek(saved.mark)
+            self._current.records, self._current.checksum = saved.records, saved.checksum
             return
-        while self._at.records < old.records and not self._at.is_at_end:
-            self._take(min(old.records - self._at.records, BATCH_RECORDS), BATCH_BYTES)
-        if (self._at.records, self._at.checksum) != (old.records, old.checksum):
+        while self._current.records < saved.records and not self._current.is_at_end:
+            self._read_records(min(saved.records - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        if (self._current.records, self._current.checksum) != (saved.records, saved.checksum):
             raise JobChanged(
-                f"the first {old.records} records of {self._location.root}{old.file} have changed since the job read "
-                f"them: restore the file, and the options with which it was read"
+                f"the first {saved.records} records of {self._location.root}{saved.file} have changed since the job "
+                f"read them: restore the file, and the options with which it was read"
             )
-        if self._format == "whole" and old.records:
-            self._at.is_at_end = True
+        if self._format == "whole" and saved.records:
+            self._current.is_at_end = True
 
 
-def _summary(files: list[FileInfo], checksum: int = 0) -> int:
+def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:
     for file in files:
         checksum = zlib.crc32(ascii((file.name, file.size)).encode(), checksum)
     return checksum

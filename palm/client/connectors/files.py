@@ -95,8 +95,8 @@ class Files(Connector):
         corrected.
         """
         options = {"format": self._options.format, "chunk": self._chunk}
-        given = "".join(f", {name}={value!r}" for name, value in options.items() if value)
-        return f"Files({without_secrets(self._url)!r}{given})"
+        arguments = "".join(f", {name}={value!r}" for name, value in options.items() if value)
+        return f"Files({without_secrets(self._url)!r}{arguments})"
 
     def open(self, job: JobContext) -> None:
         """Internal: prepare for a run of the job. A sink checks its output path."""

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Mapping
 
 from palm.client.connectors.parquet import as_text
-from palm.client.connectors.writers import value_of
+from palm.client.connectors.writers import decode_result
 from palm.client.durable.connector import Batch, Connector, JobContext, Output, Unreadable
 from palm.core.route import RouteText
 from palm.errors import BadRequest, ConnectorError, ResultRejected
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 ID_HEADER = "palm-id"
 BATCH_RECORDS = 4096
 BATCH_BYTES = 4 << 20
-POLL_S = 0.5
+POLL_TIMEOUT_S = 0.5
 REQUEST_TIMEOUT_MS = 15_000
 """The default for `socket.timeout.ms`, which also limits how long a job waits for the brokers when it starts."""
 PARTITION_CHECK_S = 30.0
@@ -67,7 +67,7 @@ class Kafka(Connector):
             raise BadRequest("Kafka needs the servers and a topic, as in Kafka('localhost:9092', 'clicks')")
         if partition is not None and not (isinstance(partition, int) and partition >= 0):
             raise BadRequest(f"partition is {partition!r}: use a number, starting at 0")
-        _library()
+        _import_kafka()
         self._topic = topic
         self._partition = partition
         self._follow = follow
@@ -80,13 +80,13 @@ class Kafka(Connector):
             **(config or {}),
         }
         self._timeout_s = int(self._config["socket.timeout.ms"]) / 1000
-        self._job = ""
+        self._job_name = ""
         self._consumer: Any = None
         self._producer: Any = None
         self._offsets: dict[str, int] = {}
         """The next offset to read in each assigned partition. A copy of this dict serves as the source's position."""
-        self._at_end: set[int] = set()
-        self._next_check = 0.0
+        self._partitions_at_end: set[int] = set()
+        self._next_check_at = 0.0
         self._stopping: threading.Event | None = None
 
     def run_partitions(
@@ -118,8 +118,8 @@ class Kafka(Connector):
         sinks = [] if into is None else into if isinstance(into, list | tuple) else [into]
         if any(getattr(sink, "is_one_file", False) for sink in sinks):
             raise BadRequest("the jobs would overwrite each other's output file: put {id} in its path")
-        with self._named_errors():
-            numbers = self._partitions(_library().Producer(self._producer_config()))
+        with self._translate_errors():
+            numbers = self._partitions(_import_kafka().Producer(self._producer_config()))
         stopping = threading.Event()
 
         def run(number: int) -> Any:
@@ -138,7 +138,7 @@ class Kafka(Connector):
                     ended.result()
             finally:
                 stopping.set()
-        return [one.result() for one in runs]
+        return [future.result() for future in runs]
 
     def __repr__(self) -> str:
         return self.describe()
@@ -149,10 +149,10 @@ class Kafka(Connector):
 
     def open(self, job: JobContext) -> None:
         """Internal: if this object is used as a sink, connect to the brokers and check that the topic exists."""
-        self._job = job.name
+        self._job_name = job.name
         if job.is_sink:
-            with self._named_errors():
-                self._producer = _library().Producer(self._producer_config())
+            with self._translate_errors():
+                self._producer = _import_kafka().Producer(self._producer_config())
                 self._partitions(self._producer)
 
     def close(self) -> None:
@@ -165,20 +165,20 @@ class Kafka(Connector):
         """Internal: return the next batch of records after the offsets in `position`."""
         if self._stopping is not None and self._stopping.is_set():
             raise ConnectorError("the job of another partition has stopped")
-        with self._named_errors():
+        with self._translate_errors():
             if self._consumer is None or position != self._offsets:
                 self._assign(position)
                 return Batch([], dict(self._offsets))  # an empty batch makes the job save its starting offsets
-            if not self._follow and len(self._at_end) == len(self._offsets):
+            if not self._follow and len(self._partitions_at_end) == len(self._offsets):
                 return None
-            if self._partition is None and self._follow and time.monotonic() > self._next_check:
+            if self._partition is None and self._follow and time.monotonic() > self._next_check_at:
                 self._add_new_partitions()
-            return self._batch()
+            return self._read_batch()
 
     def ack(self, position: Any) -> None:
         """Internal: commit offsets to the consumer group. A failure is harmless, because the journal has them too."""
         if position:
-            with self._named_errors():
+            with self._translate_errors():
                 self._connect().commit(offsets=self._topic_partitions(position), asynchronous=True)
 
     def write(self, output: Output) -> None:
@@ -188,16 +188,16 @@ class Kafka(Connector):
         for id, key, payload in records:
             if len(id) + len(key) + len(payload) + _RECORD_OVERHEAD_BYTES > limit:
                 raise ResultRejected(f"a result of {len(payload)} bytes exceeds Kafka's message.max.bytes of {limit}")
-        with self._named_errors():
+        with self._translate_errors():
             self._produce(records)
 
     def _connect(self) -> Any:
         if self._consumer is None:
-            settings = {"group.id": f"palm-{self._job}", "fetch.wait.max.ms": 100, **self._config}
+            settings = {"group.id": f"palm-{self._job_name}", "fetch.wait.max.ms": 100, **self._config}
             # By default, librdkafka would silently skip records that retention has deleted.
-            skips = settings.get("auto.offset.reset") == "earliest"
-            settings |= {"auto.offset.reset": "earliest" if skips else "error", "enable.auto.commit": False}
-            self._consumer = _library().Consumer(settings | {"enable.partition.eof": not self._follow})
+            skips_deleted = settings.get("auto.offset.reset") == "earliest"
+            settings |= {"auto.offset.reset": "earliest" if skips_deleted else "error", "enable.auto.commit": False}
+            self._consumer = _import_kafka().Consumer(settings | {"enable.partition.eof": not self._follow})
             self._offsets = {}
         return self._consumer
 
@@ -205,22 +205,26 @@ class Kafka(Connector):
         consumer = self._connect()
         offsets = dict(position or {})
         from_end = position is None and self._config.get("auto.offset.reset") == "latest"
-        for number in self._partitions(consumer):
-            if str(number) not in offsets:
-                partition = _library().TopicPartition(self._topic, number)
-                offsets[str(number)] = consumer.get_watermark_offsets(partition, self._timeout_s)[from_end]
+        for partition_number in self._partitions(consumer):
+            if str(partition_number) not in offsets:
+                partition = _import_kafka().TopicPartition(self._topic, partition_number)
+                offsets[str(partition_number)] = consumer.get_watermark_offsets(partition, self._timeout_s)[from_end]
         consumer.assign(self._topic_partitions(offsets))
-        self._offsets, self._at_end, self._next_check = offsets, set(), time.monotonic() + PARTITION_CHECK_S
+        self._offsets, self._partitions_at_end, self._next_check_at = (
+            offsets,
+            set(),
+            time.monotonic() + PARTITION_CHECK_S,
+        )
 
     def _add_new_partitions(self) -> None:
-        self._next_check = time.monotonic() + PARTITION_CHECK_S
+        self._next_check_at = time.monotonic() + PARTITION_CHECK_S
         try:
             if len(self._partitions(self._consumer)) > len(self._offsets):
                 self._assign(self._offsets)
-        except _library().KafkaException as error:  # the consumer reconnects by itself
+        except _import_kafka().KafkaException as error:  # the consumer reconnects by itself
             _log.warning("the partitions of the topic %r cannot be listed: %s", self._topic, error.args[0].str())
 
-    def _batch(self) -> Batch:
+    def _read_batch(self) -> Batch:
         payloads: list[bytes | Unreadable] = []
         ids: list[str] = []
         size = 0
@@ -228,9 +232,9 @@ class Kafka(Connector):
             if (error := record.error()) is not None:
                 self._on_error(error, record.partition())
                 continue
-            number, offset, value = record.partition(), record.offset(), record.value()
-            self._offsets[str(number)] = offset + 1
-            ids.append(f"{self._topic}:{number}:{offset}")
+            partition_number, offset, value = record.partition(), record.offset(), record.value()
+            self._offsets[str(partition_number)] = offset + 1
+            ids.append(f"{self._topic}:{partition_number}:{offset}")
             payloads.append(Unreadable(f"the record {ids[-1]} is a tombstone") if value is None else value)
             size += len(value or b"")
             if size >= BATCH_BYTES or len(ids) == BATCH_RECORDS:
@@ -238,27 +242,28 @@ class Kafka(Connector):
         return Batch(payloads, dict(self._offsets), ids)
 
     def _waiting_records(self) -> Iterator[Any]:
-        record = self._consumer.poll(POLL_S)
+        record = self._consumer.poll(POLL_TIMEOUT_S)
         while record is not None:
             yield record
             record = self._consumer.poll(0)
 
-    def _on_error(self, error: Any, number: int) -> None:
+    def _on_error(self, error: Any, partition_number: int) -> None:
         if error.code() == error._PARTITION_EOF:
-            self._at_end.add(number)
+            self._partitions_at_end.add(partition_number)
         elif error.code() == error._AUTO_OFFSET_RESET:
             raise ConnectorError(
-                f"partition {number} of the topic {self._topic!r} no longer has offset {self._offsets[str(number)]}, "
+                f"partition {partition_number} of the topic {self._topic!r} no longer has offset "
+                f"{self._offsets[str(partition_number)]}, "
                 "so records were deleted before the job read them: to continue with the oldest remaining record, pass "
                 "config={'auto.offset.reset': 'earliest'}"
             )
         elif error.retriable() or error.code() in (error._TRANSPORT, error._ALL_BROKERS_DOWN, error._TIMED_OUT):
             _log.warning("reading the topic %r will be retried: %s", self._topic, error.str())
         else:
-            raise _library().KafkaException(error)
+            raise _import_kafka().KafkaException(error)
 
     def _key_of(self, id: str, payload: bytes, output: Output) -> bytes:
-        value = id if self._key is None else value_of(payload, output.form)
+        value = id if self._key is None else decode_result(payload, output.form)
         key = value.get(self._key) if isinstance(value, dict) else id if self._key is None else None
         if key is None:
             raise ResultRejected(f"the result {payload!r:.60} has no field {self._key!r} for the key of its record")
@@ -278,37 +283,39 @@ class Kafka(Connector):
         for error in filter(None, errors):
             if error.code() in (error.MSG_SIZE_TOO_LARGE, error.INVALID_RECORD):
                 raise ResultRejected(f"the topic {self._topic!r} rejected the result: {error.str()}")
-            raise _library().KafkaException(error)
+            raise _import_kafka().KafkaException(error)
 
     def _producer_config(self) -> dict[str, Any]:
-        own = {name: value for name, value in self._config.items() if name not in ("group.id", "auto.offset.reset")}
+        settings = {
+            name: value for name, value in self._config.items() if name not in ("group.id", "auto.offset.reset")
+        }
         # "murmur2_random" puts a key in the same partition as Java producers do.
-        return {"enable.idempotence": True, "partitioner": "murmur2_random", "message.timeout.ms": 60_000, **own}
+        return {"enable.idempotence": True, "partitioner": "murmur2_random", "message.timeout.ms": 60_000, **settings}
 
     def _partitions(self, client: Any) -> list[int]:
         topic = client.list_topics(self._topic, self._timeout_s).topics[self._topic]
         if topic.error is not None:
-            raise _library().KafkaException(topic.error)
+            raise _import_kafka().KafkaException(topic.error)
         if self._partition is not None and self._partition not in topic.partitions:
             count = len(topic.partitions)
             raise BadRequest(f"partition is {self._partition}, but the topic {self._topic!r} has {count}, from 0")
         return sorted(topic.partitions) if self._partition is None else [self._partition]
 
     def _topic_partitions(self, offsets: Mapping[str, int]) -> list[Any]:
-        return [_library().TopicPartition(self._topic, int(number), offset) for number, offset in offsets.items()]
+        return [_import_kafka().TopicPartition(self._topic, int(number), offset) for number, offset in offsets.items()]
 
     @contextmanager
-    def _named_errors(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         try:
             yield
-        except _library().KafkaException as error:
+        except _import_kafka().KafkaException as error:
             servers = self._config["bootstrap.servers"]
             raise ConnectorError(
                 f"the Kafka topic {self._topic!r} at {servers} cannot be used: {error.args[0].str()}"
             ) from error
 
 
-def _library() -> Any:
+def _import_kafka() -> Any:
     try:
         import confluent_kafka
     except ImportError as error:

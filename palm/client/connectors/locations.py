@@ -66,12 +66,12 @@ class Location:
         if not is_output and not url.startswith("http") and self.fs.isdir(path):
             path = f"{path.rstrip('/')}/**"
         parts = path.split("/")
-        fixed = 0
-        while fixed < len(parts) - 1 and self._is_fixed(parts[: fixed + 1], is_output):
-            fixed += 1
-        self.root, self.pattern = "".join(f"{part}/" for part in parts[:fixed]), "/".join(parts[fixed:])
+        root_length = 0
+        while root_length < len(parts) - 1 and self._is_literal(parts[: root_length + 1], is_output):
+            root_length += 1
+        self.root, self.pattern = "".join(f"{part}/" for part in parts[:root_length]), "/".join(parts[root_length:])
 
-    def _is_fixed(self, parts: list[str], is_output: bool) -> bool:
+    def _is_literal(self, parts: list[str], is_output: bool) -> bool:
         if is_output:
             return "{id}" not in parts[-1]
         return not glob.has_magic(parts[-1]) or bool(self.fs.isdir("/".join(parts)))  # such as "reports [old]"
@@ -82,10 +82,10 @@ class Location:
         path = self.root + self.pattern
         if self.fs.isfile(path):
             return [_file_info(self.pattern, self.fs.info(path))]
-        found = self.fs.glob(glob.escape(self.root) + self.pattern, detail=True)
+        matched = self.fs.glob(glob.escape(self.root) + self.pattern, detail=True)
         wants_hidden = "/." in f"/{self.pattern}"
         files = []
-        for path, info in found.items():
+        for path, info in matched.items():
             name = path.removeprefix(self.root)
             if info.get("islink") and self.fs.isfile(path):
                 info = self.fs.info(os.path.realpath(path))
@@ -107,7 +107,7 @@ class Location:
             return _single_file_archive(file, name)[1]
 
     @contextmanager
-    def reading(self, name: str, *, decompress: bool = True) -> Iterator[BinaryIO]:
+    def open_for_reading(self, name: str, *, decompress: bool = True) -> Iterator[BinaryIO]:
         compression = split_compression(name)[1] if decompress else None
         with ExitStack() as stack:
             file = stack.enter_context(self._open(name, "rb"))
@@ -119,7 +119,7 @@ class Location:
             yield file
 
     @contextmanager
-    def writing(self, name: str, scratch: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
+    def open_for_writing(self, name: str, scratch: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
         """Write a file in the directory `scratch`, and rename it to `name` once it is complete and on disk.
 
         The suffix of `compress_as` selects the compression.
@@ -188,8 +188,10 @@ class Location:
 
 def _file_info(name: str, info: Mapping[str, Any]) -> FileInfo:
     times = [info.get(field) for field in _TIME_FIELDS]
-    seconds = [one.timestamp() if one and hasattr(one, "timestamp") else one for one in times]
-    return FileInfo(name, info.get("size"), max((one for one in seconds if isinstance(one, int | float)), default=0))
+    seconds = [value.timestamp() if value and hasattr(value, "timestamp") else value for value in times]
+    return FileInfo(
+        name, info.get("size"), max((value for value in seconds if isinstance(value, int | float)), default=0)
+    )
 
 
 def _codec(compression: str) -> Any:
@@ -205,7 +207,9 @@ def _single_file_archive(file: BinaryIO, name: str) -> tuple[Any, str]:
     from zipfile import ZipFile  # slow to import
 
     archive = ZipFile(file)
-    members = [one for one in archive.namelist() if not one.endswith("/") and not one.startswith("__MACOSX/")]
+    members = [
+        member for member in archive.namelist() if not member.endswith("/") and not member.startswith("__MACOSX/")
+    ]
     if len(members) != 1:
         raise BadRequest(
             f"the archive contains {len(members)} files: select them with a path such as 'zip://*.csv::{name}', "

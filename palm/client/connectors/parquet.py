@@ -26,7 +26,7 @@ class ParquetRows:
     def __init__(self, name: str, file: BinaryIO) -> None:
         self._name = name
         self._file = import_pyarrow().parquet.ParquetFile(file, pre_buffer=False, buffer_size=1 << 20)
-        self._next = 0
+        self._next_row = 0
 
     def __iter__(self) -> Iterator[bytes | Unreadable]:
         # pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
@@ -37,27 +37,29 @@ class ParquetRows:
             except _CONVERSION_ERRORS:
                 rows = None
             for index in range(len(batch)):
-                self._next += 1
+                self._next_row += 1
                 try:
                     yield encode(rows[index] if rows else batch.slice(index, 1).to_pylist()[0])
                 except (*_CONVERSION_ERRORS, AttributeError) as error:
-                    yield Unreadable(f"{self._name}, row {self._next}: a value cannot be converted to JSON: {error}")
+                    yield Unreadable(
+                        f"{self._name}, row {self._next_row}: a value cannot be converted to JSON: {error}"
+                    )
 
     def _batches(self) -> Iterator[Any]:
         start = 0
         for group in range(self._file.num_row_groups):
-            if start + (rows := self._file.metadata.row_group(group).num_rows) <= self._next:
+            if start + (rows := self._file.metadata.row_group(group).num_rows) <= self._next_row:
                 start += rows
                 continue
             for batch in self._file.iter_batches(_BATCH_ROWS, row_groups=[group], use_threads=False):
-                yield batch.slice(min(max(self._next - start, 0), len(batch)))
+                yield batch.slice(min(max(self._next_row - start, 0), len(batch)))
                 start += len(batch)
 
     def tell(self) -> Any:
-        return self._next
+        return self._next_row
 
-    def seek(self, mark: Any) -> None:
-        self._next = mark
+    def seek(self, offset: Any) -> None:
+        self._next_row = offset
 
 
 def read_parquet(file: BinaryIO) -> Iterator[Rows]:
@@ -75,8 +77,10 @@ def write_parquet(file: BinaryIO, batches: Callable[[], Iterable[Rows]]) -> None
     for rows in batches():
         for name in {name: None for row in rows for name in row}:
             types[name] = _common_type(arrow, types.get(name, arrow.null()), [row.get(name) for row in rows])
-    schema = arrow.schema({name: arrow.string() if kind is None else kind for name, kind in types.items()})
-    mixed = [name for name, kind in types.items() if kind is None]
+    schema = arrow.schema(
+        {name: arrow.string() if arrow_type is None else arrow_type for name, arrow_type in types.items()}
+    )
+    mixed = [name for name, arrow_type in types.items() if arrow_type is None]
     with arrow.parquet.ParquetWriter(file, schema) as writer:
         group, size = [], 0
         for rows in batches():
@@ -95,14 +99,14 @@ def as_text(value: Any) -> str | None:
     return value if value is None or isinstance(value, str) else msgspec.json.encode(value).decode()
 
 
-def _common_type(arrow: Any, known: Any, values: list[Any]) -> Any:
-    """Return an Arrow type that can represent both the type `known` and `values`, or None if Parquet has none."""
+def _common_type(arrow: Any, known_type: Any, values: list[Any]) -> Any:
+    """Return an Arrow type that can represent both the type `known_type` and `values`, or None if Parquet has none."""
     try:
-        schemas = [arrow.schema({"column": kind}) for kind in (known, arrow.array(values).type)]
-        kind = arrow.unify_schemas(schemas, promote_options="permissive").field(0).type
+        schemas = [arrow.schema({"column": arrow_type}) for arrow_type in (known_type, arrow.array(values).type)]
+        arrow_type = arrow.unify_schemas(schemas, promote_options="permissive").field(0).type
     except _CONVERSION_ERRORS:
         return None
-    return None if "struct<>" in str(kind) else kind
+    return None if "struct<>" in str(arrow_type) else arrow_type
 
 
 def import_pyarrow() -> Any:

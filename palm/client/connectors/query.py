@@ -6,7 +6,7 @@ from typing import Any, ContextManager, Sequence
 
 import msgspec
 
-from palm.client.connectors.sql import UserDatabase, about_database, column_names, quoted
+from palm.client.connectors.sql import UserDatabase, column_names, database_error_text, quoted
 from palm.client.durable.connector import Batch, Connector, JobContext
 from palm.errors import BadRequest, ConnectorError, JournalError, did_you_mean
 from palm.ports.journal import Journal, Row, Transaction
@@ -83,7 +83,7 @@ class Query(Connector):
         except JournalError as error:
             if self._database is None and error.reason == "unavailable":
                 raise
-            raise ConnectorError(f"the query failed: {about_database(error)}") from error
+            raise ConnectorError(f"the query failed: {database_error_text(error)}") from error
         if not rows:
             return None
         if self._is_sqlite:
@@ -92,7 +92,7 @@ class Query(Connector):
         else:
             payloads, last = [row[0].encode() for row in rows], list(rows[-1][1:])
         self._page_rows = max(1, min(MAX_PAGE_ROWS, PAGE_BYTES * len(rows) // sum(map(len, payloads))))
-        return Batch(payloads, [{"hex": one.hex()} if isinstance(one, bytes) else one for one in last])
+        return Batch(payloads, [{"hex": value.hex()} if isinstance(value, bytes) else value for value in last])
 
     def ack(self, position: Any) -> None:
         """Internal: do nothing, because a query needs no acknowledgement."""
@@ -120,12 +120,12 @@ class Query(Connector):
         with self._transaction(read_only=not self._is_sqlite) as tx:
             if self._is_sqlite:
                 tx.execute(f"CREATE TEMP TABLE palm_columns AS SELECT * FROM {self._rows} LIMIT 0", self._parameters)
-                found = tx.execute("SELECT name FROM pragma_table_info('palm_columns')")
+                rows = tx.execute("SELECT name FROM pragma_table_info('palm_columns')")
                 tx.execute("DROP TABLE temp.palm_columns")
             else:
                 nulls = f"SELECT palm_row.* FROM (SELECT) one LEFT JOIN {self._rows} ON false"
-                found = tx.execute(f"SELECT json_object_keys(row_to_json(r.*)) FROM ({nulls}) r", self._parameters)
-        columns = [name for (name,) in found]
+                rows = tx.execute(f"SELECT json_object_keys(row_to_json(r.*)) FROM ({nulls}) r", self._parameters)
+        columns = [name for (name,) in rows]
         for name in columns:
             if columns.count(name) > 1 or f"{name}:1" in columns:  # SQLite renames a duplicate column to "name:1".
                 raise BadRequest(f"the query has several columns called {name!r}: rename them with AS")
@@ -137,20 +137,20 @@ class Query(Connector):
     def _check_key(self, tx: Transaction) -> None:
         """Raise BadRequest if the key has duplicates or NULLs, because paging by that key would skip rows."""
         key = list(map(quoted, self._key_columns))
-        is_bad = " OR ".join(["count(*) > 1", *(f"{name} IS NULL" for name in key)])
-        sql = f"SELECT {', '.join(key)} FROM {self._rows} GROUP BY {', '.join(key)} HAVING {is_bad} LIMIT 1"
+        violation = " OR ".join(["count(*) > 1", *(f"{name} IS NULL" for name in key)])
+        sql = f"SELECT {', '.join(key)} FROM {self._rows} GROUP BY {', '.join(key)} HAVING {violation} LIMIT 1"
         for values in tx.execute(sql, self._parameters):
-            found = "a row has NULL in it" if None in values else f"several rows have {', '.join(map(repr, values))}"
+            problem = "a row has NULL in it" if None in values else f"several rows have {', '.join(map(repr, values))}"
             raise BadRequest(
-                f"the key of a query must be unique and not NULL, but it is {', '.join(key)} and {found}: "
+                f"the key of a query must be unique and not NULL, but it is {', '.join(key)} and {problem}: "
                 "choose other columns with key="
             )
 
     def _page(self, tx: Transaction, position: Any) -> list[Row]:
         key = [f"palm_row.{quoted(name)}" for name in self._key_columns]
         # PostgreSQL converts the rows to JSON and the keys to text itself, so that no value loses precision in Python.
-        columns = "*" if self._is_sqlite else ", ".join(f"{one}::text" for one in ["row_to_json(palm_row.*)", *key])
-        after = [bytes.fromhex(one["hex"]) if isinstance(one, dict) else one for one in position or ()]
+        columns = "*" if self._is_sqlite else ", ".join(f"{value}::text" for value in ["row_to_json(palm_row.*)", *key])
+        after = [bytes.fromhex(value["hex"]) if isinstance(value, dict) else value for value in position or ()]
         where = f"WHERE ({', '.join(key)}) > ({', '.join('?' * len(key))})" if after else ""
         sql = f"SELECT {columns} FROM {self._rows} {where} ORDER BY {', '.join(key)} LIMIT {self._page_rows}"
         return tx.execute(sql, [*self._parameters, *after])

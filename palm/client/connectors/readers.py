@@ -56,9 +56,11 @@ class ReadOptions:
             raise BadRequest(f"skip_lines is {self.skip_lines!r}: use a number of lines, such as 2")
         if isinstance(self.columns, str) or self.columns and len(set(self.columns)) < len(self.columns):
             raise BadRequest(f"columns is {self.columns!r}: use a list of different names")
-        for name, kind in self.types.items():
-            if not isinstance(kind, type):
-                raise BadRequest(f"the type of column {name!r} is {kind!r}: use a class, such as int, float or date")
+        for name, column_type in self.types.items():
+            if not isinstance(column_type, type):
+                raise BadRequest(
+                    f"the type of column {name!r} is {column_type!r}: use a class, such as int, float or date"
+                )
         try:
             codecs.lookup(self.encoding or "utf-8")
         except LookupError as error:
@@ -76,7 +78,7 @@ class Reader(Protocol):
         """Return the offset after the last record read, as a JSON value, or None if `seek` cannot return to it."""
         ...
 
-    def seek(self, mark: Any) -> None:
+    def seek(self, offset: Any) -> None:
         """Continue from an offset that `tell` returned for the same, unchanged file. Call this before iterating."""
         ...
 
@@ -91,13 +93,13 @@ def open_reader(
     Raises BadRequest if the file as a whole is not in the expected format.
     """
     format = options.format or _detect_format(location, name) or options.unknown_suffix
-    file = stack.enter_context(location.reading(name, decompress=options.format != "whole"))
+    file = stack.enter_context(location.open_for_reading(name, decompress=options.format != "whole"))
     if format == "whole":
         return _WholeFile(name, file), format
     if format == "parquet":
         return ParquetRows(name, file), format
-    with location.reading(name) as again:  # some decompressors cannot seek backwards
-        head = again.read(SAMPLE_BYTES)
+    with location.open_for_reading(name) as second_handle:  # some decompressors cannot seek backwards
+        head = second_handle.read(SAMPLE_BYTES)
     text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
     if format == "csv":
         return CsvRows(
@@ -117,7 +119,7 @@ def _detect_format(location: Location, name: str) -> Format | None:
     inner_name = location.inner_name(name)
     if not inner_name.lower().endswith(".json"):
         return format_of(inner_name)
-    with location.reading(name) as file:
+    with location.open_for_reading(name) as file:
         head = file.read(MAX_PAYLOAD_BYTES + SAMPLE_BYTES).removeprefix(codecs.BOM_UTF8).strip()
     first_line, _, rest = head.partition(b"\n")
     try:
@@ -136,7 +138,7 @@ class _Lines:
         check = msgspec.json.Decoder(msgspec.Raw).decode if self._is_json else None
         for line in self._text:
             if len(line) > MAX_PAYLOAD_BYTES:
-                yield self._text.unreadable(self._text.number, line)
+                yield self._text.unreadable(self._text.line_number, line)
             elif line.strip(BLANK):
                 try:
                     payload = line.rstrip("\r\n").encode()
@@ -144,13 +146,13 @@ class _Lines:
                         check(payload)
                     yield payload
                 except (ValueError, RecursionError) as error:
-                    yield self._text.unreadable(self._text.number, line, str(error))
+                    yield self._text.unreadable(self._text.line_number, line, str(error))
 
     def tell(self) -> Any:
         return self._text.tell()
 
-    def seek(self, mark: Any) -> None:
-        self._text.seek(mark)
+    def seek(self, offset: Any) -> None:
+        self._text.seek(offset)
 
 
 class _WholeFile:
@@ -173,5 +175,5 @@ class _WholeFile:
     def tell(self) -> Any:
         return None
 
-    def seek(self, mark: Any) -> None:
+    def seek(self, offset: Any) -> None:
         raise AssertionError("a whole file has no marks")

@@ -82,7 +82,7 @@ class UserDatabase:
         return SqliteConnection(raw, self.url, publish=lambda channel, text: None)
 
 
-def about_database(error: JournalError) -> str:
+def database_error_text(error: JournalError) -> str:
     """Return the error's message with "the journal" replaced by "the database", for an error in a user's database."""
     return str(error).replace("the journal ", "the database ", 1)
 

@@ -8,8 +8,8 @@ from typing import Any, NamedTuple, Sequence
 
 import msgspec
 
-from palm.client.connectors.sql import UserDatabase, about_database, column_names, quoted
-from palm.client.connectors.writers import value_of
+from palm.client.connectors.sql import UserDatabase, column_names, database_error_text, quoted
+from palm.client.connectors.writers import decode_result
 from palm.client.durable.connector import Connector, JobContext, Output
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
@@ -100,15 +100,15 @@ class Table(Connector):
             with self._database.transaction() as tx:
                 self._insert(tx, output, may_repeat=True)
         except JournalError as error:
-            kind = ResultRejected if error.reason == "data" else ConnectorError
-            raise kind(f"the table {self._name!r} cannot be written: {about_database(error)}") from error
+            error_class = ResultRejected if error.reason == "data" else ConnectorError
+            raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
 
     @property
     def _sql_name(self) -> str:
         return ".".join(map(quoted, self._name.split(".", 1) if self._dialect == "postgresql" else [self._name]))
 
     def _insert(self, tx: Transaction, output: Output, *, may_repeat: bool) -> None:
-        values = [value_of(payload, output.form) for payload in output.payloads]
+        values = [decode_result(payload, output.form) for payload in output.payloads]
         columns = self._columns(tx) or self._create(tx, values, with_id=may_repeat and not self._key)
         rows = [self._as_row(value, columns) for value in values]
         if ID_COLUMN in columns:
@@ -117,11 +117,11 @@ class Table(Connector):
                 row[ID_COLUMN] = id if self._token in id else f"{self._token}:{id}"
         key = self._upsert_key(columns, rows) if may_repeat or self._key else []
         convert = _for_sqlite if self._dialect == "sqlite" else _for_postgres
-        for fields, run in groupby(rows, key=tuple):
+        for fields, group in groupby(rows, key=tuple):
             targets = [self._column(field, columns) for field in fields]
             if len(set(targets)) < len(targets):
                 raise ResultRejected(f"several of the fields {fields} belong in the same column of {self._name!r}")
-            parameters = [list(map(convert, row.values(), targets)) for row in run]
+            parameters = [list(map(convert, row.values(), targets)) for row in group]
             self._check_key([column.name for column in targets], parameters, key)
             tx.executemany(self._statement(targets, key), parameters)
 
@@ -130,31 +130,31 @@ class Table(Connector):
         return {row[0]: _Column(*row) for row in rows}
 
     def _create(self, tx: Transaction, values: list[Any], *, with_id: bool) -> dict[str, _Column]:
-        kinds: dict[str, set[type]] = {}
+        value_types: dict[str, set[type]] = {}
         spellings: dict[str, str] = {}
-        for row in [one for one in values if isinstance(one, dict)] or [{"value": one} for one in values]:
+        for row in [value for value in values if isinstance(value, dict)] or [{"value": value} for value in values]:
             for field, cell in row.items():
                 if field == ID_COLUMN:  # a row from another job's table
                     with_id = True
                 elif field and "\0" not in field:
                     name = spellings.setdefault(field.lower(), field)
-                    kinds.setdefault(name, set()).update(() if cell is None else [type(cell)])
-        if not kinds or not {name.lower() for name in self._key} <= set(spellings):
+                    value_types.setdefault(name, set()).update(() if cell is None else [type(cell)])
+        if not value_types or not {name.lower() for name in self._key} <= set(spellings):
             raise ResultRejected(f"the table {self._name!r} cannot be created: the results have no fields, or no key")
-        definitions = [f"{quoted(name)} {self._type_for(found)}" for name, found in kinds.items()]
+        definitions = [f"{quoted(name)} {self._type_for(types)}" for name, types in value_types.items()]
         definitions += [f"{ID_COLUMN} TEXT UNIQUE"] if with_id else []
         definitions += (
-            [f"UNIQUE ({', '.join(quoted(spellings[one.lower()]) for one in self._key)})"] if self._key else []
+            [f"UNIQUE ({', '.join(quoted(spellings[value.lower()]) for value in self._key)})"] if self._key else []
         )
         if self._dialect == "postgresql":  # concurrent CREATE statements would fail despite IF NOT EXISTS
             tx.execute("SELECT pg_advisory_xact_lock(hashtext(?))", [self._name])
         tx.execute(f"CREATE TABLE IF NOT EXISTS {self._sql_name} ({', '.join(definitions)})")
         return self._columns(tx)
 
-    def _type_for(self, kinds: set[type]) -> str:
+    def _type_for(self, value_types: set[type]) -> str:
         if self._dialect == "sqlite":
             return ""  # a column without a type stores every value unchanged
-        return next((name for allowed, name in _POSTGRES_TYPES if kinds and kinds <= allowed), "TEXT")
+        return next((name for allowed, name in _POSTGRES_TYPES if value_types and value_types <= allowed), "TEXT")
 
     def _as_row(self, value: Any, columns: dict[str, _Column]) -> dict[str, Any]:
         if isinstance(value, dict) and value:
@@ -170,10 +170,10 @@ class Table(Connector):
 
     def _column(self, field: str, columns: dict[str, _Column]) -> _Column:
         """Return the column whose name matches `field` exactly, or failing that, case-insensitively."""
-        found = columns.get(field) or next((columns[name] for name in columns if name.lower() == field.lower()), None)
-        if found is None:
+        column = columns.get(field) or next((columns[name] for name in columns if name.lower() == field.lower()), None)
+        if column is None:
             raise ResultRejected(f"the table {self._name!r} has no column {field!r:.80}{did_you_mean(field, columns)}")
-        return found
+        return column
 
     def _upsert_key(self, columns: dict[str, _Column], rows: list[dict[str, Any]]) -> list[str]:
         if self._key:
@@ -204,7 +204,9 @@ class Table(Connector):
         sql = f"INSERT INTO {self._sql_name} ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
         if not key:
             return sql
-        updates = [f"{quoted(one.name)} = excluded.{quoted(one.name)}" for one in targets if one.name not in key]
+        updates = [
+            f"{quoted(target.name)} = excluded.{quoted(target.name)}" for target in targets if target.name not in key
+        ]
         action = f"UPDATE SET {', '.join(updates)}" if updates and key != [ID_COLUMN] else "NOTHING"
         return f"{sql} ON CONFLICT ({', '.join(map(quoted, key))}) DO {action}"
 

@@ -59,7 +59,7 @@ class TextFile:
         self.name = name
         self.encoding = _detect_encoding(head, encoding)
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
-        self.number = 0
+        self.line_number = 0
         newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
         self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)
 
@@ -72,38 +72,38 @@ class TextFile:
             rest = line
             while len(rest) > MAX_PAYLOAD_BYTES and rest[-1] not in "\r\n":
                 rest = readline(MAX_PAYLOAD_BYTES + 1)
-            self.number += 1
+            self.line_number += 1
             yield line.lstrip("\ufeff")  # concatenated files have a byte order mark each
 
     def tell(self) -> Any:
         """Return a JSON value for `seek`, or None if the file cannot seek."""
-        return [self.number, hex(self._text.tell())] if self._text.seekable() else None
+        return [self.line_number, hex(self._text.tell())] if self._text.seekable() else None
 
-    def seek(self, mark: Any) -> None:
-        self.number = mark[0]
-        self._text.seek(int(mark[1], 16))
+    def seek(self, offset: Any) -> None:
+        self.line_number = offset[0]
+        self._text.seek(int(offset[1], 16))
 
     def unreadable(self, number: int, text: str, problem: str = "") -> Unreadable:
-        """Return an `Unreadable` for the record that starts at line `number`.
+        """Return an `Unreadable` for the record that starts at line `line_number`.
 
         The reason is `problem`, unless the record is too long or has invalid bytes.
         """
         if len(text) > MAX_PAYLOAD_BYTES:
             problem, text = f"the record is longer than {MAX_PAYLOAD_BYTES} bytes", text[:1000]
         problem = self.encoding_problem(text) or problem
-        shown = _UNDECODED.sub(lambda found: f"\\x{ord(found[0]) & 0xFF:02x}", text.rstrip("\r\n"))
-        return Unreadable(f"{self.name}, line {number}: {problem}", shown.encode(errors="replace"))
+        escaped = _UNDECODED.sub(lambda match: f"\\x{ord(match[0]) & 0xFF:02x}", text.rstrip("\r\n"))
+        return Unreadable(f"{self.name}, line {number}: {problem}", escaped.encode(errors="replace"))
 
     def encoding_problem(self, text: str) -> str:
-        if (found := _UNDECODED.search(text)) is None:
+        if (match := _UNDECODED.search(text)) is None:
             return ""
         return (
-            f"byte 0x{ord(found[0]) & 0xFF:02x} is not valid {self.encoding.upper()}: "
+            f"byte 0x{ord(match[0]) & 0xFF:02x} is not valid {self.encoding.upper()}: "
             "name the file's encoding, for example with encoding='cp1252'"
         )
 
 
-def _detect_encoding(head: bytes, given: str | None) -> str:
+def _detect_encoding(head: bytes, requested: str | None) -> str:
     for mark, encoding in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return encoding
@@ -111,12 +111,12 @@ def _detect_encoding(head: bytes, given: str | None) -> str:
     even, odd = head[::2].count(0), head[1::2].count(0)
     if max(even, odd) > max(len(head) // 8, 4 * min(even, odd), 1):
         return "utf-16-be" if even > odd else "utf-16-le"
-    if given is None:
+    if requested is None:
         return "utf-8"
     try:
         text = codecs.getincrementaldecoder("utf-8")().decode(head)
     except UnicodeDecodeError:
-        return given
+        return requested
     # Prefer UTF-8 to the given encoding if the sample is valid non-ASCII UTF-8. That almost never happens by accident,
     # and a directory often contains files in both encodings.
-    return given if text.isascii() else "utf-8"
+    return requested if text.isascii() else "utf-8"

@@ -21,7 +21,7 @@ Opener = Callable[[], ContextManager[BinaryIO]]
 _BATCH_ROWS = 4096
 
 
-def value_of(payload: bytes, form: Form) -> Any:
+def decode_result(payload: bytes, form: Form) -> Any:
     """Decode a result as JSON if it is JSON, and otherwise as text if it is UTF-8. Other bytes stay bytes.
 
     A `str` result counts as JSON only if it is an object, so that the text "123" does not become a number.
@@ -37,7 +37,7 @@ def value_of(payload: bytes, form: Form) -> Any:
         return payload
 
 
-def as_lines(payloads: Iterable[bytes], form: Form, format: Format) -> bytes:
+def encode_lines(payloads: Iterable[bytes], form: Form, format: Format) -> bytes:
     """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
     if format != "lines":
         payloads = [_json_line(payload, form, format) for payload in payloads]
@@ -45,7 +45,7 @@ def as_lines(payloads: Iterable[bytes], form: Form, format: Format) -> bytes:
 
 
 def _json_line(payload: bytes, form: Form, format: Format) -> bytes:
-    value = value_of(payload, form)
+    value = decode_result(payload, form)
     if isinstance(value, bytes):
         raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")
     if format != "jsonl" and not isinstance(value, dict):
@@ -56,18 +56,23 @@ def _json_line(payload: bytes, form: Form, format: Format) -> bytes:
 
 
 def write_file(
-    file: BinaryIO, format: Format, parts: Sequence[Opener], *, delimiter: str = ",", earlier: Opener | None = None
+    file: BinaryIO,
+    format: Format,
+    parts: Sequence[Opener],
+    *,
+    delimiter: str = ",",
+    open_existing: Opener | None = None,
 ) -> None:
-    """Write the records of the file `earlier`, if given, followed by the records in `parts`.
+    """Write the records of the file `open_existing`, if given, followed by the records in `parts`.
 
-    `earlier` must be in the output format, and each part must contain lines from `as_lines`. CSV and Parquet files get
-    a column for every field that occurs in any record.
+    `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
+    files get a column for every field that occurs in any record.
     """
 
     def batches() -> Iterator[Rows]:
-        if earlier is not None:
-            with earlier() as old:
-                yield from read_parquet(old) if format == "parquet" else _read_csv(old, delimiter)
+        if open_existing is not None:
+            with open_existing() as existing:
+                yield from read_parquet(existing) if format == "parquet" else _read_csv(existing, delimiter)
         for part in parts:
             with part() as lines:
                 yield msgspec.json.Decoder().decode_lines(lines.read())
@@ -77,7 +82,7 @@ def write_file(
     elif format == "csv":
         _write_csv(file, batches, delimiter)
     else:
-        for part in [earlier, *parts] if earlier else parts:
+        for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
                 shutil.copyfileobj(lines, file)
 

@@ -14,11 +14,11 @@ from itertools import accumulate
 from typing import Any, Sequence
 
 from palm.client.durable.connector import Connector, Output
-from palm.client.durable.exchange import Exchange, OpenChunk, Unsaved
-from palm.client.durable.flow import Ending, Progress
 from palm.client.durable.jobs import JobInfo
-from palm.client.durable.outbox import Written, output_id, write_accepted
-from palm.client.durable.records import BYTES, Chunk, NumberedIds, column_of, pack, pack_error
+from palm.client.durable.outbox import MessageResults, output_id, write_isolating_rejections
+from palm.client.durable.records import BYTES, Chunk, NumberedIds, ledger_column_for, pack, pack_error
+from palm.client.durable.sender_context import Ending, Progress
+from palm.client.durable.shared_state import OpenChunk, SharedState, UnsavedInputs
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
 from palm.ports.journal import Transaction
 from palm.wire.declared import Form
@@ -43,9 +43,9 @@ class Claim:
     position: Any
     is_read: bool
     form: Form
-    inside: Sequence[Connector] = ()
+    journal_sinks: Sequence[Connector] = ()
     """The sinks that are in the same database as the journal, and are written in the same transaction."""
-    outside: Sequence[int] = ()
+    external_sinks: Sequence[int] = ()
     """The indexes of the sinks that are outside the journal's database."""
     has_output: bool = False
     """Whether this run has had a result for its sinks."""
@@ -54,28 +54,28 @@ class Claim:
 class Commit:
     """One database transaction that saves a named job's pending inputs and outcomes.
 
-    The constructor takes the pending work from the `Exchange`, the state that the job's threads share. `write` changes
-    only the database, so it can be repeated if the journal was unavailable. Once the transaction has committed,
+    The constructor takes the pending work from the `SharedState`, the state that the job's threads share. `write`
+    changes only the database, so it can be repeated if the journal was unavailable. Once the transaction has committed,
     `publish` makes its effects visible to the other threads.
     """
 
-    def __init__(self, exchange: Exchange, claim: Claim) -> None:
-        self._exchange = exchange
+    def __init__(self, shared: SharedState, claim: Claim) -> None:
+        self._shared = shared
         self._claim = claim
         self._id = claim.job.id
-        self._number = exchange.commits + 1
-        with exchange.changed:
-            self._unsaved, exchange.unsaved = exchange.unsaved, None
-            self._progress, exchange.progress = exchange.progress, []
-            exchange.progress_count = exchange.progress_bytes = 0
-            exchange.changed.notify_all()
+        self._number = shared.commits + 1
+        with shared.changed:
+            self._unsaved, shared.unsaved = shared.unsaved, None
+            self._progress, shared.progress = shared.progress, []
+            shared.progress_count = shared.progress_bytes = 0
+            shared.changed.notify_all()
         self._chunks = [] if self._unsaved is None else _chunks_of(self._unsaved, claim.sent, claim.job.prefix)
         self._endings: dict[int, Ending] = {}
         for progress in self._progress:
             self._endings.update(zip(progress.sequences, progress.endings, strict=True))
         self._emitted = [pair for progress in self._progress for pair in progress.emitted]
-        self._form = next((one.form for one in self._progress if _has_results(one)), claim.form)
-        self._retried = sorted(exchange.retrying.keys() & self._endings.keys()) if exchange.retrying else []
+        self._form = next((progress.form for progress in self._progress if _has_results(progress)), claim.form)
+        self._retried = sorted(shared.retrying.keys() & self._endings.keys()) if shared.retrying else []
         self._by_chunk = self._group_by_chunk()
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
@@ -99,40 +99,40 @@ class Commit:
                 *(counts[column] for column in ("sent", "delivered", "failed", "expired", "dead_lettered")),
                 json.dumps(claim.position if unsaved is None else unsaved.position),
                 int(claim.is_read or (unsaved is not None and unsaved.is_last)),
-                self._exchange.acked,
+                self._shared.acked,
                 self._form.value,
                 self._id,
             ],
         )
 
     def publish(self) -> None:
-        exchange, claim, unsaved = self._exchange, self._claim, self._unsaved
-        with exchange.changed:
+        shared, claim, unsaved = self._shared, self._claim, self._unsaved
+        with shared.changed:
             for start, sequences in self._by_chunk.items():
-                chunk = exchange.open_chunks[start]
+                chunk = shared.open_chunks[start]
                 chunk.remaining -= len(sequences)
                 if not chunk.remaining:
-                    del exchange.open_chunks[start]
+                    del shared.open_chunks[start]
             for sequence in self._retried:
-                del exchange.retrying[sequence]
+                del shared.retrying[sequence]
             if unsaved is not None:
-                exchange.add_backlog(unsaved.payloads, -1)
-                for new in self._chunks:
-                    if readable := self._readable(new):
-                        exchange.open_chunks[new.start] = OpenChunk(claim.position, new.ids, len(readable))
-                        exchange.ready.append(inputs := new.inputs(readable))
-                        exchange.add_backlog(inputs.payloads)
+                shared.add_backlog(unsaved.payloads, -1)
+                for new_chunk in self._chunks:
+                    if readable := self._readable(new_chunk):
+                        shared.open_chunks[new_chunk.start] = OpenChunk(claim.position, new_chunk.ids, len(readable))
+                        shared.ready.append(inputs := new_chunk.inputs(readable))
+                        shared.add_backlog(inputs.payloads)
                 claim.sent += len(unsaved.payloads)
                 claim.position = unsaved.position
-                claim.is_read = exchange.has_all_inputs = unsaved.is_last
+                claim.is_read = shared.has_all_inputs = unsaved.is_last
             for index, size in self._outbox_bytes.items():
-                exchange.outbox_bytes[index] += size
+                shared.outbox_bytes[index] += size
             claim.form = self._form
             claim.has_output |= self._has_output
-            exchange.ackable = ackable(exchange, claim)
-            exchange.commits, exchange.retries = self._number, self._retries
-            exchange.committed += len(self._progress)
-            exchange.changed.notify_all()
+            shared.ackable = ackable_position(shared, claim)
+            shared.commits, shared.retries = self._number, self._retries
+            shared.committed += len(self._progress)
+            shared.changed.notify_all()
 
     def _fence(self, tx: Transaction) -> bool:
         """Lock the job's row, and check that this process still owns the job.
@@ -140,16 +140,16 @@ class Commit:
         Returns False if this commit is already in the database, because an earlier attempt succeeded despite reporting
         an error.
         """
-        mine = [self._id, self._claim.owner]
+        ownership = [self._id, self._claim.owner]
         rows = tx.execute(
             "UPDATE palm_jobs SET commits = commits + 1, updated_at = ? WHERE id = ? AND owner = ? AND commits = ? "
             "RETURNING retries",
-            [time.time(), *mine, self._number - 1],
+            [time.time(), *ownership, self._number - 1],
         )
         is_new = bool(rows)
-        rows = rows or tx.execute("SELECT retries FROM palm_jobs WHERE id = ? AND owner = ?", mine)
+        rows = rows or tx.execute("SELECT retries FROM palm_jobs WHERE id = ? AND owner = ?", ownership)
         if not rows:
-            raise taken_over(tx, self._claim.job)
+            raise takeover_error(tx, self._claim.job)
         [(self._retries,)] = rows
         return is_new
 
@@ -161,7 +161,7 @@ class Commit:
         now, previous = time.time(), json.dumps(self._claim.position)
         for chunk in self._chunks:
             ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)
-            row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.kinds, chunk.payloads))]
+            row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.type_codes, chunk.payloads))]
             tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
             if self._readable(chunk):
                 tx.execute("INSERT INTO palm_open_inputs VALUES (?, ?, ?)", [self._id, chunk.start, previous])
@@ -174,40 +174,42 @@ class Commit:
 
     def _readable(self, chunk: Chunk) -> Sequence[int]:
         unreadable = {} if self._unsaved is None else self._unsaved.unreadable
-        return [one for one in chunk.sequences if one not in unreadable] if unreadable else chunk.sequences
+        return (
+            [sequence for sequence in chunk.sequences if sequence not in unreadable] if unreadable else chunk.sequences
+        )
 
     # -- outcomes -----------------------------------------------------------------------------------------------------
 
     def _group_by_chunk(self) -> dict[int, list[int]]:
         """Group the sequence numbers of newly finished messages, except retries, by the start of their input chunk."""
         sequences = sorted(self._endings.keys() - self._retried if self._retried else self._endings)
-        chunks = self._exchange.open_chunks
+        chunks = self._shared.open_chunks
         starts = list(chunks) if sequences else []
-        groups, at = {}, 0
-        while at < len(sequences):
-            start = starts[bisect_right(starts, sequences[at]) - 1]
-            stop = bisect_left(sequences, start + len(chunks[start].ids), at)
-            assert 0 < stop - at <= chunks[start].remaining, f"message {sequences[at]} has ended twice"
-            groups[start], at = sequences[at:stop], stop
+        groups, index = {}, 0
+        while index < len(sequences):
+            start = starts[bisect_right(starts, sequences[index]) - 1]
+            stop = bisect_left(sequences, start + len(chunks[start].ids), index)
+            assert 0 < stop - index <= chunks[start].remaining, f"message {sequences[index]} has ended twice"
+            groups[start], index = sequences[index:stop], stop
         return groups
 
     def _write_outcomes(self, tx: Transaction, endings: dict[int, Ending], counts: Counter[str]) -> None:
-        exchange, errors = self._exchange, {}
+        shared, errors = self._shared, {}
         if not set(map(type, endings.values())) <= {bytes, tuple}:
             errors = {sequence: ending for sequence, ending in endings.items() if isinstance(ending, PalmError)}
         groups = dict(self._by_chunk)
         for start, sequences in self._by_chunk.items():
-            if len(sequences) == exchange.open_chunks[start].remaining:
+            if len(sequences) == shared.open_chunks[start].remaining:
                 tx.execute("DELETE FROM palm_open_inputs WHERE job = ? AND start = ?", [self._id, start])
         for sequence in self._retried:
-            start = exchange.retrying[sequence].start
+            start = shared.retrying[sequence].start
             groups[start] = [*groups.get(start, ()), sequence]
         if self._retried:
             rows = [(self._id, sequence) for sequence in self._retried]
             tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
         for start, sequences in groups.items():
-            if good := [one for one in sequences if one not in errors] if errors else sequences:
-                data = pack((good, list(map(endings.__getitem__, good))))
+            if succeeded := [one for one in sequences if one not in errors] if errors else sequences:
+                data = pack((succeeded, list(map(endings.__getitem__, succeeded))))
                 tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
         counts["delivered"] = len(endings) - len(errors)
         self._write_failures(tx, errors, "failed", counts)
@@ -222,9 +224,12 @@ class Commit:
 
     def _write_failures(self, tx: Transaction, errors: dict[int, PalmError], state: str, counts: Counter[str]) -> None:
         if errors:
-            rows = [(self._id, one, state, column_of(error), pack_error(error)) for one, error in errors.items()]
+            rows = [
+                (self._id, sequence, state, ledger_column_for(error), pack_error(error))
+                for sequence, error in errors.items()
+            ]
             tx.executemany("INSERT INTO palm_failures VALUES (?, ?, ?, ?, ?)", rows)
-            counts.update(map(column_of, errors.values()))
+            counts.update(map(ledger_column_for, errors.values()))
 
     # -- sinks --------------------------------------------------------------------------------------------------------
 
@@ -233,41 +238,47 @@ class Commit:
 
         Returns the error for each message whose results were rejected, by sequence number.
         """
-        claim, retrying = self._claim, self._exchange.retrying
-        messages = self._results() if claim.inside or claim.outside else []
+        claim, retrying = self._claim, self._shared.retrying
+        messages = self._results() if claim.journal_sinks or claim.external_sinks else []
         self._has_output = bool(messages)
         rejected: dict[int, Ending] = {}
-        written = {sequence for sequence in self._retried if retrying[sequence].had_results}
-        if claim.inside and (new := [one for one in messages if one[0] not in written]):
-            write = partial(_write_inside, tx, claim.inside)
-            rejected.update(write_accepted(write, output_id(self._number), new, self._form))
-        if claim.outside and (accepted := [one for one in messages if one[0] not in rejected]):
-            self._write_outbox(tx, accepted, written)
+        already_queued = {sequence for sequence in self._retried if retrying[sequence].had_results}
+        if claim.journal_sinks and (
+            new_messages := [message for message in messages if message[0] not in already_queued]
+        ):
+            write = partial(_write_journal_sinks, tx, claim.journal_sinks)
+            rejected.update(write_isolating_rejections(write, output_id(self._number), new_messages, self._form))
+        if claim.external_sinks and (accepted := [message for message in messages if message[0] not in rejected]):
+            self._write_outbox(tx, accepted, already_queued)
         return rejected
 
-    def _write_outbox(self, tx: Transaction, messages: list[Written], written: set[int]) -> None:
+    def _write_outbox(self, tx: Transaction, messages: list[MessageResults], already_queued: set[int]) -> None:
         """Queue results in the outbox table for the sinks outside the journal's database.
 
-        `written` contains the retried messages whose results were queued once before. Their new results go only to the
-        sinks that rejected the earlier ones.
+        `already_queued` contains the retried messages whose results were queued once before. Their new results go only
+        to the sinks that rejected the earlier ones.
         """
-        take = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
-        sequences = [one[0] for one in messages if one[0] in written] if written else []
-        owed = {(sequence, sink) for sequence in sequences for (sink,) in tx.execute(take, [self._id, sequence])}
+        delete_sql = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
+        sequences = [message[0] for message in messages if message[0] in already_queued] if already_queued else []
+        rejections = {
+            (sequence, sink) for sequence in sequences for (sink,) in tx.execute(delete_sql, [self._id, sequence])
+        }
         data = b""
-        for index in self._claim.outside:
-            if own := [one for one in messages if one[0] not in written or (one[0], index) in owed]:
-                data = data if data and not written else pack(own)
-                lowest = min((one[0] for one in own if one[0] is not None), default=None)
+        for index in self._claim.external_sinks:
+            if sink_messages := [
+                message for message in messages if message[0] not in already_queued or (message[0], index) in rejections
+            ]:
+                data = data if data and not already_queued else pack(sink_messages)
+                lowest = min((message[0] for message in sink_messages if message[0] is not None), default=None)
                 row = [self._id, index, self._number, lowest, self._form.value, data]
                 tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
                 self._outbox_bytes[index] = len(data)
 
-    def _results(self) -> list[Written]:
-        exchange, endings = self._exchange, self._endings
-        messages: list[Any] = [(one, exchange.retrying[one].id, endings[one]) for one in self._retried]
+    def _results(self) -> list[MessageResults]:
+        shared, endings = self._shared, self._endings
+        messages: list[Any] = [(one, shared.retrying[one].id, endings[one]) for one in self._retried]
         for start, sequences in self._by_chunk.items():
-            ids = exchange.open_chunks[start].ids
+            ids = shared.open_chunks[start].ids
             if isinstance(ids, NumberedIds):
                 prefix = ids.prefix
                 messages += [(one, f"{prefix}{one}", endings[one]) for one in sequences]
@@ -277,23 +288,23 @@ class Commit:
         return [one for one in messages if one[2] != () and not isinstance(one[2], PalmError)]
 
 
-def ackable(exchange: Exchange, claim: Claim) -> tuple[int, Any]:
+def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:
     """Return how far the source can be acknowledged, as a sequence number and a source position.
 
     That is the start of the oldest input chunk that still has an unfinished message.
     """
-    for start, chunk in exchange.open_chunks.items():
+    for start, chunk in shared.open_chunks.items():
         return start, chunk.previous_position
     return claim.sent, claim.position
 
 
-def taken_over(tx: Transaction, job: JobInfo) -> JobTakenOver:
+def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
     if tx.execute("SELECT 1 FROM palm_jobs WHERE id = ?", [job.id]):
         return JobTakenOver(f"another process has taken over the job {job.name!r}, and continues from its last commit")
     return JobTakenOver(f"the job {job.name!r} was deleted while it was running")
 
 
-def _write_inside(tx: Transaction, sinks: Sequence[Connector], output: Output) -> None:
+def _write_journal_sinks(tx: Transaction, sinks: Sequence[Connector], output: Output) -> None:
     """Write the output to all the given sinks, and roll back every write if one sink rejects it."""
     tx.execute("SAVEPOINT palm_output")
     for sink in sinks:
@@ -312,17 +323,20 @@ def _has_results(progress: Progress) -> bool:
     return bool(progress.endings or progress.emitted)
 
 
-def _chunks_of(unsaved: Unsaved, first: int, prefix: str) -> list[Chunk]:
-    payloads, kinds = unsaved.payloads, "".join(unsaved.kinds)
-    chunks, at = [], 0
-    while at < len(payloads):
-        part = payloads[at : at + CHUNK_MESSAGES]
-        if sum(map(len, part)) > CHUNK_BYTES:
-            part = part[: bisect_left(list(accumulate(map(len, part))), CHUNK_BYTES) + 1]
-        sequences, own_kinds = range(first + at, first + at + len(part)), kinds[at : at + len(part)]
+def _chunks_of(unsaved: UnsavedInputs, first: int, prefix: str) -> list[Chunk]:
+    payloads, type_codes = unsaved.payloads, "".join(unsaved.type_codes)
+    chunks, index = [], 0
+    while index < len(payloads):
+        chunk_payloads = payloads[index : index + CHUNK_MESSAGES]
+        if sum(map(len, chunk_payloads)) > CHUNK_BYTES:
+            chunk_payloads = chunk_payloads[: bisect_left(list(accumulate(map(len, chunk_payloads))), CHUNK_BYTES) + 1]
+        sequences, chunk_codes = (
+            range(first + index, first + index + len(chunk_payloads)),
+            type_codes[index : index + len(chunk_payloads)],
+        )
         ids: Sequence[str] = NumberedIds(prefix, sequences)
         if unsaved.ids:
-            ids = [unsaved.ids.get(one) or f"{prefix}{one}" for one in sequences]
-        chunks.append(Chunk(sequences.start, ids, part, own_kinds if own_kinds.strip(BYTES) else ""))
-        at += len(part)
+            ids = [unsaved.ids.get(sequence) or f"{prefix}{sequence}" for sequence in sequences]
+        chunks.append(Chunk(sequences.start, ids, chunk_payloads, chunk_codes if chunk_codes.strip(BYTES) else ""))
+        index += len(chunk_payloads)
     return chunks

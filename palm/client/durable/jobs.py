@@ -10,15 +10,15 @@ from typing import Any, Iterator, Literal, Sequence
 
 from palm.client.durable.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.client.durable.streams.reading import StreamState
-from palm.client.message_outcomes import Outcome, decoded
-from palm.client.payloads import Values
+from palm.client.message_outcomes import Outcome, decode_outcome
+from palm.client.payloads import ResultDecoder
 from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
 from palm.observe.ledger import Ledger
 from palm.ports.journal import Journal, Row, Transaction
 from palm.wire.declared import Form
 
-HEARTBEAT_S = 5.0
+HEARTBEAT_INTERVAL_S = 5.0
 """The longest interval between the commits of a running job. Each commit shows that the job is alive, and lets it
 notice a retry request or a takeover by another process.
 """
@@ -198,19 +198,19 @@ class NamedJobs:
 
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
         """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
-        values, stage = None if returns is None else Values(returns), parse_route(job.route)[-1]
-        if values is not None:
-            values.given = job.form
+        decoder, stage = None if returns is None else ResultDecoder(returns), parse_route(job.route)[-1]
+        if decoder is not None:
+            decoder.source_form = job.form
         for page in chain(self._message_pages(job, only_failures), self._emitted_pages(job, only_failures)):
-            yield page if values is None else [decoded(outcome, values, stage) for outcome in page]
+            yield page if decoder is None else [decode_outcome(outcome, decoder, stage) for outcome in page]
 
     def _message_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
         table, column = ("palm_failures", "sequence") if only_failures else ("palm_inputs", "start")
-        done = 0
+        next_sequence = 0
         while True:
             with self._journal.transaction(read_only=True) as tx:
                 [(first,)] = tx.execute(
-                    f"SELECT min({column}) FROM {table} WHERE job = ? AND {column} >= ?", [job.id, done]
+                    f"SELECT min({column}) FROM {table} WHERE job = ? AND {column} >= ?", [job.id, next_sequence]
                 )
                 if first is None:
                     return
@@ -218,7 +218,7 @@ class NamedJobs:
                 results = {} if only_failures else load_results(tx, job.id, chunk.start)
                 failures = tx.execute(
                     "SELECT sequence, state, error FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
-                    [job.id, chunk.start, done := chunk.sequences.stop],
+                    [job.id, chunk.start, next_sequence := chunk.sequences.stop],
                 )
             yield _outcomes_of(chunk, results, failures)
 
@@ -243,7 +243,10 @@ class NamedJobs:
     def _get(self, tx: Transaction, name: str) -> JobInfo:
         job = find_job(tx, self._namespace, name, self._journal.now()) if name.isprintable() else None
         if job is None:
-            known = [one for (one,) in tx.execute("SELECT name FROM palm_jobs WHERE namespace = ?", [self._namespace])]
+            known = [
+                job_name
+                for (job_name,) in tx.execute("SELECT name FROM palm_jobs WHERE namespace = ?", [self._namespace])
+            ]
             raise NoSuchJob(f"the journal {self._journal.url} has no job {name!r}{did_you_mean(name, known)}")
         return job
 
@@ -255,7 +258,7 @@ def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo 
 
 def _info_of(row: Row, now: float) -> JobInfo:
     name, state, route, source, sinks, error, created_at, updated_at, id, token, form, sent, *ended = row
-    if state == "running" and now - updated_at > 3 * HEARTBEAT_S:
+    if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)

@@ -6,11 +6,11 @@ from functools import partial
 from typing import Callable, Sequence
 
 from palm.client.durable.connector import Connector, JobContext, Output, Sink
-from palm.client.durable.exchange import Exchange
-from palm.client.durable.flow import Progress
+from palm.client.durable.iterable_sources import description_of
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import pack_error, unpack
-from palm.client.durable.sequences import description_of
+from palm.client.durable.sender_context import Progress
+from palm.client.durable.shared_state import SharedState
 from palm.errors import ResultRejected
 from palm.ports.journal import Row, Transaction
 from palm.wire.declared import Form
@@ -20,12 +20,12 @@ MAX_OUTPUT_COMMITS = 10_000
 """The maximum bytes and commits whose results are combined into a single write to a sink."""
 
 
-Written = tuple[int | None, str, bytes | Sequence[bytes]]
+MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]
 """A message's sequence number, id and results. The sequence number is None for the result of a window or reduction."""
 
 
-def write_accepted(
-    write: Callable[[Output], None], id: str, messages: Sequence[Written], form: Form
+def write_isolating_rejections(
+    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: Form
 ) -> dict[int, ResultRejected]:
     """Write the messages' results, bisecting a rejected batch to find the messages that the sink rejects.
 
@@ -42,11 +42,11 @@ def write_accepted(
                 raise
             return {error.sequence: error}
     half = len(messages) // 2
-    first = write_accepted(write, f"{id}a", messages[:half], form)
-    return first | write_accepted(write, f"{id}b", messages[half:], form)
+    first = write_isolating_rejections(write, f"{id}a", messages[:half], form)
+    return first | write_isolating_rejections(write, f"{id}b", messages[half:], form)
 
 
-def _output_of(id: str, messages: Sequence[Written], form: Form) -> Output:
+def _output_of(id: str, messages: Sequence[MessageResults], form: Form) -> Output:
     ids: list[str] = []
     payloads: list[bytes] = []
     for _, message_id, results in messages:
@@ -71,19 +71,19 @@ class OutboxWriter:
     id and contents.
     """
 
-    def __init__(self, exchange: Exchange, job: JobInfo, index: int, sink: Sink) -> None:
-        self._exchange = exchange
+    def __init__(self, shared: SharedState, job: JobInfo, index: int, sink: Sink) -> None:
+        self._shared = shared
         self._job = job
         self._index = index
         self._key = [job.id, index]
         self._sink = sink
 
     def run(self) -> None:
-        exchange, sink = self._exchange, self._sink
+        shared, sink = self._shared, self._sink
         if isinstance(sink, Connector):
-            sink.open(JobContext(self._job.name, self._job.token, exchange.core.journal, is_sink=True))
+            sink.open(JobContext(self._job.name, self._job.token, shared.core.journal, is_sink=True))
         try:
-            exchange.opened()
+            shared.mark_opened()
             self._write_all(sink.linger_s if isinstance(sink, Connector) else 0.0)
             if isinstance(sink, Connector):
                 sink.finish()
@@ -92,30 +92,32 @@ class OutboxWriter:
                 sink.close()
 
     def _write_all(self, linger_s: float) -> None:
-        exchange, waiting, index = self._exchange, self._exchange.outbox_bytes, self._index
-        done = self._write(0, exchange.transact(self._load_seal, read_only=True))
+        shared, outbox_bytes, index = self._shared, self._shared.outbox_bytes, self._index
+        written_commit = self._write(0, shared.transact(self._load_seal, read_only=True))
         while True:
-            exchange.wait(lambda: waiting[index] or exchange.is_draining)
-            if not waiting[index]:
-                exchange.flush()
+            shared.wait(lambda: outbox_bytes[index] or shared.is_draining)
+            if not outbox_bytes[index]:
+                shared.flush()
                 return
-            exchange.wait(lambda: waiting[index] >= MAX_OUTPUT_BYTES or exchange.is_draining, linger_s)
-            last = exchange.transact(partial(self._choose_last, done), read_only=True)
-            exchange.record(Progress(write=partial(self._seal, last)))
-            exchange.flush()
-            done = self._write(done, last)
+            shared.wait(lambda: outbox_bytes[index] >= MAX_OUTPUT_BYTES or shared.is_draining, linger_s)
+            last_commit = shared.transact(partial(self._choose_last_commit, written_commit), read_only=True)
+            shared.record(Progress(write=partial(self._seal, last_commit)))
+            shared.flush()
+            written_commit = self._write(written_commit, last_commit)
 
-    def _write(self, done: int, last: int) -> int:
-        exchange = self._exchange
-        rows = exchange.transact(partial(self._load_rows, done, last), read_only=True)
+    def _write(self, written_commit: int, last_commit: int) -> int:
+        shared = self._shared
+        rows = shared.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
         if rows:
             messages = [message for _, data in rows for message in unpack(data)]
-            rejected = write_accepted(self._write_output, output_id(last), messages, Form(rows[-1][0]))
-            exchange.record(Progress(write=partial(self._remove, last, rejected)))
-            with exchange.changed:
-                exchange.outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
-                exchange.changed.notify_all()
-        return last
+            rejected = write_isolating_rejections(
+                self._write_output, output_id(last_commit), messages, Form(rows[-1][0])
+            )
+            shared.record(Progress(write=partial(self._remove, last_commit, rejected)))
+            with shared.changed:
+                shared.outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
+                shared.changed.notify_all()
+        return last_commit
 
     def _write_output(self, output: Output) -> None:
         try:
@@ -127,33 +129,33 @@ class OutboxWriter:
         rows = tx.execute("SELECT sealed FROM palm_sinks WHERE job = ? AND sink = ?", self._key)
         return int(rows[0][0]) if rows else 0
 
-    def _choose_last(self, done: int, tx: Transaction) -> int:
+    def _choose_last_commit(self, written_commit: int, tx: Transaction) -> int:
         rows = tx.execute(
             "SELECT number, length(data) FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
             f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
-            [*self._key, done, self._exchange.commits],
+            [*self._key, written_commit, self._shared.commits],
         )
-        last, total = done, 0
+        last_commit, total = written_commit, 0
         for number, size in rows:
             if total < MAX_OUTPUT_BYTES:
-                last, total = number, total + size
-        return last
+                last_commit, total = number, total + size
+        return last_commit
 
-    def _load_rows(self, done: int, last: int, tx: Transaction) -> list[Row]:
+    def _load_rows(self, written_commit: int, last_commit: int, tx: Transaction) -> list[Row]:
         return tx.execute(
             "SELECT form, data FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
             "ORDER BY number",
-            [*self._key, done, last],
+            [*self._key, written_commit, last_commit],
         )
 
-    def _seal(self, last: int, tx: Transaction) -> None:
+    def _seal(self, last_commit: int, tx: Transaction) -> None:
         tx.execute(
             "INSERT INTO palm_sinks VALUES (?, ?, ?) ON CONFLICT (job, sink) DO UPDATE SET sealed = excluded.sealed",
-            [*self._key, last],
+            [*self._key, last_commit],
         )
 
-    def _remove(self, last: int, rejected: dict[int, ResultRejected], tx: Transaction) -> None:
-        tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last])
+    def _remove(self, last_commit: int, rejected: dict[int, ResultRejected], tx: Transaction) -> None:
+        tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
         rows = [(self._job.id, sequence, self._index) for sequence in rejected]
         tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)
         failed = 0

@@ -10,12 +10,12 @@ from functools import partial
 from typing import Any, Iterator, Sequence
 
 from palm.client.durable.connector import Batch, Connector, JobContext, Source
-from palm.client.durable.exchange import Exchange, Retry, Unsaved
 from palm.client.durable.field_types import fetch_field_types
-from palm.client.durable.flow import Inputs
+from palm.client.durable.iterable_sources import IterableSource
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
-from palm.client.durable.sequences import IterableSource
+from palm.client.durable.sender_context import Inputs
+from palm.client.durable.shared_state import Retry, SharedState, UnsavedInputs
 from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.ports.journal import Transaction
@@ -24,7 +24,7 @@ from palm.wire.metadata import MAX_ID_BYTES
 MIN_IDLE_S, MAX_IDLE_S = 0.001, 0.05
 """The pause after a read that returned nothing. The pause doubles after each further empty read."""
 
-REMEMBERED_IDS = 65_536
+MAX_REMEMBERED_IDS = 65_536
 """How many acknowledged ids are still recognized, in case the source delivers their records again."""
 
 
@@ -35,15 +35,15 @@ class Reader:
     pauses whenever the backlog of unsent inputs is full.
     """
 
-    def __init__(self, exchange: Exchange, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
+    def __init__(self, shared: SharedState, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
         self.is_stream = False
         """Whether the source has ever returned no records without being finished, as an endless stream does."""
-        self._exchange = exchange
+        self._shared = shared
         self._job = job
         self._source = source
         self._position = position
         self._is_read = is_read
-        self._sent = job.ledger.sent
+        self._next_sequence = job.ledger.sent
         self._acked: tuple[int, Any] | None = None
         self._retries: int | None = None
         self._known_ids: set[str] = set()
@@ -51,19 +51,19 @@ class Reader:
         """Batches of the ids in `_known_ids`, oldest first, each with the sequence number after its last message."""
 
     def run(self) -> None:
-        source, exchange = self._source, self._exchange
+        source, shared = self._source, self._shared
         if isinstance(source, IterableSource):
             source.skip_to(self._position, self._is_read)
         if isinstance(source, Connector):
-            field_types = partial(fetch_field_types, exchange.core, parse_route(self._job.route)[0])
-            source.open(JobContext(self._job.name, self._job.token, exchange.core.journal, field_types=field_types))
+            field_types = partial(fetch_field_types, shared.core, parse_route(self._job.route)[0])
+            source.open(JobContext(self._job.name, self._job.token, shared.core.journal, field_types=field_types))
         try:
-            exchange.wait(lambda: not exchange.unopened)
+            shared.wait(lambda: not shared.pending_opens)
             self._resume()
             self._read_all()
-            while not exchange.is_draining:
+            while not shared.is_draining:
                 self._ack()
-                exchange.wait(lambda: exchange.is_draining or self._can_ack())
+                shared.wait(lambda: shared.is_draining or self._can_ack())
             self._ack()
         finally:
             if isinstance(source, Connector):
@@ -72,13 +72,13 @@ class Reader:
     # -- messages that are already in the journal ---------------------------------------------------------------------
 
     def _resume(self) -> None:
-        exchange = self._exchange
-        for start, open_chunk in list(exchange.open_chunks.items()):
-            chunk, sequences = exchange.transact(partial(self._load_unfinished, start), read_only=True)
+        shared = self._shared
+        for start, open_chunk in list(shared.open_chunks.items()):
+            chunk, sequences = shared.transact(partial(self._load_unfinished, start), read_only=True)
             open_chunk.ids, open_chunk.remaining = chunk.ids, len(sequences)
-            self._queue(chunk.inputs(sequences))
-        for stop, ids in exchange.transact(self._load_ids, read_only=True):
-            self._remember(stop, unpack(ids))
+            self._queue_inputs(chunk.inputs(sequences))
+        for stop, ids in shared.transact(self._load_ids, read_only=True):
+            self._remember_ids(stop, unpack(ids))
 
     def _load_unfinished(self, start: int, tx: Transaction) -> tuple[Chunk, list[int]]:
         chunk = load_chunk(tx, self._job.id, self._job.prefix, start)
@@ -92,69 +92,69 @@ class Reader:
     def _load_ids(self, tx: Transaction) -> list[Any]:
         return tx.execute(
             "SELECT stop, ids FROM palm_inputs WHERE job = ? AND start >= ? AND ids IS NOT NULL ORDER BY start",
-            [self._job.id, self._exchange.acked - REMEMBERED_IDS],
+            [self._job.id, self._shared.acked - MAX_REMEMBERED_IDS],
         )
 
     def _queue_retries(self) -> None:
-        exchange, done = self._exchange, 0
-        self._retries = exchange.retries
+        shared, next_sequence = self._shared, 0
+        self._retries = shared.retries
         while True:
-            with exchange.changed:
+            with shared.changed:
                 # Copy the set before the query. Otherwise a retry that finishes during the query would be sent twice.
-                running = set(exchange.retrying)
-            found = exchange.transact(partial(self._load_retries, done), read_only=True)
-            if found is None:
+                running = set(shared.retrying)
+            retry_chunk = shared.transact(partial(self._load_retries, next_sequence), read_only=True)
+            if retry_chunk is None:
                 return
-            chunk, queued, had_results = found
+            chunk, queued, had_results = retry_chunk
             retries = {
                 sequence: Retry(chunk.ids[sequence - chunk.start], chunk.start, sequence in had_results)
                 for sequence in queued
                 if sequence not in running
             }
-            with exchange.changed:
-                exchange.retrying.update(retries)
-            self._queue(chunk.inputs(list(retries)))
-            done = chunk.sequences.stop
+            with shared.changed:
+                shared.retrying.update(retries)
+            self._queue_inputs(chunk.inputs(list(retries)))
+            next_sequence = chunk.sequences.stop
 
-    def _load_retries(self, done: int, tx: Transaction) -> tuple[Chunk, list[int], set[int]] | None:
+    def _load_retries(self, next_sequence: int, tx: Transaction) -> tuple[Chunk, list[int], set[int]] | None:
         job, queued = self._job, "FROM palm_failures WHERE job = ? AND state = 'queued' AND sequence >= ?"
-        [(first,)] = tx.execute(f"SELECT min(sequence) {queued}", [job.id, done])
+        [(first,)] = tx.execute(f"SELECT min(sequence) {queued}", [job.id, next_sequence])
         if first is None:
             return None
         chunk = load_chunk(tx, job.id, job.prefix, first)
         rows = tx.execute(f"SELECT sequence {queued} AND sequence < ?", [job.id, first, chunk.sequences.stop])
         return chunk, sorted(sequence for (sequence,) in rows), set(load_results(tx, job.id, chunk.start))
 
-    def _queue(self, inputs: Inputs) -> None:
-        exchange = self._exchange
+    def _queue_inputs(self, inputs: Inputs) -> None:
+        shared = self._shared
         if inputs.sequences:
-            with exchange.changed:
-                exchange.wait(lambda: exchange.has_room)
-                exchange.ready.append(inputs)
-                exchange.add_backlog(inputs.payloads)
-                exchange.changed.notify_all()
+            with shared.changed:
+                shared.wait(lambda: shared.can_read_more)
+                shared.ready.append(inputs)
+                shared.add_backlog(inputs.payloads)
+                shared.changed.notify_all()
 
     # -- the source ---------------------------------------------------------------------------------------------------
 
     def _read_all(self) -> None:
-        exchange, idle_s = self._exchange, MIN_IDLE_S
+        shared, idle_s = self._shared, MIN_IDLE_S
         while True:
-            if self._retries != exchange.retries:
+            if self._retries != shared.retries:
                 self._queue_retries()
             self._ack()
-            exchange.wait(lambda: exchange.has_room or self._can_ack())
-            if not exchange.has_room:
+            shared.wait(lambda: shared.can_read_more or self._can_ack())
+            if not shared.can_read_more:
                 continue
             batch = None if self._is_read else self._read()
             if batch is None:
-                self._add(Batch((), self._position), is_last=True)
+                self._queue_batch(Batch((), self._position), is_last=True)
                 return
-            if self._add(batch):
+            if self._queue_batch(batch):
                 idle_s = MIN_IDLE_S
             else:
                 self.is_stream = True
                 with self._waiting_for_source():
-                    exchange.wait(self._can_ack, idle_s)
+                    shared.wait(self._can_ack, idle_s)
                 idle_s = min(MAX_IDLE_S, 2 * idle_s)
 
     def _read(self) -> Batch | None:
@@ -162,72 +162,72 @@ class Reader:
             with self._waiting_for_source():
                 return _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
         except Exception as error:  # raised again once the records that were read before it have been processed
-            exchange = self._exchange
-            if exchange.backlog or exchange.open_chunks:
-                exchange.warn(f"stopping after the messages in flight, because the source raised {error!r}")
-            while exchange.backlog or (exchange.open_chunks and not exchange.is_reducing):
+            shared = self._shared
+            if shared.backlog or shared.open_chunks:
+                shared.warn(f"stopping after the messages in flight, because the source raised {error!r}")
+            while shared.backlog or (shared.open_chunks and not shared.is_reducing):
                 self._ack()
-                exchange.wait(self._can_ack, MAX_IDLE_S)
+                shared.wait(self._can_ack, MAX_IDLE_S)
             self._ack()
             raise
 
     @contextmanager
     def _waiting_for_source(self) -> Iterator[None]:
-        total_s, since = self._exchange.source_wait[0], time.monotonic()
-        self._exchange.source_wait = total_s, since
+        total_s, since = self._shared.source_wait[0], time.monotonic()
+        self._shared.source_wait = total_s, since
         try:
             yield
         finally:
-            self._exchange.source_wait = total_s + time.monotonic() - since, None
+            self._shared.source_wait = total_s + time.monotonic() - since, None
 
-    def _add(self, batch: Batch, is_last: bool = False) -> bool:
+    def _queue_batch(self, batch: Batch, is_last: bool = False) -> bool:
         """Queue a batch for the next commit. Returns False if the batch has neither new records nor a new position."""
-        exchange, (values, position, ids) = self._exchange, batch
+        shared, (values, position, ids) = self._shared, batch
         if ids is not None:
-            values, ids = self._without_repeats(values, ids)
+            values, ids = self._without_duplicates(values, ids)
         if not (len(values) or is_last) and position == self._position:
             return False
-        payloads, kinds, unreadable = encode_payloads(values, exchange.core.max_payload_bytes)
-        first, self._sent, self._position = self._sent, self._sent + len(payloads), position
-        with exchange.changed:
-            if exchange.unsaved is None:
-                exchange.unsaved = Unsaved()
-                exchange.changed.notify_all()
-            unsaved = exchange.unsaved
+        payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
+        first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
+        with shared.changed:
+            if shared.unsaved is None:
+                shared.unsaved = UnsavedInputs()
+                shared.changed.notify_all()
+            unsaved = shared.unsaved
             unsaved.payloads += payloads
-            unsaved.kinds.append(kinds)
+            unsaved.type_codes.append(kinds)
             unsaved.ids.update(enumerate(ids or (), first))
             unsaved.unreadable.update((first + index, reason) for index, reason in unreadable.items())
             unsaved.position, unsaved.is_last = position, is_last
-            exchange.add_backlog(payloads)
+            shared.add_backlog(payloads)
         return True
 
-    def _without_repeats(self, values: Sequence[Any], ids: Sequence[str]) -> tuple[Sequence[Any], Sequence[str]]:
+    def _without_duplicates(self, values: Sequence[Any], ids: Sequence[str]) -> tuple[Sequence[Any], Sequence[str]]:
         if len(set(ids)) < len(ids) or not self._known_ids.isdisjoint(ids):
-            new: dict[str, Any] = {}
+            new_records: dict[str, Any] = {}
             for id, value in zip(ids, values, strict=True):
                 if id not in self._known_ids:
-                    new.setdefault(id, value)
-            values, ids = list(new.values()), list(new)
+                    new_records.setdefault(id, value)
+            values, ids = list(new_records.values()), list(new_records)
         if ids:
-            self._remember(self._sent + len(ids), ids)
+            self._remember_ids(self._next_sequence + len(ids), ids)
         return values, ids
 
-    def _remember(self, stop: int, ids: Sequence[str]) -> None:
+    def _remember_ids(self, stop: int, ids: Sequence[str]) -> None:
         self._known_ids.update(ids)
         self._id_batches.append((stop, ids))
-        while self._id_batches[0][0] < self._exchange.acked - REMEMBERED_IDS:
+        while self._id_batches[0][0] < self._shared.acked - MAX_REMEMBERED_IDS:
             self._known_ids.difference_update(self._id_batches.popleft()[1])
 
     def _can_ack(self) -> bool:
-        return self._exchange.ackable != self._acked
+        return self._shared.ackable != self._acked
 
     def _ack(self) -> None:
         if self._can_ack():
-            self._acked = sequence, position = self._exchange.ackable
+            self._acked = sequence, position = self._shared.ackable
             if position is not None:
                 self._source.ack(position)
-            self._exchange.acked = sequence
+            self._shared.acked = sequence
 
 
 def _batch_of(records: Any, position: Any, source: str) -> Batch | None:
@@ -244,10 +244,10 @@ def _batch_of(records: Any, position: Any, source: str) -> Batch | None:
         # Round-trip the position through JSON, so that it has the same types as after a restart.
         position = json.loads(json.dumps(records.position, allow_nan=False))
         ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
-        longest = max((len(id.encode()) for id in ids or ()), default=0)
+        max_id_bytes = max((len(id.encode()) for id in ids or ()), default=0)
     except (TypeError, ValueError) as error:
         raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
-    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or longest > MAX_ID_BYTES):
+    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
         raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
     return Batch(records.payloads, position, ids)
 

@@ -12,7 +12,7 @@ import msgspec
 
 from palm import errors
 from palm.client.durable.connector import Unreadable
-from palm.client.durable.flow import Ending, Inputs
+from palm.client.durable.sender_context import Ending, Inputs
 from palm.client.payloads import encoded_payload
 from palm.errors import DeadLettered, DeadlineExpired, MessageFailed, PalmError, PayloadTooLarge
 from palm.ports.journal import Transaction
@@ -49,13 +49,13 @@ class NumberedIds(Sequence[str]):
 class Chunk(NamedTuple):
     """Consecutive inputs that are stored together, beginning at the sequence number `start`.
 
-    `kinds` has a one-character type code for each payload, or is empty if all the payloads are bytes.
+    `type_codes` has a one-character type code for each payload, or is empty if all the payloads are bytes.
     """
 
     start: int
     ids: Sequence[str]
     payloads: Sequence[bytes]
-    kinds: str
+    type_codes: str
 
     @property
     def sequences(self) -> range:
@@ -63,7 +63,7 @@ class Chunk(NamedTuple):
 
     def inputs(self, sequences: Sequence[int]) -> Inputs:
         """Return the chunk's messages that have the given sequence numbers, which must be in ascending order."""
-        forms = self.kinds.replace(VALUE, Form.OTHER)
+        forms = self.type_codes.replace(VALUE, Form.OTHER)
         forms = forms if forms.strip(Form.OTHER) else ""
         if len(sequences) == len(self.payloads):
             return Inputs(self.sequences, self.ids, self.payloads, forms)
@@ -78,11 +78,14 @@ class Chunk(NamedTuple):
 
     def value(self, sequence: int) -> Any:
         """Decode a message's payload back to the original string or JSON value. Other payloads stay bytes."""
-        payload, kind = self.payloads[sequence - self.start], self.kinds and self.kinds[sequence - self.start]
-        if kind in ("", BYTES):
+        payload, type_code = (
+            self.payloads[sequence - self.start],
+            self.type_codes and self.type_codes[sequence - self.start],
+        )
+        if type_code in ("", BYTES):
             return payload
         try:
-            return payload.decode() if kind == Form.TEXT else msgspec.json.decode(payload)
+            return payload.decode() if type_code == Form.TEXT else msgspec.json.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError):  # a protobuf message, an array or a table
             return payload
 
@@ -93,9 +96,9 @@ def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
         "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
         [job, sequence],
     )
-    kinds, payloads = unpack(data)
+    type_codes, payloads = unpack(data)
     numbered = NumberedIds(prefix, range(start, start + len(payloads)))
-    return Chunk(start, numbered if ids is None else unpack(ids), payloads, kinds)
+    return Chunk(start, numbered if ids is None else unpack(ids), payloads, type_codes)
 
 
 def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
@@ -116,9 +119,9 @@ def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes
     """
     if set(map(type, values)) <= {bytes} and max(map(len, values), default=0) <= limit_bytes:
         return list(values), BYTES * len(values), {}
-    payloads, kinds, reasons = [], [], {}
+    payloads, type_codes, reasons = [], [], {}
     for index, value in enumerate(values):
-        payload, kind = b"", BYTES
+        payload, type_code = b"", BYTES
         if isinstance(value, Unreadable):
             payload, reasons[index] = value.raw[:limit_bytes], value.reason
         else:
@@ -128,10 +131,10 @@ def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes
                 reasons[index] = str(error)
             else:
                 form = form_of_value(value, payload)
-                kind = BYTES if isinstance(value, bytes) else VALUE if form is Form.OTHER else form
+                type_code = BYTES if isinstance(value, bytes) else VALUE if form is Form.OTHER else form
         payloads.append(payload)
-        kinds.append(kind)
-    return payloads, "".join(kinds), reasons
+        type_codes.append(type_code)
+    return payloads, "".join(type_codes), reasons
 
 
 def results_of(ending: Ending | list[bytes]) -> Sequence[bytes]:
@@ -145,32 +148,34 @@ def pack_error(error: PalmError) -> bytes:
 
     Pickle is avoided because anyone who can write to the database could then run code in the processes that read it.
     """
-    kind = next(kind for kind in type(error).__mro__ if getattr(errors, kind.__name__, None) is kind)
+    error_class = next(
+        error_class for error_class in type(error).__mro__ if getattr(errors, error_class.__name__, None) is error_class
+    )
     attributes = {
-        name: storable(value) if isinstance(value, str) else value
+        name: escape_for_storage(value) if isinstance(value, str) else value
         for name, value in vars(error).items()
         if isinstance(value, str | int | float)
     }
-    return pack((kind.__name__, storable(str(error)), attributes))
+    return pack((error_class.__name__, escape_for_storage(str(error)), attributes))
 
 
 def unpack_error(data: bytes) -> PalmError:
     name, text, attributes = unpack(data)
-    kind: Any = getattr(errors, name, None)
-    if not (isinstance(kind, type) and issubclass(kind, PalmError)):  # written by a later release
-        kind = MessageFailed
-    error: PalmError = kind.__new__(kind, text)
+    error_class: Any = getattr(errors, name, None)
+    if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):  # written by a later release
+        error_class = MessageFailed
+    error: PalmError = error_class.__new__(error_class, text)
     vars(error).update(attributes)
     return error
 
 
-def column_of(error: PalmError) -> str:
+def ledger_column_for(error: PalmError) -> str:
     """Return the name of the counter column in `palm_jobs` that counts messages with this error."""
     if isinstance(error, DeadlineExpired):
         return "expired"
     return "dead_lettered" if isinstance(error, DeadLettered) else "failed"
 
 
-def storable(text: str) -> str:
+def escape_for_storage(text: str) -> str:
     """Escape the characters that a database cannot store."""
     return text.encode(errors="backslashreplace").decode().replace("\0", "\\0")

@@ -8,15 +8,15 @@ from itertools import chain
 from typing import Any, AsyncIterator, Iterator
 
 from palm.client.client_core import ClientCore
+from palm.client.durable.iterable_sources import sinks_of, source_of
 from palm.client.durable.jobs import JobInfo, NamedJobs
 from palm.client.durable.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
 from palm.client.durable.sender import SendOptions
-from palm.client.durable.sequences import sinks_of, source_of
 from palm.client.durable.streams.reading import StreamState
 from palm.client.message_outcomes import Outcome
 from palm.client.middleware import Headers
 from palm.client.options import check_seconds
-from palm.client.payloads import Values
+from palm.client.payloads import ResultDecoder
 from palm.client.remote import resolve
 from palm.client.steps import Steps, Wake
 from palm.core.route import parse_route
@@ -105,9 +105,9 @@ class RunRequest:
             )
         source, sinks = source_of(source), sinks_of(into)
         route, self.returns = resolve(route, returns)
-        options.runner(core, (), parse_route(route))  # checks the options
+        options.create_runner(core, (), parse_route(route))  # checks the options
         if self.returns is not None:
-            Values(self.returns)  # checks the type
+            ResultDecoder(self.returns)  # checks the type
         keep_s = keep if keep == float("inf") else check_seconds("keep", keep)
         self.spec = JobSpec(name=name, source=source, route=route, sinks=sinks, options=options, keep_s=keep_s)
         self._core = core

@@ -11,17 +11,17 @@ from functools import partial
 from typing import Any, Callable, Sequence
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.commit import Claim, Commit, ackable, taken_over
+from palm.client.durable.commit import Claim, Commit, ackable_position, takeover_error
 from palm.client.durable.connector import Connector, JobContext, Sink, Source
-from palm.client.durable.exchange import Exchange, OpenChunk
-from palm.client.durable.flow import Ending, Inputs, JobStopped, Value
-from palm.client.durable.jobs import HEARTBEAT_S, JobInfo, find_job
+from palm.client.durable.iterable_sources import IterableSource, description_of
+from palm.client.durable.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.client.durable.outbox import OutboxWriter
 from palm.client.durable.reader import Reader
-from palm.client.durable.records import storable
+from palm.client.durable.records import escape_for_storage
 from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
-from palm.client.durable.sequences import IterableSource, description_of
-from palm.client.durable.streams.flow import StreamFlow
+from palm.client.durable.sender_context import Ending, Inputs, JobStopped, Value
+from palm.client.durable.shared_state import OpenChunk, SharedState
+from palm.client.durable.streams.sender import StreamSender
 from palm.client.results import run_steps
 from palm.client.steps import client_closed_error
 from palm.core.kinds import kind_named
@@ -34,12 +34,12 @@ from palm.wire.declared import Form
 STREAM_KEEP_S = 7 * 86_400.0
 """How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
 
-START_PATIENCE_S = 5.0
+START_JOURNAL_RETRY_S = 5.0
 """How long to retry an unavailable journal at the start of a run. The limit is short because the likely cause at that
 time is a wrong address.
 """
 
-STOP_CHECK_S = 0.25
+STOP_CHECK_INTERVAL_S = 0.25
 """How often the thread that commits checks whether the run was cancelled or the client was closed."""
 STOP_WAIT_S = 2.0
 """How long a run that is stopping waits for its threads. A source or sink may be blocked for longer."""
@@ -91,24 +91,24 @@ class NamedJobRunner:
     def _run_until_finished(self) -> JobInfo:
         core, source = self._core, self._spec.source
         while True:  # repeats if failures were queued for a retry after the source had ended
-            exchange = Exchange(core, self._spec.name)
-            job, position = exchange.transact(self._find, read_only=True, patience_s=START_PATIENCE_S)
+            shared = SharedState(core, self._spec.name)
+            job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_JOURNAL_RETRY_S)
             if job is not None and job.state == "finished":
                 if isinstance(source, IterableSource):
                     source.skip_to(position, is_end=True)
                 return job
             signal = core.world.create_signal()
             run_steps(core.connect(signal.set), signal)
-            claim = exchange.transact(partial(self._claim, exchange, os.urandom(8).hex()))
+            claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
             try:
-                self._work(exchange, claim)
+                self._run_threads(shared, claim)
             except Exception as error:  # re-raised
-                self._stop(exchange, claim, error)
+                self._stop(shared, claim, error)
                 raise
 
     # -- claiming the job ---------------------------------------------------------------------------------------------
 
-    def _find(self, tx: Transaction) -> tuple[JobInfo | None, Any]:
+    def _find_job(self, tx: Transaction) -> tuple[JobInfo | None, Any]:
         """Return the stored job and its source position, or None as the job if it must be created.
 
         If the source, route or sinks have changed, a job that has read no records is treated as missing, and any other
@@ -118,8 +118,8 @@ class NamedJobRunner:
         if job is None:
             return None, None
         changes = [
-            f"its {what} was {before!s:.300}, but is now {now!s:.300}"
-            for what, before, now, is_same in (
+            f"its {setting} was {before!s:.300}, but is now {now!s:.300}"
+            for setting, before, now, is_same in (
                 ("source", job.source, self._source, job.source == self._source),
                 ("route", job.route, self._spec.route, parse_route(job.route) == self._route),
                 ("list of sinks", job.sinks, self._sinks, job.sinks == self._sinks),
@@ -131,7 +131,7 @@ class NamedJobRunner:
         [(position,)] = tx.execute("SELECT position FROM palm_jobs WHERE id = ?", [job.id])
         return None if changes else job, json.loads(position)
 
-    def _claim(self, exchange: Exchange, owner: str, tx: Transaction) -> Claim:
+    def _claim(self, shared: SharedState, owner: str, tx: Transaction) -> Claim:
         key, now = [self._core.namespace, self._spec.name], time.time()
         insert = partial(
             tx.execute,
@@ -145,85 +145,90 @@ class NamedJobRunner:
         # Write the row before reading it. The write waits for any commit by the previous owner, and prevents further
         # ones.
         row = insert()
-        job, position = self._find(tx)
+        job, position = self._find_job(tx)
         if job is None:
             tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)
             row = insert()
-            job, position = self._find(tx)
+            job, position = self._find_job(tx)
         assert job is not None, "it has just been inserted"
-        [(is_read, exchange.commits, exchange.retries, exchange.acked)] = row
+        [(is_read, shared.commits, shared.retries, shared.acked)] = row
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
-        exchange.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
+        shared.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
             "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
         ):
-            exchange.outbox_bytes[sink] = int(size)
+            shared.outbox_bytes[sink] = int(size)
         claim = Claim(job, owner, job.ledger.sent, position, bool(is_read), job.form)
-        exchange.ackable = ackable(exchange, claim)
+        shared.ackable = ackable_position(shared, claim)
         return claim
 
     # -- running it ---------------------------------------------------------------------------------------------------
 
-    def _work(self, exchange: Exchange, claim: Claim) -> None:
+    def _run_threads(self, shared: SharedState, claim: Claim) -> None:
         job, journal, sinks = claim.job, self._core.journal, self._spec.sinks
-        inside = {i: sink for i, sink in enumerate(sinks) if isinstance(sink, Connector) and sink.is_in(journal)}
-        claim.inside, claim.outside = list(inside.values()), [i for i in range(len(sinks)) if i not in inside]
+        journal_sinks = {i: sink for i, sink in enumerate(sinks) if isinstance(sink, Connector) and sink.is_in(journal)}
+        claim.journal_sinks, claim.external_sinks = (
+            list(journal_sinks.values()),
+            [i for i in range(len(sinks)) if i not in journal_sinks],
+        )
         with ExitStack() as stack:
-            for sink in claim.inside:
+            for sink in claim.journal_sinks:
                 sink.open(JobContext(job.name, job.token, journal, is_sink=True))
                 stack.callback(sink.close)
-            exchange.unopened += len(claim.outside)
-            for index in claim.outside:
-                exchange.spawn("outbox", OutboxWriter(exchange, job, index, sinks[index]).run)
-            reader = Reader(exchange, job, self._spec.source, claim.position, claim.is_read)
-            exchange.spawn("reader", reader.run)
-            exchange.spawn("flow", RunningJob(exchange, job, self._route, self._spec.options).run_flow)
-            self._commit_until_drained(exchange, claim, reader)
-            for sink in claim.inside:
+            shared.pending_opens += len(claim.external_sinks)
+            for index in claim.external_sinks:
+                shared.spawn("outbox", OutboxWriter(shared, job, index, sinks[index]).run)
+            reader = Reader(shared, job, self._spec.source, claim.position, claim.is_read)
+            shared.spawn("reader", reader.run)
+            shared.spawn("flow", JobSender(shared, job, self._route, self._spec.options).run_sender)
+            self._commit_until_drained(shared, claim, reader)
+            for sink in claim.journal_sinks:
                 sink.finish()
-        exchange.transact(partial(_end, claim, "finished", ""))
+        shared.transact(partial(_record_end, claim, "finished", ""))
         if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
-            exchange.warn(
+            shared.warn(
                 f"nothing was written, because none of its {claim.sent} messages had a result. "
                 "Check run.failures(), and the payloads in run.outcomes()"
             )
 
-    def _commit_until_drained(self, exchange: Exchange, claim: Claim, reader: Reader) -> None:
-        threads = exchange.threads
+    def _commit_until_drained(self, shared: SharedState, claim: Claim, reader: Reader) -> None:
+        threads = shared.threads
         committed_at = pruned_at = time.monotonic()
 
         def has_work() -> bool:
-            return bool(exchange.unsaved or exchange.progress)
+            return bool(shared.unsaved or shared.progress)
 
         def has_phase_ended() -> bool:
-            return not (threads.total() if exchange.is_draining else threads["flow"])
+            return not (threads.total() if shared.is_draining else threads["flow"])
 
         while not (self.is_cancelled or self._core.is_closed):
-            with exchange.changed:
-                exchange.changed.wait_for(lambda: exchange.is_stopping or has_work() or has_phase_ended(), STOP_CHECK_S)
-                if not exchange.is_stopping and not has_work() and has_phase_ended():
-                    if exchange.is_draining:
+            with shared.changed:
+                shared.changed.wait_for(
+                    lambda: shared.is_stopping or has_work() or has_phase_ended(), STOP_CHECK_INTERVAL_S
+                )
+                if not shared.is_stopping and not has_work() and has_phase_ended():
+                    if shared.is_draining:
                         return
-                    exchange.is_draining = True
-                    exchange.changed.notify_all()
-            if exchange.is_stopping:
+                    shared.is_draining = True
+                    shared.changed.notify_all()
+            if shared.is_stopping:
                 break
-            if has_work() or time.monotonic() - committed_at >= HEARTBEAT_S:
-                _wait_for_more_work(exchange, committed_at)
+            if has_work() or time.monotonic() - committed_at >= HEARTBEAT_INTERVAL_S:
+                _wait_for_more_work(shared, committed_at)
                 committed_at = time.monotonic()
-                _commit(exchange, claim)
+                _commit(shared, claim)
             keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
-            if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_S:
+            if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
                 pruned_at = committed_at
-                exchange.transact(partial(_prune, claim.job, exchange.acked, time.time() - keep_s))
-        exchange.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
-        if not isinstance(exchange.error, JournalError):
+                shared.transact(partial(_prune, claim.job, shared.acked, time.time() - keep_s))
+        shared.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
+        if not isinstance(shared.error, JournalError):
             with suppress(JournalError, JobTakenOver):
-                _commit(exchange, claim)  # saves the outcomes that have already arrived
-        raise exchange.error or JobStopped()
+                _commit(shared, claim)  # saves the outcomes that have already arrived
+        raise shared.error or JobStopped()
 
-    def _stop(self, exchange: Exchange, claim: Claim, error: BaseException) -> None:
-        exchange.stop(error)
+    def _stop(self, shared: SharedState, claim: Claim, error: BaseException) -> None:
+        shared.stop(error)
         if not isinstance(error, JobTakenOver):
             text = (
                 "interrupted"
@@ -231,58 +236,59 @@ class NamedJobRunner:
                 else format_exception_line(type(error).__name__, str(error))
             )
             with suppress(JournalError, JobTakenOver):
-                exchange.transact(partial(_end, claim, "stopped", storable(text)))
-        with exchange.changed:
-            exchange.changed.wait_for(lambda: not exchange.threads.total(), STOP_WAIT_S)
+                shared.transact(partial(_record_end, claim, "stopped", escape_for_storage(text)))
+        with shared.changed:
+            shared.changed.wait_for(lambda: not shared.threads.total(), STOP_WAIT_S)
 
 
-class RunningJob:
-    """Implements `palm.client.durable.flow.FlowJob`, and sends the inputs as a stream, a reduction or a plain job."""
+class JobSender:
+    """Implements `palm.client.durable.sender_context.SenderContext`, and sends the inputs as a stream, a reduction or a
+    plain job."""
 
-    def __init__(self, exchange: Exchange, job: JobInfo, route: Route, options: SendOptions) -> None:
+    def __init__(self, shared: SharedState, job: JobInfo, route: Route, options: SendOptions) -> None:
         self.id, self.prefix = job.id, job.prefix
         self.route = route
-        self.journal = exchange.core.journal
-        self.take, self.record, self.flush = exchange.take, exchange.record, exchange.flush
-        self._exchange = exchange
+        self.journal = shared.core.journal
+        self.next_inputs, self.record, self.flush = shared.next_inputs, shared.record, shared.flush
+        self._shared = shared
         self._options = options
         self._instances: list[Instance] = []
 
-    def run_flow(self) -> None:
-        exchange, route, options = self._exchange, self.route, self._options
+    def run_sender(self) -> None:
+        shared, route, options = self._shared, self.route, self._options
         self._instances = self._find_instances()
         kinds = [kind_named(instance.kind) for instance in self._instances]
-        exchange.is_reducing = any(kind.reduces for kind in kinds)
-        stream = StreamFlow(self) if any(kind.stateful for kind in kinds) else None
-        exchange.opened()
+        shared.is_reducing = any(kind.reduces for kind in kinds)
+        stream = StreamSender(self) if any(kind.stateful for kind in kinds) else None
+        shared.mark_opened()
         if stream is not None:
             stream.run()
-        elif exchange.is_reducing:
-            reduce_all(exchange, options, route, self.prefix)
+        elif shared.is_reducing:
+            reduce_all(shared, options, route, self.prefix)
         else:
             # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
             # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
-            send_all(exchange, options, route, options.window is None and not any(kind.is_sink for kind in kinds))
+            send_all(shared, options, route, options.window is None and not any(kind.is_sink for kind in kinds))
 
     def instances(self) -> list[Instance]:
         return self._instances
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
-        return self._exchange.transact(query, read_only=True)
+        return self._shared.transact(query, read_only=True)
 
-    def quiet_s(self) -> float:
-        total_s, since = self._exchange.source_wait
+    def source_wait_s(self) -> float:
+        total_s, since = self._shared.source_wait
         return total_s if since is None else total_s + time.monotonic() - since
 
     def has_backlog(self) -> bool:
-        return self._exchange.backlog > 0
+        return self._shared.backlog > 0
 
     def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
-        return send(self._exchange, self._options, route, inputs)
+        return send(self._shared, self._options, route, inputs)
 
     def _find_instances(self) -> list[Instance]:
         """Wait for the route's servers and check the route, by running a job without messages."""
-        core = self._exchange.core
+        core = self._shared.core
         signal = core.world.create_signal()
         engine = run_steps(core.connect(signal.set), signal)
         while True:
@@ -299,26 +305,26 @@ class RunningJob:
         return [by_server[stage.server] for stage in self.route]
 
 
-def _wait_for_more_work(exchange: Exchange, committed_at: float) -> None:
+def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
     time.sleep(max(0.0, committed_at + MIN_COMMIT_INTERVAL_S - time.monotonic()))
-    with exchange.changed:
-        left_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
-        exchange.changed.wait_for(lambda: exchange.is_commit_awaited, max(0.0, left_s))
+    with shared.changed:
+        remaining_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
+        shared.changed.wait_for(lambda: shared.is_commit_awaited, max(0.0, remaining_s))
 
 
-def _commit(exchange: Exchange, claim: Claim) -> None:
-    commit = Commit(exchange, claim)
-    exchange.transact(commit.write)
+def _commit(shared: SharedState, claim: Claim) -> None:
+    commit = Commit(shared, claim)
+    shared.transact(commit.write)
     commit.publish()
 
 
-def _end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
+def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
     key = claim.job.id
     if not tx.execute(
         "UPDATE palm_jobs SET state = ?, error = ?, updated_at = ? WHERE id = ? AND owner = ? RETURNING 1",
         [state, error, time.time(), key, claim.owner],
     ):
-        raise taken_over(tx, claim.job)
+        raise takeover_error(tx, claim.job)
     if tx.execute("SELECT 1 FROM palm_failures WHERE job = ? AND state = 'queued' LIMIT 1", [key]):
         tx.execute("UPDATE palm_jobs SET state = 'stopped' WHERE id = ?", [key])
 

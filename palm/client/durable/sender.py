@@ -10,9 +10,9 @@ from itertools import count
 from typing import Any, Callable, Iterator, Mapping, Sequence
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.exchange import Exchange
-from palm.client.durable.flow import Ending, Inputs, JobStopped, Progress
 from palm.client.durable.records import NumberedIds, results_of
+from palm.client.durable.sender_context import Ending, Inputs, JobStopped, Progress
+from palm.client.durable.shared_state import SharedState
 from palm.client.job_runner import JobRunner
 from palm.client.payloads import form_of_results
 from palm.client.result_buffer import Chunk, ReducedIndexes, endings_of
@@ -26,7 +26,7 @@ from palm.runtime.user_code.scope import complete, raise_if
 from palm.wire.declared import Form
 from palm.wire.metadata import encode_metadata
 
-ROTATE_AFTER = 16_384
+ROTATE_AFTER_MESSAGES = 16_384
 """How far an ordinary job may get ahead of its oldest unfinished message before a named job starts another one.
 
 An ordinary job stops sending at a distance of 32,768 messages. Switching to a new job at half that distance prevents
@@ -46,7 +46,7 @@ class SendOptions:
     priority: int
     headers: Mapping[str, str] | None
 
-    def runner(self, core: ClientCore, payloads: Any, route: Route) -> JobRunner:
+    def create_runner(self, core: ClientCore, payloads: Any, route: Route) -> JobRunner:
         """Create an ordinary job with these options. Raises BadRequest if an option is invalid."""
         runner = core.new_runner(
             payloads,
@@ -69,35 +69,41 @@ class SendOptions:
 class Segment:
     """An ordinary in-memory job that sends a part of a named job's inputs.
 
-    The job sends the inputs in `first`, and then calls `more` for further inputs until `more` returns None.
+    The job sends the inputs in `first`, and then calls `next_inputs` for further inputs until `next_inputs` returns
+    None.
     """
 
     def __init__(
-        self, exchange: Exchange, route: Route, options: SendOptions, first: Inputs, more: Callable[[], Inputs | None]
+        self,
+        shared: SharedState,
+        route: Route,
+        options: SendOptions,
+        first: Inputs,
+        next_inputs: Callable[[], Inputs | None],
     ) -> None:
         self.form = Form.OTHER
         self.emitted: list[Ending] = []
         """The results of the route's reduction, if it has one."""
-        self.own_ids = 0
+        self.explicit_id_count = 0
         """The number of messages that needed individual id metadata because their sequence numbers follow a gap."""
-        self._exchange = exchange
-        self._fed = 0
+        self._shared = shared
+        self._queued = 0
         self._sequences: dict[int, int] = {}
         """Maps the index of each unfinished message in this segment to its sequence number in the named job. The keys
         are in ascending order.
         """
         self._metadata: dict[int, bytes] = {}
-        self._runner = runner = options.runner(exchange.core, self._payloads(first, more), route)
+        self._runner = runner = options.create_runner(shared.core, self._payloads(first, next_inputs), route)
         runner.message_metadata = self._pop_metadata
         self._numbering = _numbering(first, 0)
         if self._numbering is not None:
             runner.metadata = encode_metadata(options.headers, id=self._numbering[0], id_offset=self._numbering[1])
 
     @property
-    def lead(self) -> int:
+    def window_span(self) -> int:
         """The number of messages that have been queued since the oldest unfinished one, including that message."""
-        with self._exchange.changed:
-            return self._fed - next(iter(self._sequences), self._fed)
+        with self._shared.changed:
+            return self._queued - next(iter(self._sequences), self._queued)
 
     def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
         """Run the job until it ends, and report finished messages to `on_endings`.
@@ -105,11 +111,11 @@ class Segment:
         The callback receives the messages' indexes in this segment, their sequence numbers in the named job, and their
         results or errors.
         """
-        exchange, runner, core = self._exchange, self._runner, self._exchange.core
+        shared, runner, core = self._shared, self._runner, self._shared.core
         signal, wait = core.world.create_signal(), ResultWait(core, runner, None)
         wait.timeout = None  # a source may be quiet for any length of time
-        with exchange.changed:
-            exchange.on_stop.add(signal.set)
+        with shared.changed:
+            shared.on_stop.add(signal.set)
         try:
             # Start reading the results now, so that closing the client cancels the job instead of waiting for it.
             runner.pop_chunk()
@@ -121,8 +127,8 @@ class Segment:
             if core.is_closed:
                 raise client_closed_error()
         finally:
-            with exchange.changed:
-                exchange.on_stop.discard(signal.set)
+            with shared.changed:
+                shared.on_stop.discard(signal.set)
             with suppress(ClientClosed):
                 runner.stop()
             if scope := runner.take_scope():
@@ -130,7 +136,7 @@ class Segment:
                 raise_if(complete(scope.leave(None if isinstance(error, JobStopped) else error)))
 
     def _pop(self) -> Chunk | None:
-        if self._exchange.is_stopping:
+        if self._shared.is_stopping:
             raise JobStopped
         return self._runner.pop_chunk()
 
@@ -141,32 +147,32 @@ class Segment:
         if isinstance(indexes, ReducedIndexes):
             self.emitted += endings_of(chunk, self._runner.route)
         else:
-            with self._exchange.changed:
+            with self._shared.changed:
                 sequences = list(map(self._sequences.pop, indexes))
             on_endings(indexes, sequences, endings_of((sequences, payloads, statuses), self._runner.route))
         self._runner.report_chunk(chunk)
 
-    def _payloads(self, inputs: Inputs | None, more: Callable[[], Inputs | None]) -> Iterator[bytes]:
+    def _payloads(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[bytes]:
         engine, route = self._runner.engine, self._runner.route
         assert engine is not None, "only open jobs are read"
-        takes, self.form = engine.directory.declared(route[0]).takes, form_of_results(engine.directory, route)
+        payload_form, self.form = engine.directory.declared(route[0]).takes, form_of_results(engine.directory, route)
         while inputs is not None:
-            numbering = _numbering(inputs, self._fed)
+            numbering = _numbering(inputs, self._queued)
             if numbering is None:
-                self._metadata.update(zip(count(self._fed), (encode_metadata(id=id) for id in inputs.ids)))
+                self._metadata.update(zip(count(self._queued), (encode_metadata(id=id) for id in inputs.ids)))
             elif numbering != self._numbering:
                 shared = encode_metadata(id=numbering[0], id_offset=numbering[1])
-                self._metadata.update(dict.fromkeys(range(self._fed, self._fed + len(inputs.ids)), shared))
-                self.own_ids += len(inputs.ids)
-            with self._exchange.changed:
-                self._sequences.update(zip(count(self._fed), inputs.sequences))
-                self._fed += len(inputs.sequences)
-            yield from inputs.payloads_as(takes)
-            inputs = more()
+                self._metadata.update(dict.fromkeys(range(self._queued, self._queued + len(inputs.ids)), shared))
+                self.explicit_id_count += len(inputs.ids)
+            with self._shared.changed:
+                self._sequences.update(zip(count(self._queued), inputs.sequences))
+                self._queued += len(inputs.sequences)
+            yield from inputs.payloads_as(payload_form)
+            inputs = next_inputs()
 
     def _pop_metadata(self, indexes: range) -> list[bytes] | None:
-        own = self._metadata
-        return [own.pop(index, b"") for index in indexes] if own else None
+        metadata = self._metadata
+        return [metadata.pop(index, b"") for index in indexes] if metadata else None
 
 
 def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
@@ -181,54 +187,54 @@ def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
     return None
 
 
-def send(exchange: Exchange, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
-    """Send a batch of messages and wait for their results, as described in `FlowJob.send`."""
+def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
+    """Send a batch of messages and wait for their results, as described in `SenderContext.send`."""
     by_index: dict[int, Ending] = {}
-    segment = Segment(exchange, route, options, inputs, lambda: None)
+    segment = Segment(shared, route, options, inputs, lambda: None)
     segment.run(lambda indexes, _, endings: by_index.update(zip(indexes, endings, strict=True)))
     return [by_index.get(index, ()) for index in range(len(inputs.payloads))], segment.form
 
 
-def send_all(exchange: Exchange, options: SendOptions, route: Route, can_rotate: bool) -> None:
+def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate: bool) -> None:
     """Send a named job's inputs along a stateless route as they arrive, and record each outcome immediately."""
-    inputs = exchange.take()
+    inputs = shared.next_inputs()
     if inputs is None:
         return
 
-    def more() -> Inputs | None:
-        is_due = max(segment.lead, segment.own_ids) >= ROTATE_AFTER
-        if not (can_rotate and is_due and exchange.threads["flow"] < MAX_SEGMENTS):
-            return exchange.take()
-        exchange.spawn("flow", partial(send_all, exchange, options, route, can_rotate))
+    def next_inputs() -> Inputs | None:
+        is_due = max(segment.window_span, segment.explicit_id_count) >= ROTATE_AFTER_MESSAGES
+        if not (can_rotate and is_due and shared.threads["flow"] < MAX_SEGMENTS):
+            return shared.next_inputs()
+        shared.spawn("flow", partial(send_all, shared, options, route, can_rotate))
         return None
 
-    segment = Segment(exchange, route, options, inputs, more)
-    segment.run(lambda _, sequences, endings: exchange.record(Progress(sequences, endings, form=segment.form)))
+    segment = Segment(shared, route, options, inputs, next_inputs)
+    segment.run(lambda _, sequences, endings: shared.record(Progress(sequences, endings, form=segment.form)))
 
 
-def reduce_all(exchange: Exchange, options: SendOptions, route: Route, prefix: str) -> None:
+def reduce_all(shared: SharedState, options: SendOptions, route: Route, prefix: str) -> None:
     """Send a named job's inputs along a route that has a `ReduceServer`.
 
     The partial results of the reduction exist only in memory. No message is therefore recorded as finished until the
     whole reduction is, and a restart sends all the messages again.
     """
-    inputs = exchange.take()
+    inputs = shared.next_inputs()
     if inputs is None:
         return
-    taken = [inputs.sequences]
+    input_sequences = [inputs.sequences]
     ended: dict[int, Ending] = {}
 
-    def more() -> Inputs | None:
-        following = exchange.take()
-        taken.append(() if following is None else following.sequences)
-        return following
+    def next_inputs() -> Inputs | None:
+        later_inputs = shared.next_inputs()
+        input_sequences.append(() if later_inputs is None else later_inputs.sequences)
+        return later_inputs
 
-    segment = Segment(exchange, route, options, inputs, more)
+    segment = Segment(shared, route, options, inputs, next_inputs)
     segment.run(lambda _, sequences, endings: ended.update(zip(sequences, endings, strict=True)))
     for ending in segment.emitted:
         if isinstance(ending, PalmError):
             raise ending
     results = [result for ending in segment.emitted for result in results_of(ending)]
-    emitted = [(f"{prefix}reduced.{exchange.commits}.{index}", result) for index, result in enumerate(results)]
-    sequences = [sequence for group in taken for sequence in group]
-    exchange.record(Progress(sequences, [ended.get(one, ()) for one in sequences], emitted, segment.form))
+    emitted = [(f"{prefix}reduced.{shared.commits}.{index}", result) for index, result in enumerate(results)]
+    sequences = [sequence for group in input_sequences for sequence in group]
+    shared.record(Progress(sequences, [ended.get(number, ()) for number in sequences], emitted, segment.form))

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Collection, NamedTuple, Sequence
 
 from palm.client.tasks.records import FINISHED_CHANNEL, encode_error, work_channel
-from palm.client.tasks.schedules import fire
+from palm.client.tasks.schedules import enqueue_due_schedules
 from palm.errors import DeadLettered
 from palm.ports.journal import Dialect, Row, Transaction
 
@@ -22,10 +22,10 @@ that a task that crashes its process does not use up the attempts of other tasks
 
 MAX_CRASHES = 5
 
-SWEEP_TASKS = 5_000
+MAX_SWEEP_TASKS = 5_000
 """The maximum number of tasks that one transaction makes ready, or deletes after their expiry."""
 
-_OWN = "namespace = ? AND server = ?"
+_SERVER_FILTER = "namespace = ? AND server = ?"
 
 
 class Claim(NamedTuple):
@@ -40,7 +40,7 @@ class Claim(NamedTuple):
     payload: bytes
 
 
-class Ending(NamedTuple):
+class TaskOutcome(NamedTuple):
     """The outcome of one attempt at a task. The fields are in the order of the SQL parameters in `Claims.finish`."""
 
     state: str
@@ -58,7 +58,7 @@ class Claims:
     def __init__(self, dialect: Dialect, namespace: str, server: str, dispatcher: str) -> None:
         self._is_sqlite = dialect == "sqlite"
         self._skip_locked = "" if self._is_sqlite else "FOR UPDATE SKIP LOCKED"
-        self._own = namespace, server
+        self._server_key = namespace, server
         self._dispatcher = dispatcher
         self._channel = work_channel(namespace, server)
 
@@ -68,8 +68,9 @@ class Claims:
         """Return the keys of the queues that have ready tasks, with one index lookup for each."""
         keys = [""]
         while rows := tx.execute(
-            f"SELECT queue FROM palm_tasks WHERE {_OWN} AND state = 'ready' AND queue > ? ORDER BY queue LIMIT 1",
-            [*self._own, keys[-1]],
+            f"SELECT queue FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'ready' AND queue > ? "
+            "ORDER BY queue LIMIT 1",
+            [*self._server_key, keys[-1]],
         ):
             keys.append(rows[0][0])
         return keys[1:]
@@ -80,14 +81,14 @@ class Claims:
         # The query uses a range because `queue = ?` can make PostgreSQL scan the primary key, which includes all
         # finished tasks.
         for number, size in tx.execute(
-            f"SELECT number, LENGTH(payload) FROM palm_tasks WHERE {_OWN} AND state = 'ready' AND queue >= ? "
+            f"SELECT number, LENGTH(payload) FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'ready' AND queue >= ? "
             f"AND queue <= ? ORDER BY queue, number LIMIT ? {self._skip_locked}",
-            [*self._own, queue, queue, count],
+            [*self._server_key, queue, queue, count],
         ):
             if max_bytes > 0:
                 numbers.append(number)
                 max_bytes -= size
-        rows = self._for_numbers(
+        rows = self._execute_for_tasks(
             tx,
             "UPDATE palm_tasks SET state = 'running', attempts = attempts + 1, dispatcher = ?, started_at = ? "
             "WHERE {numbers} RETURNING number, attempts, crashes, id, metadata, payload_form, payload",
@@ -96,25 +97,25 @@ class Claims:
         )
         return sorted(map(Claim._make, rows))
 
-    def finish(self, tx: Transaction, endings: Sequence[Ending], now: float) -> None:
+    def finish(self, tx: Transaction, task_outcomes: Sequence[TaskOutcome], now: float) -> None:
         """Record outcomes, except those of tasks that were cancelled or taken over."""
         tx.executemany(
             "UPDATE palm_tasks SET finished_at = ?, due_at = ? + keep_s, state = ?, error = ?, result_count = ?, "
             "result_form = ?, result = ? WHERE number = ? AND attempts = ? AND state = 'running'",
-            [(now, now, *ending) for ending in endings],
+            [(now, now, *outcome) for outcome in task_outcomes],
         )
-        numbers = [ending.number for ending in endings]
+        numbers = [outcome.number for outcome in task_outcomes]
         tx.notify(FINISHED_CHANNEL, f"{min(numbers)} {max(numbers)}")
 
     def running(self, tx: Transaction) -> set[tuple[int, int]]:
         """Return `(number, attempts)` for each task that the journal lists as running on this dispatcher."""
-        sql = f"SELECT number, attempts FROM palm_tasks WHERE {_OWN} AND state = 'running' AND dispatcher = ?"
-        return set(tx.execute(sql, [*self._own, self._dispatcher]))
+        sql = f"SELECT number, attempts FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'running' AND dispatcher = ?"
+        return set(tx.execute(sql, [*self._server_key, self._dispatcher]))
 
-    def give_back(self, tx: Transaction, numbers: Collection[int]) -> None:
+    def requeue(self, tx: Transaction, numbers: Collection[int]) -> None:
         """Return claimed tasks to their queues. The tasks must not be running on any instance."""
         sql = "UPDATE palm_tasks SET state = 'ready' WHERE state = 'running' AND dispatcher = ? AND {numbers}"
-        self._for_numbers(tx, sql, [self._dispatcher], numbers)
+        self._execute_for_tasks(tx, sql, [self._dispatcher], numbers)
         if numbers:
             tx.notify(self._channel)
 
@@ -123,30 +124,30 @@ class Claims:
     def next_due(self, tx: Transaction) -> float | None:
         """Return the time at which the next delayed task or cron schedule is due, or None if there is none."""
         [times] = tx.execute(
-            f"SELECT (SELECT MIN(due_at) FROM palm_tasks WHERE {_OWN} AND state = 'scheduled'), "
-            f"(SELECT MIN(next_at) FROM palm_schedules WHERE {_OWN})",
-            self._own * 2,
+            f"SELECT (SELECT MIN(due_at) FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'scheduled'), "
+            f"(SELECT MIN(next_at) FROM palm_schedules WHERE {_SERVER_FILTER})",
+            self._server_key * 2,
         )
         return min((at for at in times if at is not None), default=None)
 
     def start_due(self, tx: Transaction, now: float) -> None:
         """Enqueue a task for each cron schedule that is due, and mark delayed tasks as ready once they are due."""
-        fire(tx, *self._own, now, self._skip_locked)
+        enqueue_due_schedules(tx, *self._server_key, now, self._skip_locked)
         if numbers := self._past_due(tx, "scheduled", now):
-            self._for_numbers(tx, "UPDATE palm_tasks SET state = 'ready' WHERE {numbers}", [], numbers)
+            self._execute_for_tasks(tx, "UPDATE palm_tasks SET state = 'ready' WHERE {numbers}", [], numbers)
             tx.notify(self._channel)
 
     def delete_expired(self, tx: Transaction, now: float) -> bool:
         """Delete finished tasks whose retention period has passed. Returns True if there may be more to delete."""
         numbers = [number for state in ("done", "failed", "cancelled") for number in self._past_due(tx, state, now)]
-        self._for_numbers(tx, "DELETE FROM palm_tasks WHERE {numbers}", [], numbers)
-        return len(numbers) >= SWEEP_TASKS
+        self._execute_for_tasks(tx, "DELETE FROM palm_tasks WHERE {numbers}", [], numbers)
+        return len(numbers) >= MAX_SWEEP_TASKS
 
     def _past_due(self, tx: Transaction, state: str, now: float) -> list[int]:
         rows = tx.execute(
-            f"SELECT number FROM palm_tasks WHERE {_OWN} AND state = '{state}' AND due_at <= ? ORDER BY due_at "
-            f"LIMIT {SWEEP_TASKS} {self._skip_locked}",
-            [*self._own, now],
+            f"SELECT number FROM palm_tasks WHERE {_SERVER_FILTER} AND state = '{state}' AND due_at <= ? "
+            f"ORDER BY due_at LIMIT {MAX_SWEEP_TASKS} {self._skip_locked}",
+            [*self._server_key, now],
         )
         return [number for (number,) in rows]
 
@@ -159,45 +160,47 @@ class Claims:
         tx.execute(
             "INSERT INTO palm_dispatchers (id, namespace, server, seen_at) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
-            [self._dispatcher, *self._own, now],
+            [self._dispatcher, *self._server_key, now],
         )
-        sql = f"SELECT id, seen_at FROM palm_dispatchers WHERE {_OWN} AND id <> ? ORDER BY id"
-        return dict(tx.execute(sql, [*self._own, self._dispatcher]))
+        sql = f"SELECT id, seen_at FROM palm_dispatchers WHERE {_SERVER_FILTER} AND id <> ? ORDER BY id"
+        return dict(tx.execute(sql, [*self._server_key, self._dispatcher]))
 
     def remove_dead(self, tx: Transaction, dispatcher: str, seen_at: float) -> None:
         """Remove a dispatcher, unless it has sent a heartbeat since `seen_at`."""
         tx.execute("DELETE FROM palm_dispatchers WHERE id = ? AND seen_at = ?", [dispatcher, seen_at])
 
-    def leave(self, tx: Transaction) -> None:
+    def deregister(self, tx: Transaction) -> None:
         tx.execute("DELETE FROM palm_dispatchers WHERE id = ?", [self._dispatcher])
 
     def take_over(self, tx: Transaction, now: float) -> int:
         """Release the running tasks of dispatchers that have been removed, and return how many there were."""
         orphans = tx.execute(
-            f"SELECT number, attempts, crashes + 1, id FROM palm_tasks WHERE {_OWN} AND state = 'running' "
+            f"SELECT number, attempts, crashes + 1, id FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'running' "
             f"AND dispatcher NOT IN (SELECT id FROM palm_dispatchers) {self._skip_locked}",
-            self._own,
+            self._server_key,
         )
-        if endings := [_given_up(*orphan) for orphan in orphans if orphan[2] >= MAX_CRASHES]:
-            self.finish(tx, endings, now)
-        if again := [number for number, _, crashes, _ in orphans if crashes < MAX_CRASHES]:
+        if task_outcomes := [_dead_letter_outcome(*orphan) for orphan in orphans if orphan[2] >= MAX_CRASHES]:
+            self.finish(tx, task_outcomes, now)
+        if retried := [number for number, _, crashes, _ in orphans if crashes < MAX_CRASHES]:
             state = f"CASE WHEN crashes + 1 >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
             sql = f"UPDATE palm_tasks SET state = {state}, crashes = crashes + 1 WHERE {{numbers}}"
-            self._for_numbers(tx, sql, [], again)
+            self._execute_for_tasks(tx, sql, [], retried)
             tx.notify(self._channel)
         return len(orphans)
 
     def release_suspect(self, tx: Transaction) -> None:
         """Make one task that is suspected of causing crashes ready, unless another such task is ready or running."""
         rows = tx.execute(
-            f"SELECT state, number FROM palm_tasks WHERE {_OWN} AND crashes >= {SUSPECT_CRASHES} "
+            f"SELECT state, number FROM palm_tasks WHERE {_SERVER_FILTER} AND crashes >= {SUSPECT_CRASHES} "
             "AND finished_at IS NULL ORDER BY state = 'suspect', number LIMIT 1",
-            self._own,
+            self._server_key,
         )
         if rows and rows[0][0] == "suspect":
             tx.execute("UPDATE palm_tasks SET state = 'ready' WHERE number = ? AND state = 'suspect'", [rows[0][1]])
 
-    def _for_numbers(self, tx: Transaction, sql: str, values: Sequence[object], numbers: Collection[int]) -> list[Row]:
+    def _execute_for_tasks(
+        self, tx: Transaction, sql: str, values: Sequence[object], numbers: Collection[int]
+    ) -> list[Row]:
         """Run `sql` for the tasks with the given row numbers.
 
         `{numbers}` in the statement is replaced by a condition that has one parameter, so it must come after all other
@@ -205,14 +208,14 @@ class Claims:
         """
         if not numbers:
             return []
-        listed = ",".join(map(str, sorted(numbers)))
+        number_list = ",".join(map(str, sorted(numbers)))
         if self._is_sqlite:
             return tx.execute(
-                sql.format(numbers="number IN (SELECT value FROM json_each(?))"), [*values, f"[{listed}]"]
+                sql.format(numbers="number IN (SELECT value FROM json_each(?))"), [*values, f"[{number_list}]"]
             )
-        return tx.execute(sql.format(numbers="number = ANY(CAST(? AS BIGINT[]))"), [*values, f"{{{listed}}}"])
+        return tx.execute(sql.format(numbers="number = ANY(CAST(? AS BIGINT[]))"), [*values, f"{{{number_list}}}"])
 
 
-def _given_up(number: int, attempts: int, crashes: int, id: str) -> Ending:
+def _dead_letter_outcome(number: int, attempts: int, crashes: int, id: str) -> TaskOutcome:
     error = DeadLettered(f"task {id!r} was given up: {crashes} processes died or were cut off while dispatching it")
-    return Ending("failed", encode_error(error), None, None, None, number, attempts)
+    return TaskOutcome("failed", encode_error(error), None, None, None, number, attempts)

@@ -16,31 +16,31 @@ from typing import Callable, Collection, TypeVar
 from palm.client.client_core import ClientCore
 from palm.client.results import run_steps
 from palm.client.steps import Steps, Wake
-from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, Ending
+from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, TaskOutcome
 from palm.client.tasks.records import CANCELLED, Queue, parse_queue, work_channel
-from palm.client.tasks.senders import Room, Senders
+from palm.client.tasks.senders import Capacity, Senders
 from palm.errors import PalmError
 from palm.ports.journal import Transaction
 
-HEARTBEAT_S = 2.0
+HEARTBEAT_INTERVAL_S = 2.0
 """The interval between a dispatcher's heartbeats. A lost notification delays a task by at most this long."""
 
-LATE_S = 5.0
+UNREGISTERED_TIMEOUT_S = 5.0
 """A dispatcher is dead if its heartbeat is this old and its instance has left the registry."""
 
-SILENT_S = 30.0
+HEARTBEAT_TIMEOUT_S = 30.0
 """A dispatcher whose instance is still registered is considered dead after this long without a heartbeat. Only time
 during which the observing dispatcher could reach the journal counts.
 """
 
-RETRY_S = 0.5
-WARN_AGAIN_S = 60.0
+RETRY_DELAY_S = 0.5
+WARNING_INTERVAL_S = 60.0
 MIN_WAIT_S = 0.005
 """The shortest wait between transactions. This minimum prevents a busy loop when another dispatcher has locked a due
 task or schedule and has not committed yet.
 """
 
-MAX_PASSED_OVER = 9
+MAX_SKIPS = 9
 """The number of times that a queue can be skipped in favor of higher priorities before it is served. Servers use the
 same rule to prevent starvation.
 """
@@ -57,36 +57,37 @@ class Dispatcher:
         core: A client for the exclusive use of this dispatcher, which closes it when stopping.
         server: The server's name.
         instance: The id of the server instance in this process.
-        plain: The names of the server's functions that share one thread. A high-priority task for one of these
+        single_threaded: The names of the server's functions that share one thread. A high-priority task for one of
+        these
             functions delays the tasks for the others.
     """
 
-    def __init__(self, core: ClientCore, server: str, instance: str, plain: Collection[str]) -> None:
+    def __init__(self, core: ClientCore, server: str, instance: str, single_threaded: Collection[str]) -> None:
         self.is_busy = False
         """Whether any of this dispatcher's tasks are still running. This flag is meaningful only after `drain`."""
         self._core = core
         self._server = server
         self._instance = instance
-        self._plain = plain
+        self._single_threaded = single_threaded
         self._claims = Claims(core.journal.dialect, core.namespace, server, instance)
         self._signal = core.world.create_signal()
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
-        self._held: dict[tuple[int, int], bool] = {}
+        self._claimed: dict[tuple[int, int], bool] = {}
         """Maps `(number, attempts)` of each claimed task whose outcome is not stored yet to whether the task is
         suspected of causing crashes.
         """
-        self._endings: list[Ending] = []
-        self._must_compare = False
-        """Whether `_held` must be checked against the journal, because a task was cancelled or a commit may have
+        self._outcomes: list[TaskOutcome] = []
+        self._must_reconcile = False
+        """Whether `_claimed` must be checked against the journal, because a task was cancelled or a commit may have
         failed.
         """
         self._heartbeat_at = float("-inf")
-        self._others: dict[str, tuple[float, float]] = {}
+        self._other_dispatchers: dict[str, tuple[float, float]] = {}
         """For each other dispatcher, its last heartbeat time and the monotonic time at which that heartbeat was
         seen.
         """
-        self._passed_over: dict[str, int] = {}
+        self._skip_counts: dict[str, int] = {}
         self._warned_at: float | None = None
         """When the current error was last logged, or None if the last transaction succeeded."""
 
@@ -98,14 +99,14 @@ class Dispatcher:
         self.is_busy = self._is_draining = True
         self._signal.set()
 
-    def stop(self, stopped: Callable[[], None]) -> None:
-        """Store the last outcomes, requeue the unfinished tasks, close the client, and then call `stopped`."""
-        self._is_draining, self._on_stopped = True, stopped
+    def stop(self, on_stopped: Callable[[], None]) -> None:
+        """Store the last outcomes, requeue the unfinished tasks, close the client, and then call `on_stopped`."""
+        self._is_draining, self._on_stopped = True, on_stopped
         self._signal.set()
 
     def _on_notification(self, text: str) -> None:
         if text == CANCELLED:
-            self._must_compare = True
+            self._must_reconcile = True
         self._signal.set()
 
     def _run(self) -> None:
@@ -115,38 +116,40 @@ class Dispatcher:
             try:
                 if senders is None:
                     engine = self._run_steps(core.connect)
-                    senders = self._ask(partial(Senders, engine, self._server, self._instance, self._signal.set))
-                wait_s = self._round(senders)
+                    senders = self._call_on_io_thread(
+                        partial(Senders, engine, self._server, self._instance, self._signal.set)
+                    )
+                wait_s = self._run_iteration(senders)
             except PalmError as error:
-                self._on_problem(error)
-                time.sleep(RETRY_S)
+                self._on_error(error)
+                time.sleep(RETRY_DELAY_S)
             else:
                 self._signal.wait(wait_s)
         unsubscribe()
         if senders is not None:
             with suppress(PalmError):  # the other dispatchers will take over
-                self._leave(senders)
+                self._shut_down(senders)
         core.close()
         core.world.stop(self._on_stopped)
 
-    def _on_problem(self, error: PalmError) -> None:
+    def _on_error(self, error: PalmError) -> None:
         # Forget the other dispatchers' heartbeats. They may not have been able to reach the journal either, so missing
         # heartbeats do not show that they have died.
-        self._must_compare, self._others, self._heartbeat_at = True, {}, float("-inf")
-        self.is_busy = bool(self._held)
-        if self._warned_at is None or time.monotonic() - self._warned_at >= WARN_AGAIN_S:
+        self._must_reconcile, self._other_dispatchers, self._heartbeat_at = True, {}, float("-inf")
+        self.is_busy = bool(self._claimed)
+        if self._warned_at is None or time.monotonic() - self._warned_at >= WARNING_INTERVAL_S:
             self._warned_at = time.monotonic()
             log.warning("cannot dispatch the tasks of %s, and will keep trying: %s", self._server, error)
 
-    def _round(self, senders: Senders) -> float:
+    def _run_iteration(self, senders: Senders) -> float:
         """Store outcomes and claim tasks in one transaction. Returns the seconds to wait before doing so again."""
-        claims, is_heartbeat = self._claims, time.monotonic() - self._heartbeat_at >= HEARTBEAT_S
+        claims, is_heartbeat = self._claims, time.monotonic() - self._heartbeat_at >= HEARTBEAT_INTERVAL_S
         dead, is_draining = self._find_dead() if is_heartbeat else {}, self._is_draining
-        started = self._ask(senders.started) if is_draining else []
-        endings, rooms = self._ask(senders.poll)
-        self._endings += endings
-        ended = {ending[-2:] for ending in self._endings}
-        must_compare, self._must_compare = self._must_compare or (is_heartbeat and bool(self._held)), False
+        started = self._call_on_io_thread(senders.started_tasks) if is_draining else []
+        task_outcomes, capacities = self._call_on_io_thread(senders.poll)
+        self._outcomes += task_outcomes
+        ended = {outcome[-2:] for outcome in self._outcomes}
+        must_reconcile, self._must_reconcile = self._must_reconcile or (is_heartbeat and bool(self._claimed)), False
         claimed: dict[str, list[Claim]] = {}
         backlogged: list[Queue] = []
         lost: set[tuple[int, int]] = set()
@@ -154,39 +157,41 @@ class Dispatcher:
             now = time.time()
             if is_heartbeat:
                 self._heartbeat(tx, now, dead)
-            if self._endings:
-                claims.finish(tx, self._endings, now)
-            if must_compare:
-                stored, held = claims.running(tx), self._held.keys() - ended
-                claims.give_back(tx, [number for number, _ in stored - held])
+            if self._outcomes:
+                claims.finish(tx, self._outcomes, now)
+            if must_reconcile:
+                stored, held = claims.running(tx), self._claimed.keys() - ended
+                claims.requeue(tx, [number for number, _ in stored - held])
                 lost = held - stored
-            if is_heartbeat or any(map(self._held.get, ended)):
+            if is_heartbeat or any(map(self._claimed.get, ended)):
                 claims.release_suspect(tx)
             due_at = claims.next_due(tx)
             if due_at is not None and due_at <= now:
                 claims.start_due(tx, now)
             if not is_draining:
-                claimed, backlogged = self._claim(tx, rooms, now)
-        self._endings = []
+                claimed, backlogged = self._claim(tx, capacities, now)
+        self._outcomes = []
         for key in ended:
-            self._held.pop(key, None)
-        self._held.update((one[:2], one.crashes >= SUSPECT_CRASHES) for some in claimed.values() for one in some)
+            self._claimed.pop(key, None)
+        self._claimed.update(
+            (task[:2], task.crashes >= SUSPECT_CRASHES) for tasks in claimed.values() for task in tasks
+        )
         if is_heartbeat:
-            self._core.world.submit(partial(senders.on_heartbeat, list(self._others)))
+            self._core.world.submit(partial(senders.on_heartbeat, list(self._other_dispatchers)))
         self._core.world.submit(partial(senders.send, claimed, backlogged, lost))
         if is_draining:
-            self.is_busy = bool(started and self._held)
+            self.is_busy = bool(started and self._claimed)
         if self._warned_at is not None:
             self._warned_at = None
             log.warning("the tasks of %s are being dispatched again", self._server)
-        wait_s = self._heartbeat_at + HEARTBEAT_S - time.monotonic()
-        if is_draining and self._held:
+        wait_s = self._heartbeat_at + HEARTBEAT_INTERVAL_S - time.monotonic()
+        if is_draining and self._claimed:
             # Poll, because nothing wakes this thread when a draining instance hands a message back unprocessed.
             wait_s = min(wait_s, 0.1)
         return max(MIN_WAIT_S, wait_s if due_at is None else min(wait_s, due_at - time.time()))
 
     def _claim(
-        self, tx: Transaction, rooms: dict[str, Room | None], now: float
+        self, tx: Transaction, capacities: dict[str, Capacity | None], now: float
     ) -> tuple[dict[str, list[Claim]], list[Queue]]:
         """Claim tasks in order of priority. Returns the tasks by queue, and the queues that may have more ready
         tasks.
@@ -195,71 +200,79 @@ class Dispatcher:
         backlogged: list[Queue] = []
         full: dict[object, Queue] = {}
         """For each group of server threads, the highest-priority queue that has used up the group's capacity."""
-        before, self._passed_over = self._passed_over, {}
+        skip_counts, self._skip_counts = self._skip_counts, {}
         for queue in sorted(map(parse_queue, self._claims.ready_queues(tx)), key=lambda queue: -queue.priority):
-            room, lane = rooms.get(queue.key), self._lane(queue)
-            higher = full.get(lane, queue)
-            if higher.priority > queue.priority and before.get(queue.key, 0) < MAX_PASSED_OVER:
-                self._passed_over[queue.key] = before.get(queue.key, 0) + (higher.key in claimed)
+            capacity, group = capacities.get(queue.key), self._thread_group(queue)
+            higher = full.get(group, queue)
+            if higher.priority > queue.priority and skip_counts.get(queue.key, 0) < MAX_SKIPS:
+                self._skip_counts[queue.key] = skip_counts.get(queue.key, 0) + (higher.key in claimed)
                 continue
-            tasks = self._claims.claim(tx, queue.key, *room, now) if room and room.tasks else []
+            tasks = self._claims.claim(tx, queue.key, *capacity, now) if capacity and capacity.tasks else []
             if tasks:
                 claimed[queue.key] = tasks
-            elif queue.key in before:
-                self._passed_over[queue.key] = before[queue.key]
-            if room is None or len(tasks) == room.tasks or sum(len(one.payload) for one in tasks) >= room.payload_bytes:
+            elif queue.key in skip_counts:
+                self._skip_counts[queue.key] = skip_counts[queue.key]
+            if (
+                capacity is None
+                or len(tasks) == capacity.tasks
+                or sum(len(task.payload) for task in tasks) >= capacity.payload_bytes
+            ):
                 backlogged.append(queue)
-                if room is not None:
-                    full.setdefault(lane, queue)
+                if capacity is not None:
+                    full.setdefault(group, queue)
         return claimed, backlogged
 
-    def _lane(self, queue: Queue) -> object:
+    def _thread_group(self, queue: Queue) -> object:
         """Return a key that is equal for queues whose tasks compete for the same threads."""
-        return "plain" if len(queue.route) == 1 and queue.route[0].function in self._plain else queue.route
+        return "plain" if len(queue.route) == 1 and queue.route[0].function in self._single_threaded else queue.route
 
     def _heartbeat(self, tx: Transaction, now: float, dead: dict[str, float]) -> None:
         for dispatcher, seen_at in dead.items():
             self._claims.remove_dead(tx, dispatcher, seen_at)
         others, observed_at = self._claims.heartbeat(tx, now), time.monotonic()
-        self._others = {
-            id: known if (known := self._others.get(id)) and known[0] == seen_at else (seen_at, observed_at)
+        self._other_dispatchers = {
+            id: known if (known := self._other_dispatchers.get(id)) and known[0] == seen_at else (seen_at, observed_at)
             for id, seen_at in others.items()
         }
         if count := self._claims.take_over(tx, now):
             log.warning("took over %d running tasks of %s from a dispatcher that has died", count, self._server)
         has_more = self._claims.delete_expired(tx, now)
-        self._heartbeat_at = observed_at - (0.95 * HEARTBEAT_S if has_more else 0)
+        self._heartbeat_at = observed_at - (0.95 * HEARTBEAT_INTERVAL_S if has_more else 0)
 
     def _find_dead(self) -> dict[str, float]:
         """Return the dispatchers that appear to be dead, with the time of the last heartbeat seen from each."""
         now, observed_at = time.time(), time.monotonic()
-        late = [id for id, (seen_at, _) in self._others.items() if now - seen_at >= LATE_S]
+        late = [id for id, (seen_at, _) in self._other_dispatchers.items() if now - seen_at >= UNREGISTERED_TIMEOUT_S]
         if late:
             try:
                 engine = self._run_steps(self._core.connect)
                 instances = self._run_steps(
-                    lambda wake: self._core.await_on_io_thread(wake, engine.instances, HEARTBEAT_S / 2)
+                    lambda wake: self._core.await_on_io_thread(wake, engine.instances, HEARTBEAT_INTERVAL_S / 2)
                 )
                 late = [id for id in late if all(instance.peer != id for instance in instances)]
             except PalmError:
                 late = []
-        return {id: seen_at for id, (seen_at, at) in self._others.items() if id in late or observed_at - at >= SILENT_S}
+        return {
+            id: seen_at
+            for id, (seen_at, at) in self._other_dispatchers.items()
+            if id in late or observed_at - at >= HEARTBEAT_TIMEOUT_S
+        }
 
-    def _leave(self, senders: Senders) -> None:
+    def _shut_down(self, senders: Senders) -> None:
         """Requeue the unfinished tasks at shutdown. A task that is still running is handled as if this process had
         crashed.
         """
-        started, (endings, _) = self._ask(lambda: (senders.started(), senders.poll()))
+        started, (task_outcomes, _) = self._call_on_io_thread(lambda: (senders.started_tasks(), senders.poll()))
         with self._core.journal.transaction() as tx:
-            if endings := self._endings + endings:
-                self._claims.finish(tx, endings, time.time())
-            self._claims.give_back(tx, {number for number, _ in self._claims.running(tx)} - set(started))
-            self._claims.leave(tx)
+            if task_outcomes := self._outcomes + task_outcomes:
+                self._claims.finish(tx, task_outcomes, time.time())
+            self._claims.requeue(tx, {number for number, _ in self._claims.running(tx)} - set(started))
+            self._claims.deregister(tx)
             self._claims.take_over(tx, time.time())
 
-    def _ask(self, question: Callable[[], Value]) -> Value:
-        return self._run_steps(lambda wake: self._core.call_on_io_thread(wake, question))
+    def _call_on_io_thread(self, function: Callable[[], Value]) -> Value:
+        return self._run_steps(lambda wake: self._core.call_on_io_thread(wake, function))
 
     def _run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        gate = self._core.world.create_signal()
-        return run_steps(steps(gate.set), gate)
+        signal = self._core.world.create_signal()
+        return run_steps(steps(signal.set), signal)

@@ -10,13 +10,13 @@ from palm.client.tasks.operations import TaskOperations
 from palm.client.tasks.records import TaskInfo, TaskState
 from palm.client.tasks.table import TaskTable
 
-Perform = Callable[[Callable[[Wake], Steps[Any]]], Any]
+RunSteps = Callable[[Callable[[Wake], Steps[Any]]], Any]
 
 
 class _Handle:
     __slots__ = ("_operations", "_run_steps", "_returns", "id")
 
-    def __init__(self, id: str, operations: TaskOperations, run_steps: Perform, returns: Any = None) -> None:
+    def __init__(self, id: str, operations: TaskOperations, run_steps: RunSteps, returns: Any = None) -> None:
         self.id = id
         self._operations = operations
         self._run_steps = run_steps

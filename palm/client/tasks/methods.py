@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any, Callable, Iterable, Mapping, TypeVar, Unp
 from palm.client.client_core import ClientCore
 from palm.client.middleware import Headers, acall_within, call_within
 from palm.client.options import check_count
-from palm.client.remote import AnyRoute, with_names
+from palm.client.remote import AnyRoute, route_with_names
 from palm.client.steps import Steps, Wake
-from palm.client.tasks import own_transaction
+from palm.client.tasks import user_transaction
 from palm.client.tasks.handles import AsyncTask, Task
-from palm.client.tasks.operations import Prepared, TaskOperations
+from palm.client.tasks.operations import PreparedTasks, TaskOperations
 from palm.client.tasks.records import TaskInfo, TaskState
 from palm.client.tasks.requests import KEEP_S, Duration, TaskId, TaskOptions, check_id
 from palm.client.tasks.schedules import Schedule
@@ -116,17 +116,17 @@ class TaskMethods:
 
         if not (self._core.middleware or TRACING):
             return add(options.get("headers"))
-        tasks: list[Task] = call_within(self._core.middleware, with_names(route), options.get("headers"), add)
+        tasks: list[Task] = call_within(self._core.middleware, route_with_names(route), options.get("headers"), add)
         return tasks
 
-    def _add(self, prepared: Prepared) -> list[Task]:
+    def _add(self, prepared: PreparedTasks) -> list[Task]:
         operations, run_steps = self._tasks, self.run_steps
         if prepared.connection is None:
             ids = run_steps(partial(operations.enqueue, prepared))
         else:
             if not operations.has_tables:
-                self._use_journal(partial(own_transaction.create_tables, operations))
-            ids = own_transaction.enqueue(operations, prepared)
+                self._use_journal(partial(user_transaction.create_tables, operations))
+            ids = user_transaction.enqueue(operations, prepared)
         return [Task(id, operations, run_steps, prepared.returns) for id in ids]
 
     def task(self, id: TaskId) -> Task:
@@ -271,18 +271,18 @@ class AsyncTaskMethods:
         if not (self._core.middleware or TRACING):
             return await add(options.get("headers"))
         tasks: list[AsyncTask] = await acall_within(
-            self._core.middleware, with_names(route), options.get("headers"), add
+            self._core.middleware, route_with_names(route), options.get("headers"), add
         )
         return tasks
 
-    async def _add(self, prepared: Prepared) -> list[AsyncTask]:
+    async def _add(self, prepared: PreparedTasks) -> list[AsyncTask]:
         operations, run_steps = self._tasks, self.run_steps
         if prepared.connection is None:
             ids = await run_steps(partial(operations.enqueue, prepared))
         else:
             if not operations.has_tables:
-                await self._use_journal(partial(own_transaction.create_tables, operations))
-            ids = await own_transaction.aenqueue(operations, prepared)
+                await self._use_journal(partial(user_transaction.create_tables, operations))
+            ids = await user_transaction.aenqueue(operations, prepared)
         return [AsyncTask(id, operations, run_steps, prepared.returns) for id in ids]
 
     def task(self, id: TaskId) -> AsyncTask:

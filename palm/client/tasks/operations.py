@@ -16,16 +16,16 @@ from palm.client.caller import CALL_TIMEOUT_S
 from palm.client.client_core import ClientCore
 from palm.client.missing_servers import WAIT_WARNING_S
 from palm.client.options import check_seconds
-from palm.client.payloads import Values
+from palm.client.payloads import ResultDecoder
 from palm.client.remote import resolve
 from palm.client.steps import Steps, Wake
 from palm.client.tasks.records import FINISHED_CHANNEL
 from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, new_task, request_for
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
-from palm.client.tasks.table import Stored, TaskTable, server_of
+from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
 
-POLL_S = 1.0
+POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
 
 MAX_THREADS = 4
@@ -34,7 +34,7 @@ MAX_THREADS = 4
 Value = TypeVar("Value")
 
 
-class Prepared(NamedTuple):
+class PreparedTasks(NamedTuple):
     """The validated arguments of `enqueue` or `enqueue_many`. Iterating over `chunks` encodes the payloads."""
 
     request: Request
@@ -90,21 +90,21 @@ class TaskOperations:
 
     def prepare(
         self, route: Any, payloads: Iterable[Any], ids: Iterable[TaskId | None] | None, options: dict[str, Any]
-    ) -> Prepared:
+    ) -> PreparedTasks:
         if isinstance(payloads, str | bytes) or isinstance(ids, str | bytes):
             raise TypeError("enqueue_many takes a list of payloads and a list of ids: use enqueue for a single task")
         names, returns = resolve(route, None)
         connection = options.pop("connection", None)
         request = request_for(names, **options)
-        pairs = ((None, payload) for payload in payloads) if ids is None else _paired(ids, payloads)
+        pairs = ((None, payload) for payload in payloads) if ids is None else _zip_ids(ids, payloads)
         limit = self._core.max_payload_bytes
         tasks = (new_task(id, payload, request.queue, limit) for id, payload in pairs)
         chunks = in_chunks(tasks)
         if isinstance(payloads, Sequence):  # already in memory, so reject a bad payload before anything is committed
             chunks = iter(list(chunks))
-        return Prepared(request, chunks, returns, connection)
+        return PreparedTasks(request, chunks, returns, connection)
 
-    def enqueue(self, prepared: Prepared, wake: Wake) -> Steps[list[str]]:
+    def enqueue(self, prepared: PreparedTasks, wake: Wake) -> Steps[list[str]]:
         ids: list[str] = []
         for chunk in prepared.chunks:
             ids += yield from self.run(partial(self.table.add, prepared.request, chunk), wake)
@@ -140,14 +140,14 @@ class TaskOperations:
 
     def results(self, id: str, returns: Any, timeout: float | None, wake: Wake) -> Steps[list[Any]]:
         """Wait for a task, and return its decoded results or raise its error."""
-        values = None if returns is None else Values(returns)
+        decoder = None if returns is None else ResultDecoder(returns)
         stored = yield from self.wait(id, timeout, wake)
         if stored.info.error is not None:
             raise stored.info.error
-        if values is None:
+        if decoder is None:
             return stored.results
-        values.given = stored.form
-        return [values.result(0, result, f"task {id!r}") for result in stored.results]
+        decoder.source_form = stored.form
+        return [decoder.decode(0, result, f"task {id!r}") for result in stored.results]
 
     def result(self, id: str, returns: Any, timeout: float | None, wake: Wake) -> Steps[Any]:
         results = yield from self.results(id, returns, timeout, wake)
@@ -155,9 +155,9 @@ class TaskOperations:
             raise MessageFailed(f"task {id!r} has {len(results)} results: use results() to get them all")
         return results[0] if results else None
 
-    def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[Stored]:
+    def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[StoredTask]:
         """Wait until a task has finished, and return it. If the journal is unavailable, retry until the timeout."""
-        limit_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
+        timeout_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
         table, warn = self.table, self._core.world.warn
         number: int | None = None
         is_stale = False
@@ -171,37 +171,37 @@ class TaskOperations:
 
         # Subscribing costs a thread and a connection, so do not subscribe until this client has had to wait for a task.
         unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
-        began_at: float | None = None
+        started_at: float | None = None
         try:
             while True:
                 is_stale = False
                 stored, now = yield from self.run(partial(_try_read, table, id), wake)
-                began_at = now if began_at is None else began_at
-                left_s = began_at + limit_s - now
+                started_at = now if started_at is None else started_at
+                remaining_s = started_at + timeout_s - now
                 if isinstance(stored, JournalError):
-                    if left_s <= 0:
+                    if remaining_s <= 0:
                         raise stored
                 elif stored.info.finished_at is not None:
                     return stored
-                elif left_s <= 0:
+                elif remaining_s <= 0:
                     reason = yield from self.run(partial(table.explain, stored.info), wake)
-                    raise WaitTimeout(f"task {id!r} has no result after {limit_s:g} s: {reason}")
+                    raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
                 else:
                     number = stored.number
-                    if warn is not None and now - began_at >= WAIT_WARNING_S:
+                    if warn is not None and now - started_at >= WAIT_WARNING_S:
                         yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake)
                         warn = None
                 # After subscribing, read the task again, because it may have finished in the meantime.
                 if unsubscribe is None:
                     unsubscribe, self._has_listened = table.journal.subscribe(FINISHED_CHANNEL, on_finished), True
                 elif not is_stale:
-                    yield min(POLL_S, left_s)
+                    yield min(POLL_INTERVAL_S, remaining_s)
         finally:
             if unsubscribe is not None:
                 unsubscribe()
 
 
-def _try_read(table: TaskTable, id: str) -> tuple[Stored | JournalError, float]:
+def _try_read(table: TaskTable, id: str) -> tuple[StoredTask | JournalError, float]:
     """Return the task, or the error if the journal is unavailable, together with the current monotonic time."""
     try:
         return table.read(id), time.monotonic()
@@ -211,15 +211,15 @@ def _try_read(table: TaskTable, id: str) -> tuple[Stored | JournalError, float]:
         return error, time.monotonic()
 
 
-def _warn_if_stranded(table: TaskTable, stored: Stored, warn: Callable[[str], None]) -> None:
+def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str], None]) -> None:
     try:
         if not table.has_dispatcher(server := server_of(stored.info)):
-            warn(f"task {stored.info.id!r} is waiting: {table.no_dispatcher(server)}")
+            warn(f"task {stored.info.id!r} is waiting: {table.no_dispatcher_message(server)}")
     except JournalError:
         pass  # the caller's next read deals with it
 
 
-def _paired(ids: Iterable[TaskId | None], payloads: Iterable[Any]) -> Iterator[tuple[TaskId | None, Any]]:
+def _zip_ids(ids: Iterable[TaskId | None], payloads: Iterable[Any]) -> Iterator[tuple[TaskId | None, Any]]:
     remaining, end = iter(ids), object()
     for payload in payloads:
         id: Any = next(remaining, end)

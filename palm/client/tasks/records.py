@@ -8,7 +8,7 @@ from functools import lru_cache
 from typing import Any, Literal, Mapping, NamedTuple
 
 from palm import errors
-from palm.client.dead_letters import plain
+from palm.client.dead_letters import route_as_json
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.route_text import route_text
@@ -106,7 +106,7 @@ class Queue(NamedTuple):
 def queue_for(route: RouteText, priority: int) -> Queue:
     """Return the queue for a route. Raises BadRequest if the route is invalid."""
     stages = parse_route(route)
-    return Queue(json.dumps([priority, str(stages[0]) if len(stages) == 1 else plain(route)]), stages, priority)
+    return Queue(json.dumps([priority, str(stages[0]) if len(stages) == 1 else route_as_json(route)]), stages, priority)
 
 
 @lru_cache(maxsize=1024)
@@ -122,10 +122,10 @@ def encode_error(error: PalmError) -> str:
 def decode_error(text: str) -> PalmError:
     """Rebuild a stored exception. An unknown exception class, written by a later release, becomes `MessageFailed`."""
     fields = json.loads(text)
-    kind = getattr(errors, fields.pop("error"), None)
-    if not (isinstance(kind, type) and issubclass(kind, PalmError)):
-        kind = MessageFailed
-    error: PalmError = kind.__new__(kind, fields.pop("detail"))
+    error_class = getattr(errors, fields.pop("error"), None)
+    if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):
+        error_class = MessageFailed
+    error: PalmError = error_class.__new__(error_class, fields.pop("detail"))
     vars(error).update(fields)
     return error
 

@@ -78,12 +78,12 @@ class Request(NamedTuple):
         now = time.time()
         due_at = self.at or now + self.delay_s
         # A task without a delay is stored as ready, so that it starts at once even if the dispatcher's clock is behind.
-        shared = namespace, self.queue.server, self.queue.key, "scheduled" if due_at > now else "ready"
+        common_columns = namespace, self.queue.server, self.queue.key, "scheduled" if due_at > now else "ready"
         # Ids that increase with time keep the inserts at the end of the index.
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
         ids = [task.id or f"{prefix}{index:04x}" for index, task in enumerate(tasks)]
         rows = [
-            (*shared, due_at, self.keep_s, now, self.metadata, id, task.form, task.payload)
+            (*common_columns, due_at, self.keep_s, now, self.metadata, id, task.form, task.payload)
             for id, task in zip(ids, tasks, strict=True)
         ]
         reused = [(namespace, task.id, now) for task in tasks if task.id]
@@ -126,12 +126,13 @@ def _seconds(name: str, value: Duration) -> float:
     return float(seconds)
 
 
-def check_id(id: TaskId, what: str = "task id") -> str:
+def check_id(id: TaskId, description: str = "task id") -> str:
     """Return an id as text. Raises BadRequest if the journal cannot store it."""
     text = str(id) if isinstance(id, int | UUID) and not isinstance(id, bool) else id
     if not isinstance(text, str) or not 0 < len(text) <= MAX_ID_LENGTH or not text.isprintable():
         raise BadRequest(
-            f"the {what} {id!r:.80} is not a number, a UUID or a string of 1 to {MAX_ID_LENGTH} printable characters"
+            f"the {description} {id!r:.80} is not a number, a UUID "
+            f"or a string of 1 to {MAX_ID_LENGTH} printable characters"
         )
     return text
 

@@ -22,7 +22,7 @@ MAX_NAME_LENGTH = 400
 task's id.
 """
 
-RETRY_S = 60.0
+RETRY_DELAY_S = 60.0
 """How long to postpone a schedule if this machine lacks the time zone data to compute its next run."""
 
 _NICKNAMES = {
@@ -99,7 +99,7 @@ class Schedules:
             return bool(tx.execute(sql, [self._namespace, name]))
 
 
-def fire(tx: Transaction, namespace: str, server: str, now: float, skip_locked: str) -> None:
+def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: float, skip_locked: str) -> None:
     """Enqueue one task for each of the server's schedules that is due, even if the schedule has missed several runs."""
     for name, cron, timezone, due_at, queue, keep_s, form, payload in tx.execute(
         "SELECT name, cron, timezone, next_at, queue, keep_s, payload_form, payload FROM palm_schedules "
@@ -110,7 +110,7 @@ def fire(tx: Transaction, namespace: str, server: str, now: float, skip_locked: 
             next_at = next_firing(cron, timezone, now)
         except BadRequest as error:
             log.error("schedule %r cannot fire: %s", name, error)
-            next_at = now + RETRY_S
+            next_at = now + RETRY_DELAY_S
         else:
             insert(tx, namespace, Request(parse_queue(queue), keep_s), [NewTask(_task_id(name, due_at), form, payload)])
         tx.execute("UPDATE palm_schedules SET next_at = ? WHERE namespace = ? AND name = ?", [next_at, namespace, name])

@@ -12,9 +12,9 @@ from typing import Callable, Collection, Mapping, NamedTuple, Sequence
 
 import msgspec
 
-from palm.client.outcomes import error_of
+from palm.client.message_errors import error_of
 from palm.client.payloads import form_of_results
-from palm.client.tasks.claims import Claim, Ending
+from palm.client.tasks.claims import Claim, TaskOutcome
 from palm.client.tasks.records import Queue, encode_error
 from palm.core.effect import Deliver
 from palm.core.limits import MAX_IN_FLIGHT, WINDOW_BYTES
@@ -36,13 +36,13 @@ MAX_CLAIM = 4_096
 UNLIMITED_SLOTS = 1_024
 """The assumed concurrency of an instance whose function has no concurrency limit, such as an `async def` function."""
 
-IDLE_NS = 1_000_000_000
+IDLE_TIMEOUT_NS = 1_000_000_000
 """The job that sends a queue's tasks is closed after being idle for this long, so that `palm why` does not list it."""
 
-WATCH_INTERVAL_NS = 50_000_000
+CAPACITY_CHECK_INTERVAL_NS = 50_000_000
 
 
-class Room(NamedTuple):
+class Capacity(NamedTuple):
     """How many tasks, and how many bytes of payloads, a queue can take now."""
 
     tasks: int
@@ -57,7 +57,7 @@ class QueueSender:
     """
 
     def __init__(
-        self, engine: ClientEngine, queue: Queue, instance: str, on_ended: Callable[[list[Ending]], None]
+        self, engine: ClientEngine, queue: Queue, instance: str, on_ended: Callable[[list[TaskOutcome]], None]
     ) -> None:
         self.error: PalmError | None = None
         """The error with which the job was rejected or ended, or None. Any task that is sent afterwards fails with
@@ -68,9 +68,9 @@ class QueueSender:
         self._instance = instance
         self._on_ended = on_ended
         self._is_ready = False
-        self._open: dict[int, Claim] = {}
+        self._unfinished: dict[int, Claim] = {}
         """The unfinished tasks, by their sequence number in the job."""
-        self._open_bytes = self._sent = 0
+        self._unfinished_bytes = self._sent = 0
         self._finished = self._busy_s = 0.0
         self._measured_at = self.used_at = engine.host.now()
         self._number = engine.new_number()
@@ -78,19 +78,24 @@ class QueueSender:
 
     @property
     def is_idle(self) -> bool:
-        return not self._open
+        return not self._unfinished
 
-    def room(self, shares: Mapping[str, float]) -> Room | None:
+    def free_capacity(self, shares: Mapping[str, float]) -> Capacity | None:
         """Return how many tasks and bytes to claim, or None while a server on the route has no instance.
 
         `shares` maps each instance to the fraction of its capacity that this dispatcher should keep busy.
         """
         if self.error is not None:
-            return Room(MAX_CLAIM, WINDOW_BYTES)
+            return Capacity(MAX_CLAIM, WINDOW_BYTES)
         first, job = self._route[0], self._engine.node.jobs[self._number]
         links = [link for link in self._engine.node.instances() if link.instance.server == first.server]
-        able = [link.instance for link in links if _can_run(link, first.function)]
-        limit = ceil(sum(shares.get(one.peer, 0) * (one.slots_for(first.function) or UNLIMITED_SLOTS) for one in able))
+        usable = [link.instance for link in links if _can_run(link, first.function)]
+        limit = ceil(
+            sum(
+                shares.get(instance.peer, 0) * (instance.slots_for(first.function) or UNLIMITED_SLOTS)
+                for instance in usable
+            )
+        )
         if not self._is_ready or not limit or self._engine.node.missing_servers(self._number):
             return None
         if self._busy_s:
@@ -99,51 +104,57 @@ class QueueSender:
         windows = (link.destination.windows.get(job.header.flow) for link in links)
         active = sum(window.in_flight for window in windows if window is not None)
         active += sum(len(group.sequences) for group in (*job.queue.waiting, *job.queue.suspects))
-        count = min(min(limit, MAX_CLAIM) - min(active, len(self._open)), MAX_IN_FLIGHT - len(self._open))
-        free_bytes = WINDOW_BYTES - self._open_bytes
-        return Room(max(0, count) if free_bytes > 0 else 0, free_bytes)
+        count = min(min(limit, MAX_CLAIM) - min(active, len(self._unfinished)), MAX_IN_FLIGHT - len(self._unfinished))
+        free_bytes = WINDOW_BYTES - self._unfinished_bytes
+        return Capacity(max(0, count) if free_bytes > 0 else 0, free_bytes)
 
     def send(self, claims: Sequence[Claim]) -> None:
         engine = self._engine
         if self.error is not None:
-            self._on_ended([_failed(claim, self.error) for claim in claims])
+            self._on_ended([_failed_outcome(claim, self.error) for claim in claims])
             return
         if engine.forbids_repeats(self._number) and any(claim.crashes for claim in claims):
-            self._on_ended([_failed(claim, _fate_unknown(claim)) for claim in claims if claim.crashes])
+            self._on_ended([_failed_outcome(claim, _fate_unknown_error(claim)) for claim in claims if claim.crashes])
             claims = [claim for claim in claims if not claim.crashes]
         self.used_at = engine.host.now()
-        if not self._open:
+        if not self._unfinished:
             self._measured_at = self.used_at
-        self._open.update(enumerate(claims, self._sent))
+        self._unfinished.update(enumerate(claims, self._sent))
         self._sent += len(claims)
-        self._open_bytes += sum(len(claim.payload) for claim in claims)
-        engine.node.jobs[self._number].preferred_link = self._home()
-        takes = engine.directory.declared(self._route[0]).takes
-        payloads = [convert(claim.payload, Form(claim.form), takes) for claim in claims]
+        self._unfinished_bytes += sum(len(claim.payload) for claim in claims)
+        engine.node.jobs[self._number].preferred_link = self._local_link()
+        payload_form = engine.directory.declared(self._route[0]).takes
+        payloads = [convert(claim.payload, Form(claim.form), payload_form) for claim in claims]
         # Concatenating two encoded protobuf messages merges their fields.
         engine.offer(
             self._number, payloads, metadata=[claim.metadata + encode_metadata(id=claim.id) for claim in claims]
         )
 
-    def _home(self) -> Link | None:
+    def _local_link(self) -> Link | None:
         """Return the link to the server instance in this process, unless that instance is failing or blocked.
 
         Each dispatcher prefers its own instance. Otherwise several dispatchers would send to the same instance while
         others stayed idle.
         """
         function = self._route[0].function
-        home = next((link for link in self._engine.node.instances() if link.instance.peer == self._instance), None)
-        return None if home is None or home.is_failing(function) or home.is_blocked_by_others(function) else home
+        local_link = next(
+            (link for link in self._engine.node.instances() if link.instance.peer == self._instance), None
+        )
+        return (
+            None
+            if local_link is None or local_link.is_failing(function) or local_link.is_blocked_by_others(function)
+            else local_link
+        )
 
     def cancel(self, keys: Collection[tuple[int, int]]) -> None:
         """Cancel the tasks that `keys` identifies by `(number, attempts)`."""
-        if sequences := tuple(sequence for sequence, claim in self._open.items() if claim[:2] in keys):
+        if sequences := tuple(sequence for sequence, claim in self._unfinished.items() if claim[:2] in keys):
             self._engine.cancel(self._number, sequences)
 
-    def started(self) -> list[int]:
+    def started_tasks(self) -> list[int]:
         """Return the numbers of the tasks that have reached an instance and are not waiting to be sent again."""
         job = self._engine.node.jobs.get(self._number)
-        flights = ((claim, job and job.open_messages.get(sequence)) for sequence, claim in self._open.items())
+        flights = ((claim, job and job.open_messages.get(sequence)) for sequence, claim in self._unfinished.items())
         return [claim.number for claim, flight in flights if flight and flight.link is not None]
 
     def end(self) -> None:
@@ -158,15 +169,15 @@ class QueueSender:
         self._on_ended([])
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Ignore the engine's request for more messages, because `room` decides how many tasks to send."""
+        """Ignore the engine's request for more messages, because `free_capacity` decides how many tasks to send."""
 
     def deliver(self, outcomes: Deliver) -> None:
         statuses = outcomes.statuses or [Status.OK] * len(outcomes.sequences)
         form = form_of_results(self._engine.directory, self._route).value
-        endings, ok, size = [], 0, 0
+        task_outcomes, successes, size = [], 0, 0
         for sequence, payload, status in zip(outcomes.sequences, outcomes.payloads, statuses, strict=True):
-            claim = self._open.pop(sequence)
-            self._open_bytes -= len(claim.payload)
+            claim = self._unfinished.pop(sequence)
+            self._unfinished_bytes -= len(claim.payload)
             if status == Status.OK and isinstance(payload, bytes):
                 count, result = 1, payload
             elif status == Status.MANY and isinstance(payload, tuple):
@@ -175,13 +186,13 @@ class QueueSender:
             else:
                 error = error_of(sequence, status, payload, self._route)
                 error.args = (str(error).replace(f"message {sequence} to ", f"task {claim.id!r} for ", 1),)
-                endings.append(_failed(claim, error))
+                task_outcomes.append(_failed_outcome(claim, error))
                 continue
-            endings.append(Ending("done", None, count, form, result, claim.number, claim.attempts))
-            ok, size = ok + 1, size + results_bytes(payload, status)
-        self._engine.taken(self._number, len(endings), ok, size)
-        self._measure(len(endings))
-        self._on_ended(endings)
+            task_outcomes.append(TaskOutcome("done", None, count, form, result, claim.number, claim.attempts))
+            successes, size = successes + 1, size + results_bytes(payload, status)
+        self._engine.taken(self._number, len(task_outcomes), successes, size)
+        self._measure(len(task_outcomes))
+        self._on_ended(task_outcomes)
 
     def ended(self, error: PalmError | None) -> None:
         self.error = error or JobCancelled("the job that carried the task was cancelled")
@@ -200,12 +211,12 @@ def _can_run(link: Link, function: str) -> bool:
     return link.instance.has_function(function) and not link.draining and not link.cannot_run(function)
 
 
-def _failed(claim: Claim, error: PalmError) -> Ending:
+def _failed_outcome(claim: Claim, error: PalmError) -> TaskOutcome:
     state = "cancelled" if isinstance(error, JobCancelled) else "failed"
-    return Ending(state, encode_error(error), None, None, None, claim.number, claim.attempts)
+    return TaskOutcome(state, encode_error(error), None, None, None, claim.number, claim.attempts)
 
 
-def _fate_unknown(claim: Claim) -> FateUnknown:
+def _fate_unknown_error(claim: Claim) -> FateUnknown:
     return FateUnknown(
         f"task {claim.id!r} may or may not have run: its dispatcher was lost, and a function on its route is "
         "at_most_once"
@@ -226,9 +237,9 @@ class Senders:
         self._engine = engine
         self._wake = wake
         self._senders: dict[str, QueueSender] = {}
-        self._endings: list[Ending] = []
+        self._outcomes: list[TaskOutcome] = []
         self._backlogged: Sequence[Queue] = ()
-        self._is_watching = False
+        self._is_check_scheduled = False
 
     def on_heartbeat(self, others: Collection[str]) -> None:
         """Divide the capacity of instances that have no dispatcher between this dispatcher and the `others`.
@@ -241,16 +252,16 @@ class Senders:
         before, self._without_dispatcher = self._without_dispatcher, instances - {self._instance, *others}
         self._shares = dict.fromkeys(before & self._without_dispatcher, 1 / (1 + len(others))) | {self._instance: 1.0}
 
-    def poll(self) -> tuple[list[Ending], dict[str, Room | None]]:
+    def poll(self) -> tuple[list[TaskOutcome], dict[str, Capacity | None]]:
         """Return the outcomes since the last poll, and the free capacity of each queue that has a sender."""
-        endings, self._endings = self._endings, []
+        task_outcomes, self._outcomes = self._outcomes, []
         now = self._engine.host.now()
         wanted = {queue.key for queue in self._backlogged}
         for key, sender in list(self._senders.items()):
-            is_unused = sender.is_idle and key not in wanted and now - sender.used_at > IDLE_NS
+            is_unused = sender.is_idle and key not in wanted and now - sender.used_at > IDLE_TIMEOUT_NS
             if is_unused or isinstance(sender.error, JobCancelled):
                 self._senders.pop(key).end()
-        return endings, {key: sender.room(self._shares) for key, sender in self._senders.items()}
+        return task_outcomes, {key: sender.free_capacity(self._shares) for key, sender in self._senders.items()}
 
     def send(
         self, claims: dict[str, list[Claim]], backlogged: Sequence[Queue], lost: Collection[tuple[int, int]]
@@ -269,28 +280,28 @@ class Senders:
             if queue.key not in self._senders:
                 self._senders[queue.key] = QueueSender(self._engine, queue, self._instance, self._on_ended)
         self._backlogged = backlogged
-        self._watch_soon()
+        self._schedule_capacity_check()
 
-    def started(self) -> list[int]:
+    def started_tasks(self) -> list[int]:
         """Return the numbers of the tasks that may be running on an instance."""
-        return [number for sender in self._senders.values() for number in sender.started()]
+        return [number for sender in self._senders.values() for number in sender.started_tasks()]
 
-    def _on_ended(self, endings: list[Ending]) -> None:
-        self._endings += endings
+    def _on_ended(self, task_outcomes: list[TaskOutcome]) -> None:
+        self._outcomes += task_outcomes
         self._engine.host.call_soon(self._wake)
 
-    def _watch_soon(self) -> None:
-        if self._backlogged and not self._is_watching:
-            self._is_watching = True
-            self._engine.host.call_at(self._engine.host.now() + WATCH_INTERVAL_NS, self._watch)
+    def _schedule_capacity_check(self) -> None:
+        if self._backlogged and not self._is_check_scheduled:
+            self._is_check_scheduled = True
+            self._engine.host.call_at(self._engine.host.now() + CAPACITY_CHECK_INTERVAL_NS, self._check_capacity)
 
-    def _watch(self) -> None:
+    def _check_capacity(self) -> None:
         """Wake the dispatcher if capacity became free although no task finished, for example when an instance
         started.
         """
-        self._is_watching = False
+        self._is_check_scheduled = False
         senders = (self._senders.get(queue.key) for queue in self._backlogged)
-        if any((room := sender and sender.room(self._shares)) and room.tasks for sender in senders):
+        if any((capacity := sender and sender.free_capacity(self._shares)) and capacity.tasks for sender in senders):
             self._wake()
         else:
-            self._watch_soon()
+            self._schedule_capacity_check()

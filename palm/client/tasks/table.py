@@ -25,7 +25,7 @@ from palm.ports.journal import Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.wire.declared import Form
 
-DISPATCHER_SILENT_S = 10.0
+DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""
 
 _INFO = "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error"
@@ -34,7 +34,7 @@ _NOT_EXPIRED = f"NOT ({_FINISHED} AND due_at <= ?)"
 _REPLAY = "UPDATE palm_tasks SET state = 'ready', due_at = ?, crashes = 0, error = NULL, finished_at = NULL"
 
 
-class Stored(NamedTuple):
+class StoredTask(NamedTuple):
     """A task as read from the journal, with its row number. `results` is empty unless the task is done."""
 
     number: int
@@ -81,14 +81,14 @@ class TaskTable:
         with self.journal.transaction(read_only=True) as tx:
             return _info(self._find(tx, id, _INFO))
 
-    def read(self, id: str) -> Stored:
+    def read(self, id: str) -> StoredTask:
         """Return a task with its results."""
         with self.journal.transaction(read_only=True) as tx:
             number, count, form, result, *rest = self._find(
                 tx, id, f"number, result_count, result_form, result, {_INFO}"
             )
         results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-        return Stored(number, _info(rest), results, Form(form or Form.OTHER))
+        return StoredTask(number, _info(rest), results, Form(form or Form.OTHER))
 
     def payload(self, id: str) -> bytes:
         with self.journal.transaction(read_only=True) as tx:
@@ -138,7 +138,7 @@ class TaskTable:
 
     def latest(self, state: str | None = None, server: str | None = None, limit: int = 100) -> list[TaskInfo]:
         """Return the tasks that were enqueued last, newest first. `state` is one of the states that users see."""
-        states = [stored for stored, shown in STATES.items() if state in (None, shown)]
+        states = [stored for stored, public_state in STATES.items() if state in (None, public_state)]
         if not states:
             raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")
         with self.journal.transaction(read_only=True) as tx:
@@ -148,7 +148,7 @@ class TaskTable:
                 where, values = "namespace || '' = ?", []
             else:
                 values = [server] if server else self._servers(tx) or [""]
-                where = f"namespace = ? AND server IN ({_marks(values)}) AND state IN ({_marks(states)})"
+                where = f"namespace = ? AND server IN ({_placeholders(values)}) AND state IN ({_placeholders(states)})"
                 values += states
             rows = tx.execute(
                 f"SELECT {_INFO} FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks WHERE {where} "
@@ -162,20 +162,23 @@ class TaskTable:
         now, counts = time.time(), Counter[tuple[str, str]]()
         with self.journal.transaction(read_only=True) as tx:
             dispatchers = self._dispatchers(tx)
-            for server, state, count, past in tx.execute(
+            for server, state, count, past_due in tx.execute(
                 "SELECT server, state, COUNT(*), COUNT(*) FILTER (WHERE due_at <= ?) FROM palm_tasks "
                 "WHERE namespace = ? GROUP BY server, state",
                 [now, self.namespace],
             ):
                 if state == "scheduled":
-                    counts[server, "waiting"] += past
-                    counts[server, "delayed"] += count - past
+                    counts[server, "waiting"] += past_due
+                    counts[server, "delayed"] += count - past_due
                 elif state in ("done", "failed", "cancelled"):
-                    counts[server, state] += count - past
+                    counts[server, state] += count - past_due
                 else:
                     counts[server, STATES[state]] += count
         servers = sorted({*dispatchers, *(server for server, _ in counts)})
-        return [Backlog(name, dispatchers[name], *(counts[name, of] for of in Backlog._fields[2:])) for name in servers]
+        return [
+            Backlog(name, dispatchers[name], *(counts[name, field] for field in Backlog._fields[2:]))
+            for name in servers
+        ]
 
     def has_dispatcher(self, server: str) -> bool:
         with self.journal.transaction(read_only=True) as tx:
@@ -185,7 +188,7 @@ class TaskTable:
         """Say why an unfinished task has no result yet."""
         server, now = server_of(info), time.time()
         if not self.has_dispatcher(server):
-            return self.no_dispatcher(server)
+            return self.no_dispatcher_message(server)
         if info.due_at is not None and info.due_at > now:
             return f"it is delayed, and due in {duration_text(round(info.due_at - now))}"
         if info.state == "running" and info.started_at is not None:
@@ -195,7 +198,7 @@ class TaskTable:
             "the route is missing (see `palm why`)"
         )
 
-    def no_dispatcher(self, server: str) -> str:
+    def no_dispatcher_message(self, server: str) -> str:
         namespace = "" if self.namespace == "palm" else f" --namespace {self.namespace}"
         return (
             f"no dispatcher is running for server {server!r}: check the name, or start the server with "
@@ -205,7 +208,7 @@ class TaskTable:
     def _dispatchers(self, tx: Transaction) -> Counter[str]:
         rows = tx.execute(
             "SELECT server FROM palm_dispatchers WHERE namespace = ? AND seen_at > ?",
-            [self.namespace, time.time() - DISPATCHER_SILENT_S],
+            [self.namespace, time.time() - DISPATCHER_TIMEOUT_S],
         )
         return Counter(server for (server,) in rows)
 
@@ -251,7 +254,7 @@ def server_of(info: TaskInfo) -> str:
     return info.route.partition(".")[0]
 
 
-def _marks(values: Sequence[object]) -> str:
+def _placeholders(values: Sequence[object]) -> str:
     return ", ".join("?" * len(values))
 
 

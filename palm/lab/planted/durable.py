@@ -9,7 +9,7 @@ BUGS = (
     Planted(
         "restart-skips-unfinished-messages",
         "client.durable.reader:Reader._resume",
-        first("self._exchange.open_chunks.clear()"),
+        first("self._shared.open_chunks.clear()"),
         "a restarted job continues at the source's position, and forgets the messages that were in flight",
         {"durable/batch": "program"},
     ),
@@ -22,7 +22,7 @@ BUGS = (
     ),
     Planted(
         "acknowledged-before-the-commit",
-        "client.durable.commit:ackable",
+        "client.durable.commit:ackable_position",
         result("(claim.sent, claim.position)"),
         "the source is acknowledged when its records have been read, and not when they have ended",
         {"durable/batch": "program"},

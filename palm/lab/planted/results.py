@@ -70,8 +70,8 @@ BUGS = (
     ),
     Planted(
         "begun-anew-for-the-caller",
-        "client.given_results:GivenResults.next",
-        first("early = early._replace(first=len(self._given))"),
+        "client.streamed_results:StreamedResults.filter_partial",
+        first("early = early._replace(first=len(self._delivered))"),
         "a caller gets duplicate results when another instance reruns a generator",
         {"calls/stream": "exactly-once"},
     ),

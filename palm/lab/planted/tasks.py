@@ -15,7 +15,7 @@ BUGS = (
     ),
     Planted(
         "task-claimed-by-a-commit-without-a-reply",
-        "client.tasks.claims:Claims.give_back",
+        "client.tasks.claims:Claims.requeue",
         first("return"),
         "a dispatcher that got no reply to its commit never sends the tasks that the commit claimed",
         {"durable/tasks": "program"},

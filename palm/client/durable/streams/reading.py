@@ -8,7 +8,7 @@ from typing import Any, Iterator
 import msgspec
 
 from palm.client.durable.records import unpack_error
-from palm.client.durable.streams.lanes import Slot
+from palm.client.durable.streams.partitions import StateKey
 from palm.client.durable.streams.stages import NO_WINDOW
 from palm.client.durable.streams.tables import BEFORE_ALL, StateTable
 from palm.core.route import Route
@@ -70,11 +70,11 @@ class StreamState:
         Raises:
             palm.errors.BadRequest: The stage is unknown or ambiguous, or the state does not have the type `returns`.
         """
-        slot = (0, encode_json(key))
+        state_key = (0, encode_json(key))
         with self._journal.transaction(read_only=True) as tx:
             table = self._table(tx, stage)
-            state = None if table is None else table.load(tx, [slot]).get(slot)
-        return None if state is None else _decoded(state, returns)
+            state = None if table is None else table.load(tx, [state_key]).get(state_key)
+        return None if state is None else _decode_state(state, returns)
 
     def states(self, *, returns: Any = None, stage: str | int | None = None) -> Iterator[tuple[Any, Any]]:
         """Read the states of all keys, in constant memory.
@@ -89,14 +89,14 @@ class StreamState:
         Raises:
             palm.errors.BadRequest: The stage is unknown or ambiguous, or a state does not have the type `returns`.
         """
-        after: Slot = BEFORE_ALL
+        after: StateKey = BEFORE_ALL
         while True:
             with self._journal.transaction(read_only=True) as tx:
                 table = self._table(tx, stage)
                 rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after)
             if not rows:
                 return
-            yield from ((_hashable(msgspec.json.decode(key)), _decoded(state, returns)) for _, key, state in rows)
+            yield from ((_hashable(msgspec.json.decode(key)), _decode_state(state, returns)) for _, key, state in rows)
             after = rows[-1][:2]
 
     @property
@@ -134,14 +134,14 @@ class StreamState:
         if stage is not None and stage not in (*names, *range(len(names))):
             raise BadRequest(f"the job's route has no stage {stage!r}; it has {', '.join(names)}")
         rows = tx.execute("SELECT stage FROM palm_stream_stages WHERE job = ? AND shape = ?", [self._job, NO_WINDOW])
-        found = sorted(index for (index,) in rows if stage in (None, index, names[index]))
-        if len(found) > 1:
-            choices = ", ".join(f"{names[index]!r} (index {index})" for index in found)
+        indexes = sorted(index for (index,) in rows if stage in (None, index, names[index]))
+        if len(indexes) > 1:
+            choices = ", ".join(f"{names[index]!r} (index {index})" for index in indexes)
             raise BadRequest(f"the job has several keyed stages: choose one with stage=, from {choices}")
-        return StateTable(self._job, found[0]) if found else None
+        return StateTable(self._job, indexes[0]) if indexes else None
 
 
-def _decoded(state: bytes, returns: Any) -> Any:
+def _decode_state(state: bytes, returns: Any) -> Any:
     codec = codec_of(returns)
     try:
         return state if codec is None else codec.decode(state)

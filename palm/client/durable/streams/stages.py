@@ -1,7 +1,7 @@
 """The client-side code for each part of a stream's route: stateless stages, a `KeyedServer` or a `WindowedServer`.
 
 Each stage object takes a batch of events and returns the events for the next stage. It marks a failed event by setting
-the event's `error`. It adds its database writes to a `Changes` object, which `StreamFlow` commits.
+the event's `error`. It adds its database writes to a `Changes` object, which `StreamSender` commits.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Callable, Sequence, TypeVar
 
 import msgspec
 
-from palm.client.durable.flow import Ending, FlowJob, Inputs
 from palm.client.durable.records import results_of
-from palm.client.durable.streams.lanes import Event, Lanes, Slot
+from palm.client.durable.sender_context import Ending, Inputs, SenderContext
+from palm.client.durable.streams.partitions import Event, PartitionedSender, StateKey
 from palm.client.durable.streams.tables import StateTable
 from palm.core.route import Route
 from palm.core.windows import MICROSECONDS, WindowResult
@@ -26,7 +26,7 @@ from palm.wire.streams import Description
 Value = TypeVar("Value")
 
 NO_WATERMARK = -(2**63)
-SLOT_BYTES = 100
+STATE_OVERHEAD_BYTES = 100
 """The approximate memory overhead of one state, not counting its value."""
 
 NO_WINDOW = "no window"
@@ -43,20 +43,20 @@ class Changes:
     size_bytes: int = 0
 
 
-class OrdinaryStages:
+class StatelessStages:
     """Consecutive stateless stages, to which events are sent as ordinary messages.
 
     `index` is the position of the first of these stages in the job's route.
     """
 
-    def __init__(self, job: FlowJob, index: int, route: Route) -> None:
+    def __init__(self, job: SenderContext, index: int, route: Route) -> None:
         self.index = index
         self.gives = job.send(route, Inputs((), (), ()))[1]
         self._job = job
         self._route = route
 
     def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
-        inputs = Inputs(range(len(events)), [one.id for one in events], [one.payload for one in events], forms)
+        inputs = Inputs(range(len(events)), [event.id for event in events], [event.payload for event in events], forms)
         endings, self.gives = self._job.send(self._route, inputs)
         for event, ending in zip(events, endings, strict=True):
             event.error = ending if isinstance(ending, PalmError) else None
@@ -67,7 +67,7 @@ class OrdinaryStages:
 class KeyedStage:
     """A stage of a stream that calls a function of a `KeyedServer`."""
 
-    def __init__(self, job: FlowJob, index: int, description: Description) -> None:
+    def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         self.index = index
         self.gives = description.gives
         self._server = _StatefulServer(job, index, description)
@@ -76,7 +76,7 @@ class KeyedStage:
     def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
         events = self._server.classify(events, forms)
         for event in events:
-            event.slots = ((0, event.key),)
+            event.state_keys = ((0, event.key),)
         self._server.apply(events, changes)
         changes.writes.append(partial(self._server.write_settings, NO_WINDOW, NO_WATERMARK))
         return _results_of(events)
@@ -92,40 +92,40 @@ class WindowedStage:
 
     gives = Form.OTHER
 
-    def __init__(self, job: FlowJob, index: int, description: Description) -> None:
+    def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         assert description.window is not None, "a windowed stage has a window"
         self.index = index
         self.window = window = description.window
-        self.has_closed = True
+        self.has_closed_windows = True
         """Whether closed windows may be waiting in the journal."""
-        self.has_open = True
+        self.has_open_windows = True
         """Whether open windows may exist."""
-        self.last_event_at = job.quiet_s()
+        self.last_event_at = job.source_wait_s()
         """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self._value_encoding = description.value_encoding
-        self._shape = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
-        self._watermark_us = job.read(partial(self._server.read_settings, self._shape))
+        self._window_description = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
+        self._watermark_us = job.read(partial(self._server.read_settings, self._window_description))
 
     def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
         ends_of, late_us, watermark = self.window.ends_of, self.window.late_us, self._watermark_us
-        accepted, missed = [], []
+        accepted, late_events = [], []
         for event in self._server.classify(events, forms):
             ends = ends_of(event.time_us)
-            event.slots = [(end, event.key) for end in ends if end > watermark]
-            if event.slots:
+            event.state_keys = [(end, event.key) for end in ends if end > watermark]
+            if event.state_keys:
                 accepted.append(event)
             if ends[0] <= watermark:
-                missed.append((event, ends[0]))
+                late_events.append((event, ends[0]))
             if event.time_us - late_us > watermark:
                 watermark = event.time_us - late_us
         self._server.apply(accepted, changes)
-        for event, end in missed:
-            event.error = event.error or self._late(event, end)
+        for event, end in late_events:
+            event.error = event.error or self._late_error(event, end)
         self._advance(watermark)
-        changes.writes.append(partial(self._server.write_settings, self._shape, watermark))
-        self.has_open, self.last_event_at = True, self._job.quiet_s()
+        changes.writes.append(partial(self._server.write_settings, self._window_description, watermark))
+        self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
         return []
 
     def close_all(self) -> None:
@@ -133,33 +133,33 @@ class WindowedStage:
         last_end = self._server.read(self._server.table.last_window_end)
         if last_end is not None and last_end > self._watermark_us:
             self._advance(last_end)
-        self.has_open = False
+        self.has_open_windows = False
 
     def closed_results(self, limit: int, changes: Changes) -> list[Event]:
         """Return up to `limit` results of closed windows, ordered by window and key, and schedule their deletion."""
         table = self._server.table
         rows = self._server.read(partial(table.page, limit=limit, until=self._watermark_us))
-        self.has_closed = len(rows) == limit
+        self.has_closed_windows = len(rows) == limit
         if rows:
             changes.writes.append(partial(table.delete_through, last=rows[-1][:2]))
-            changes.writes.append(partial(self._server.write_settings, self._shape, self._watermark_us))
+            changes.writes.append(partial(self._server.write_settings, self._window_description, self._watermark_us))
             changes.size_bytes += sum(len(value) for _, _, value in rows)
-        return [self._result(*row) for row in rows]
+        return [self._window_result(*row) for row in rows]
 
     def _advance(self, watermark_us: int) -> None:
         size, step = self.window.size_us, self.window.step_us
-        self.has_closed |= (watermark_us - size) // step > (self._watermark_us - size) // step
+        self.has_closed_windows |= (watermark_us - size) // step > (self._watermark_us - size) // step
         self._watermark_us = watermark_us
 
-    def _result(self, end_us: int, key: bytes, value: bytes) -> Event:
+    def _window_result(self, end_us: int, key: bytes, value: bytes) -> Event:
         start_us, encoding = end_us - self.window.size_us, self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
         result = WindowResult(msgspec.Raw(key), start_us / MICROSECONDS, end_us / MICROSECONDS, embedded)
         id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
         return Event(None, id, msgspec.json.encode(result))
 
-    def _late(self, event: Event, end_us: int) -> LateEvent:
-        counted = f"it counts only in {len(event.slots)} later windows; " if event.slots else ""
+    def _late_error(self, event: Event, end_us: int) -> LateEvent:
+        counted = f"it counts only in {len(event.state_keys)} later windows; " if event.state_keys else ""
         return LateEvent(
             f"event {event.id} with time {_seconds(event.time_us)} reached {self._job.route[self.index]} after the "
             f"window that ends at {_seconds(end_us)} had closed ({counted}raise `late` or `idle` in its Window)"
@@ -169,13 +169,13 @@ class WindowedStage:
 class _StatefulServer:
     """The requests and the stored data that keyed and windowed stages have in common."""
 
-    def __init__(self, job: FlowJob, index: int, description: Description) -> None:
+    def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         self.table = StateTable(job.id, index)
         self._job = job
         self._index = index
         self._takes = description.takes
-        self._lanes = Lanes(self._send)
-        self._latest: dict[Slot, bytes | None] = {}
+        self._sender = PartitionedSender(self._send)
+        self._uncommitted_states: dict[StateKey, bytes | None] = {}
         """The states that the previous batch changed. The commit of that batch may still be in progress."""
 
     def classify(self, events: list[Event], forms: str) -> list[Event]:
@@ -184,42 +184,46 @@ class _StatefulServer:
             converted = Inputs((), (), [event.payload for event in events], forms).payloads_as(self._takes)
             for event, payload in zip(events, converted, strict=True):
                 event.payload = payload
-        self._lanes.classify(events)
+        self._sender.classify(events)
         return [event for event in events if event.error is None]
 
     def apply(self, events: list[Event], changes: Changes) -> None:
-        slots = {slot for event in events for slot in event.slots}
-        before = self._load(slots)
+        state_keys = {state_key for event in events for state_key in event.state_keys}
+        before = self._load(state_keys)
         states = dict(before)
-        self._lanes.apply(events, states)
-        changed: dict[Slot, bytes | None] = {slot: new for slot, new in states.items() if new != before.get(slot)}
+        self._sender.apply(events, states)
+        changed: dict[StateKey, bytes | None] = {
+            state_key: new for state_key, new in states.items() if new != before.get(state_key)
+        }
         changes.writes.append(partial(self.table.save, states=changed))
-        self._latest = changed
-        changes.size_bytes += sum(map(len, filter(None, states.values()))) + SLOT_BYTES * len(states)
+        self._uncommitted_states = changed
+        changes.size_bytes += sum(map(len, filter(None, states.values()))) + STATE_OVERHEAD_BYTES * len(states)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
         self._job.flush()
         return self._job.read(query)
 
-    def read_settings(self, shape: str, tx: Transaction) -> int:
+    def read_settings(self, window_description: str, tx: Transaction) -> int:
         """Return the stage's stored watermark. Raises JobChanged if the window size or step has changed."""
         query = "SELECT shape, watermark FROM palm_stream_stages WHERE job = ? AND stage = ?"
-        [(stored, watermark)] = tx.execute(query, [self._job.id, self._index]) or [(shape, NO_WATERMARK)]
-        if stored != shape:
-            raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {shape}")
+        [(stored, watermark)] = tx.execute(query, [self._job.id, self._index]) or [(window_description, NO_WATERMARK)]
+        if stored != window_description:
+            raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {window_description}")
         return int(watermark)
 
-    def write_settings(self, shape: str, watermark_us: int, tx: Transaction) -> None:
+    def write_settings(self, window_description: str, watermark_us: int, tx: Transaction) -> None:
         tx.execute(
             "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) "
             "ON CONFLICT (job, stage) DO UPDATE SET watermark = excluded.watermark",
-            [self._job.id, self._index, shape, watermark_us],
+            [self._job.id, self._index, window_description, watermark_us],
         )
 
-    def _load(self, slots: set[Slot]) -> dict[Slot, bytes | None]:
-        latest = {slot: self._latest[slot] for slot in self._latest.keys() & slots}
-        return self._job.read(partial(self.table.load, slots=slots.difference(latest))) | latest
+    def _load(self, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
+        uncommitted = {
+            state_key: self._uncommitted_states[state_key] for state_key in self._uncommitted_states.keys() & state_keys
+        }
+        return self._job.read(partial(self.table.load, state_keys=state_keys.difference(uncommitted))) | uncommitted
 
     def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
@@ -230,13 +234,13 @@ def _results_of(events: list[Event]) -> list[Event]:
 
     If an event has several results, their ids are the event's id followed by `#0`, `#1` and so on.
     """
-    following = []
+    next_events = []
     for event in events:
         if len(event.results) == 1:
-            following.append(Event(event.sequence, event.id, event.results[0]))
+            next_events.append(Event(event.sequence, event.id, event.results[0]))
         else:
-            following += [Event(event.sequence, f"{event.id}#{n}", one) for n, one in enumerate(event.results)]
-    return following
+            next_events += [Event(event.sequence, f"{event.id}#{n}", result) for n, result in enumerate(event.results)]
+    return next_events
 
 
 def _seconds(microseconds: int) -> str:

@@ -6,13 +6,13 @@ from itertools import chain
 from operator import itemgetter
 from typing import Iterable, Mapping, Sequence
 
-from palm.client.durable.streams.lanes import Slot
+from palm.client.durable.streams.partitions import StateKey
 from palm.ports.journal import Transaction
 
 ROWS_PER_STATEMENT = 2048
 """Rows are read and written in groups, because each statement costs a round trip and gives up the GIL."""
 
-BEFORE_ALL: Slot = (-(2**63), b"")
+BEFORE_ALL: StateKey = (-(2**63), b"")
 
 
 class StateTable:
@@ -21,62 +21,64 @@ class StateTable:
     def __init__(self, job: int, stage: int) -> None:
         self._job = int(job)
         self._stage = int(stage)
-        self._is_mine = f"job = {self._job} AND stage = {self._stage}"
+        self._stage_filter = f"job = {self._job} AND stage = {self._stage}"
 
-    def load(self, tx: Transaction, slots: Iterable[Slot]) -> dict[Slot, bytes | None]:
-        """Return the stored state for each `(window_end, key)` pair in `slots`, omitting the pairs that have none."""
-        states: dict[Slot, bytes | None] = {}
-        for rows, parameters in _groups(_in_order(slots), "(?, ?)"):
+    def load(self, tx: Transaction, state_keys: Iterable[StateKey]) -> dict[StateKey, bytes | None]:
+        """Return the stored state for each `(window_end, key)` pair in `state_keys`, omitting the pairs that have
+        none."""
+        states: dict[StateKey, bytes | None] = {}
+        for rows, parameters in _groups(_in_order(state_keys), "(?, ?)"):
             # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
-            found = tx.execute(
+            stored_rows = tx.execute(
                 f"WITH wanted (at, name) AS (VALUES {rows}) SELECT window_end, key, value FROM wanted "
-                f"CROSS JOIN palm_stream_states WHERE {self._is_mine} AND window_end = at AND key = name",
+                f"CROSS JOIN palm_stream_states WHERE {self._stage_filter} AND window_end = at AND key = name",
                 parameters,
             )
-            states.update({(end, key): value for end, key, value in found})
+            states.update({(end, key): value for end, key, value in stored_rows})
         return states
 
-    def save(self, tx: Transaction, states: Mapping[Slot, bytes | None]) -> None:
+    def save(self, tx: Transaction, states: Mapping[StateKey, bytes | None]) -> None:
         """Store the states, and delete those that are None."""
-        changed = [(*slot, value) for slot in _in_order(states) if (value := states[slot]) is not None]
+        changed = [(*state_key, value) for state_key in _in_order(states) if (value := states[state_key]) is not None]
         for rows, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
             tx.execute(
                 f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
                 "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
                 parameters,
             )
-        if deleted := [slot for slot, value in states.items() if value is None]:
+        if deleted := [state_key for state_key, value in states.items() if value is None]:
             tx.executemany(
-                f"DELETE FROM palm_stream_states WHERE {self._is_mine} AND window_end = ? AND key = ?", deleted
+                f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end = ? AND key = ?", deleted
             )
 
     def page(
-        self, tx: Transaction, limit: int, *, after: Slot = BEFORE_ALL, until: int = 0
+        self, tx: Transaction, limit: int, *, after: StateKey = BEFORE_ALL, until: int = 0
     ) -> list[tuple[int, bytes, bytes]]:
         """Return up to `limit` rows of `(window_end, key, value)`, in sorted order.
 
         Only rows that sort after `after`, and whose window ends no later than `until`, are returned.
         """
         return tx.execute(
-            f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._is_mine} "
+            f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._stage_filter} "
             "AND (window_end, key) > (?, ?) AND window_end <= ? ORDER BY window_end, key LIMIT ?",
             [*after, until, limit],
         )
 
-    def delete_through(self, tx: Transaction, last: Slot) -> None:
+    def delete_through(self, tx: Transaction, last: StateKey) -> None:
         tx.execute(
-            f"DELETE FROM palm_stream_states WHERE {self._is_mine} AND window_end <= ? AND (window_end, key) <= (?, ?)",
+            f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end <= ? "
+            "AND (window_end, key) <= (?, ?)",
             [last[0], *last],
         )
 
     def last_window_end(self, tx: Transaction) -> int | None:
-        [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._is_mine}")
+        [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._stage_filter}")
         return None if end is None else int(end)
 
 
-def _in_order(slots: Iterable[Slot]) -> list[Slot]:
+def _in_order(state_keys: Iterable[StateKey]) -> list[StateKey]:
     """Sort as the table's index does. Two passes over single columns are faster than one that compares tuples."""
-    return sorted(sorted(slots, key=itemgetter(1)), key=itemgetter(0))
+    return sorted(sorted(state_keys, key=itemgetter(1)), key=itemgetter(0))
 
 
 def _groups(rows: Sequence[Sequence[object]], row_text: str) -> Iterable[tuple[str, list[object]]]:

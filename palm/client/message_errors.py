@@ -26,7 +26,7 @@ from palm.wire.failure import decode_failure
 def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmError:
     """Return the exception for a message that ended without a result."""
     error: PalmError
-    where = " -> ".join(map(str, route))
+    route_text = " -> ".join(map(str, route))
     if status == Status.FAILED:
         failure = payload if isinstance(payload, Failure) else decode_failure(payload)
         if failure.reason == "NO_FUNCTION":
@@ -46,19 +46,19 @@ def error_of(sequence: int, status: int, payload: Any, route: Route) -> PalmErro
     elif status == Status.EXPIRED and (overload := decode_overloaded(payload)) is not None:
         server, wait_s = overload
         error = rejected = OverloadedDeadline(
-            f"message {sequence} to {where} was rejected: server {server!r} is overloaded, and an answer would take "
-            f"about {wait_s:.2f} s, which is more than the time left (retry later, or add instances)"
+            f"message {sequence} to {route_text} was rejected: server {server!r} is overloaded, and an answer would "
+            f"take about {wait_s:.2f} s, which is more than the time left (retry later, or add instances)"
         )
         rejected.retry_after = wait_s
     elif status == Status.EXPIRED:
-        error = DeadlineExpired(f"message {sequence} to {where}: its deadline passed before the result arrived")
+        error = DeadlineExpired(f"message {sequence} to {route_text}: its deadline passed before the result arrived")
     elif status == Status.DEAD_LETTERED:
-        error = DeadLettered(f"message {sequence} to {where}: no attempts are left ({evidence_of(payload)})")
+        error = DeadLettered(f"message {sequence} to {route_text}: no attempts are left ({evidence_of(payload)})")
     elif status == Status.CANCELLED:
-        error = JobCancelled(f"message {sequence} to {where}: the job was cancelled while it was in flight")
+        error = JobCancelled(f"message {sequence} to {route_text}: the job was cancelled while it was in flight")
     else:
         error = FateUnknown(
-            f"message {sequence} to {where}: an instance was lost, and the job or a function of its route is "
+            f"message {sequence} to {route_text}: an instance was lost, and the job or a function of its route is "
             "at_most_once, so it may or may not have run"
         )
     if isinstance(error, MessageFailed):
@@ -88,7 +88,7 @@ def dead_letters_of(
     ]
 
 
-def named(payload: Payload, key: bytes | None) -> Payload:
+def with_reduction_key(payload: Payload, key: bytes | None) -> Payload:
     """Add the reduction key, if there is one, to the text of a failure."""
     if key is None or not isinstance(payload, bytes | Failure) or not payload:
         return payload

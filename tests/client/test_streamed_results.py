@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-from palm.client.given_results import GivenResults
 from palm.client.result_buffer import Chunk
+from palm.client.streamed_results import StreamedResults
 from palm.core.message import Early, Status
 from palm.core.route import parse_route
 
 ROUTE = parse_route("chat.answer")
 
 
-def given(known: GivenResults, first: int, *results: bytes) -> tuple[bytes, ...]:
-    chunk = known.next(Early(1, 1, 0, first, results))
+def given(known: StreamedResults, first: int, *results: bytes) -> tuple[bytes, ...]:
+    chunk = known.filter_partial(Early(1, 1, 0, first, results))
     return () if chunk is None else tuple(chunk[1][0])  # type: ignore[arg-type]  # always a tuple of results
 
 
-def rest(known: GivenResults, *results: bytes) -> tuple[bytes, ...] | str:
+def rest(known: StreamedResults, *results: bytes) -> tuple[bytes, ...] | str:
     answer: Chunk = [0], [results], [Status.MANY]
-    (_, [left], _), error = known.rest(answer, ROUTE)
+    (_, [left], _), error = known.filter_final(answer, ROUTE)
     return str(error) if error else left  # type: ignore[return-value]  # as above
 
 
 def test_each_result_is_given_once() -> None:
     """Covers overlapping batches from two runs, and a duplicated batch."""
-    known = GivenResults()
+    known = StreamedResults()
     assert given(known, 0, b"a", b"b") == (b"a", b"b")
     assert given(known, 0, b"a", b"b") == ()
     assert given(known, 1, b"b", b"c") == (b"c",)
@@ -33,7 +33,7 @@ def test_each_result_is_given_once() -> None:
 
 def test_results_after_a_lost_batch_wait_for_the_answer() -> None:
     """Results are never delivered out of order."""
-    known = GivenResults()
+    known = StreamedResults()
     assert given(known, 0, b"a") == (b"a",)
     assert given(known, 2, b"c") == ()
     assert rest(known, b"a", b"b", b"c") == (b"b", b"c")
@@ -41,7 +41,7 @@ def test_results_after_a_lost_batch_wait_for_the_answer() -> None:
 
 def test_diverging_run_is_ignored() -> None:
     """It does not fail the call either, because the first run may still answer."""
-    known = GivenResults()
+    known = StreamedResults()
     assert given(known, 0, b"a", b"b") == (b"a", b"b")
     assert given(known, 0, b"x") == ()
     assert given(known, 1, b"y", b"z") == ()
@@ -52,6 +52,6 @@ def test_diverging_run_is_ignored() -> None:
 def test_answer_that_contradicts_delivered_results_is_an_error() -> None:
     """This includes an answer that is merely shorter."""
     for answer in ([b"x", b"b", b"c"], [b"a"], []):
-        known = GivenResults()
+        known = StreamedResults()
         assert given(known, 0, b"a", b"b") == (b"a", b"b")
         assert "its results differ" in rest(known, *answer)

@@ -1,4 +1,4 @@
-"""`Exchange`, through which the threads of a running named job pass work to each other and stop together."""
+"""`SharedState`, through which the threads of a running named job pass work to each other and stop together."""
 
 from __future__ import annotations
 
@@ -10,8 +10,8 @@ from dataclasses import dataclass, field
 from typing import Any, Callable, Literal, Sequence, TypeVar
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.flow import Inputs, JobStopped, Progress
 from palm.client.durable.records import results_of
+from palm.client.durable.sender_context import Inputs, JobStopped, Progress
 from palm.errors import JournalError, PalmError
 from palm.ports.journal import Transaction
 
@@ -25,18 +25,18 @@ are waiting for a commit. The limits allow more than half a second of work at fu
 during a slow commit.
 """
 
-PATIENCE_S = 30.0
+JOURNAL_RETRY_S = 30.0
 """How long a running job keeps trying while the journal is unavailable, unless the client has a `timeout`."""
 MAX_BACKOFF_S = 1.0
 FOREVER_S = 1e9
 
 
 @dataclass(slots=True)
-class Unsaved:
+class UnsavedInputs:
     """Records that have been read from the source since the last commit."""
 
     payloads: list[bytes] = field(default_factory=list)
-    kinds: list[str] = field(default_factory=list)
+    type_codes: list[str] = field(default_factory=list)
     ids: dict[int, str] = field(default_factory=dict)
     """The message ids that the source supplied, by sequence number."""
     unreadable: dict[int, str] = field(default_factory=dict)
@@ -66,7 +66,7 @@ class Retry:
     """Whether an earlier attempt succeeded and was then rejected by a sink outside the journal's database."""
 
 
-class Exchange:
+class SharedState:
     """The state that the threads of a running named job share.
 
     Work passes through three kinds of thread:
@@ -87,7 +87,7 @@ class Exchange:
         self.is_stopping = False
         self.on_stop: set[Callable[[], None]] = set()
         self.threads = Counter[Role]()
-        self.unopened = 1
+        self.pending_opens = 1
         """The number of sinks that are not open yet, plus one until the route's servers are found. The source is not
         read until this count is zero.
         """
@@ -96,7 +96,7 @@ class Exchange:
         self.is_draining = False
         """Whether every outcome is committed, so that the remaining threads should finish."""
 
-        self.unsaved: Unsaved | None = None
+        self.unsaved: UnsavedInputs | None = None
         self.ready: deque[Inputs] = deque()
         self.backlog = self.backlog_bytes = 0
         self.has_all_inputs = False
@@ -154,19 +154,19 @@ class Exchange:
         """Wait until `is_done()`, and return False after `timeout_s`. Raises JobStopped if the job is stopping."""
         with self.changed:
             # Always use a timeout: the simulator forbids an unlimited wait on the thread that reads a job's payloads.
-            limit_s = FOREVER_S if timeout_s is None else timeout_s
-            has_happened = bool(self.changed.wait_for(lambda: self.is_stopping or is_done(), limit_s))
+            wait_s = FOREVER_S if timeout_s is None else timeout_s
+            has_happened = bool(self.changed.wait_for(lambda: self.is_stopping or is_done(), wait_s))
         if self.is_stopping:
             raise JobStopped
         return has_happened
 
-    def opened(self) -> None:
+    def mark_opened(self) -> None:
         with self.changed:
-            self.unopened -= 1
+            self.pending_opens -= 1
             self.changed.notify_all()
 
     def transact(
-        self, work: Callable[[Transaction], Value], *, read_only: bool = False, patience_s: float = PATIENCE_S
+        self, work: Callable[[Transaction], Value], *, read_only: bool = False, retry_for_s: float = JOURNAL_RETRY_S
     ) -> Value:
         """Run `work` in a transaction, retrying while the journal is unavailable. `work` must be idempotent."""
         deadline, backoff_s = None, 0.05
@@ -178,9 +178,9 @@ class Exchange:
                 if error.reason != "unavailable" or self.is_stopping or self.core.is_closed:
                     raise
                 if deadline is None:
-                    patience_s = self.core.timeout or patience_s
-                    deadline = time.monotonic() + patience_s
-                    self.warn(f"retrying for up to {patience_s:g} s: {error}")
+                    retry_for_s = self.core.timeout or retry_for_s
+                    deadline = time.monotonic() + retry_for_s
+                    self.warn(f"retrying for up to {retry_for_s:g} s: {error}")
                 if time.monotonic() >= deadline:
                     raise
             time.sleep(backoff_s)
@@ -193,7 +193,7 @@ class Exchange:
     # -- inputs and outcomes ------------------------------------------------------------------------------------------
 
     @property
-    def has_room(self) -> bool:
+    def can_read_more(self) -> bool:
         """Whether more inputs may be read."""
         outbox_bytes = max(self.outbox_bytes.values(), default=0)
         return self.backlog < MAX_BACKLOG and max(self.backlog_bytes, outbox_bytes) < MAX_BACKLOG_BYTES
@@ -209,22 +209,22 @@ class Exchange:
         self.backlog += sign * len(payloads)
         self.backlog_bytes += sign * sum(map(len, payloads))
 
-    def take(self, timeout_s: float | None = None) -> Inputs | None:
-        """Return the next committed inputs to send, as described in `FlowJob.take`."""
+    def next_inputs(self, timeout_s: float | None = None) -> Inputs | None:
+        """Return the next committed inputs to send, as described in `SenderContext.next_inputs`."""
         with self.changed:
             if not self.wait(lambda: self.ready or self.has_all_inputs, timeout_s):
                 return Inputs((), (), ())
             if not self.ready:
                 return None
             inputs = self.ready.popleft()
-            had_room = self.has_room
+            had_room = self.can_read_more
             self.add_backlog(inputs.payloads, -1)
             if not had_room or self.is_commit_awaited:
                 self.changed.notify_all()
         return inputs
 
     def record(self, progress: Progress) -> None:
-        """Queue outcomes for the next commit, as described in `FlowJob.record`."""
+        """Queue outcomes for the next commit, as described in `SenderContext.record`."""
         endings: Any = [*progress.endings, *(payload for _, payload in progress.emitted)]
         if set(map(type, endings)) <= {bytes}:
             size = sum(map(len, endings))
@@ -240,7 +240,7 @@ class Exchange:
                 self.changed.notify_all()
 
     def flush(self) -> None:
-        """Wait until all queued outcomes are committed, as described in `FlowJob.flush`."""
+        """Wait until all queued outcomes are committed, as described in `SenderContext.flush`."""
         with self.changed:
             recorded = self.flushed = self.recorded
             self.changed.notify_all()

@@ -11,7 +11,7 @@ import pytest
 from palm import Client, DeadLettered
 from palm.client.connection import dead_letters_in
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
-from palm.client.journal_letters import FILE_IDS, JournalLetterStore
+from palm.client.journal_dead_letters import FILE_ID_OFFSET, JournalDeadLetterStore
 from tests.support.cluster import cluster
 
 
@@ -28,36 +28,41 @@ def letter(payload: bytes) -> DeadLetter:
 @pytest.mark.parametrize("kind", ["sqlite", "postgresql"])
 def test_journal_keeps_the_newest_letters_of_each_namespace(kind: str, folder: str, tmp_path: Path, request) -> None:
     url = str(tmp_path / "j.db") if kind == "sqlite" else request.getfixturevalue("postgres_url")
-    store, other = JournalLetterStore(url, folder, "palm", most=2), JournalLetterStore(url, folder, "other")
-    other.keep("me", 1, [letter(b"theirs")])
-    store.keep("me", 1, [letter(b"a"), letter(b"\xff\0"), letter(b"c")])
+    store, other = (
+        JournalDeadLetterStore(url, folder, "palm", max_letters=2),
+        JournalDeadLetterStore(url, folder, "other"),
+    )
+    other.save("me", 1, [letter(b"theirs")])
+    store.save("me", 1, [letter(b"a"), letter(b"\xff\0"), letter(b"c")])
     first, second = store.all()
     assert (first.letter.payload, first.letter.route, second.payload_bytes) == (b"\xff\0", ["letters.shout"], 1)
     before = store.version()
-    assert store.remove([first.id, other.headings()[0].id]) == 1 and store.get([second.id]) == [second]
+    assert store.remove([first.id, other.all_without_payloads()[0].id]) == 1 and store.get([second.id]) == [second]
     assert store.version() != before and not os.path.exists(folder)
 
 
 def test_letter_goes_to_the_file_if_the_journal_cannot_be_written(folder: str, tmp_path: Path) -> None:
-    JournalLetterStore(str(tmp_path), folder, "palm").keep("me", 1, [letter(b"a")])  # a directory is not a database
+    JournalDeadLetterStore(str(tmp_path), folder, "palm").save("me", 1, [letter(b"a")])  # a directory is not a database
     assert [one.letter.payload for one in DeadLetterStore(folder, "palm").all()] == [b"a"]
 
 
 def test_directory_given_to_the_client_takes_precedence(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PALM_JOURNAL", "journal.db")
-    assert type(dead_letters_in(None, "palm")) is JournalLetterStore
+    assert type(dead_letters_in(None, "palm")) is JournalDeadLetterStore
     assert type(dead_letters_in(folder, "palm")) is DeadLetterStore and dead_letters_in("", "palm") is None
 
 
 def test_dlq_lists_and_replays_letters_from_the_journal_and_an_older_file(folder: str, tmp_path: Path) -> None:
     journal = f"sqlite:///{tmp_path}/journal.db"
-    DeadLetterStore(folder, "palm").keep("me", 1, [letter(b"old")])
+    DeadLetterStore(folder, "palm").save("me", 1, [letter(b"old")])
     with cluster() as made:
         for _ in range(4):
             made.serve()
         with Client(made.endpoint, journal=journal) as client, pytest.raises(DeadLettered):
             client.call("letters.die", b"new")
         assert len(DeadLetterStore(folder, "palm").all()) == 1
-        listed = json.loads(made.palm("dlq", "replay", str(FILE_IDS + 1), "--json", "--journal", journal).stdout)
+        listed = json.loads(made.palm("dlq", "replay", str(FILE_ID_OFFSET + 1), "--json", "--journal", journal).stdout)
     assert listed["results"] == [{"text": "OLD"}]
-    assert [(one.id, one.letter.payload) for one in JournalLetterStore(journal, folder, "palm").all()] == [(1, b"new")]
+    assert [(one.id, one.letter.payload) for one in JournalDeadLetterStore(journal, folder, "palm").all()] == [
+        (1, b"new")
+    ]

@@ -10,7 +10,7 @@ from palm.core.route import Route
 from palm.errors import MessageFailed
 
 
-class GivenResults:
+class StreamedResults:
     """Remembers which results of a streamed message the caller has received.
 
     The partial results that a server sends while its function runs can be lost or repeated, but the final reply
@@ -19,37 +19,37 @@ class GivenResults:
     """
 
     def __init__(self) -> None:
-        self._given: tuple[bytes, ...] = ()
-        self._differs = False
+        self._delivered: tuple[bytes, ...] = ()
+        self._has_diverged = False
         """Whether a second execution of the function produced different results. If so, no more partial results are
         delivered until the final reply arrives.
         """
 
-    def next(self, early: Early) -> Chunk | None:
+    def filter_partial(self, early: Early) -> Chunk | None:
         """Return the partial results in `early` that directly follow those already delivered to the caller, or None if
         there are none.
         """
-        known = len(self._given) - early.first
-        if known < 0:
+        overlap = len(self._delivered) - early.first
+        if overlap < 0:
             return None  # earlier results were lost
-        self._differs |= self._given[early.first :][: len(early.results)] != early.results[:known]
-        new = early.results[known:]
-        if self._differs or not new:
+        self._has_diverged |= self._delivered[early.first :][: len(early.results)] != early.results[:overlap]
+        new_results = early.results[overlap:]
+        if self._has_diverged or not new_results:
             return None
-        self._given += new
-        return [early.sequence], [PartialResults(new)], [Status.MANY]
+        self._delivered += new_results
+        return [early.sequence], [PartialResults(new_results)], [Status.MANY]
 
-    def rest(self, answer: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
+    def filter_final(self, reply: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
         """Return the results in the final answer that the caller has not received yet, and an error if the answer
         contradicts the results that were already delivered.
         """
-        sequences, payloads, statuses = answer
-        if not self._given or statuses is not None and statuses[0] not in (Status.OK, Status.MANY):
-            return answer, None
+        sequences, payloads, statuses = reply
+        if not self._delivered or statuses is not None and statuses[0] not in (Status.OK, Status.MANY):
+            return reply, None
         [payload] = payloads
         results: Any = payload if isinstance(payload, tuple) else (payload,)
-        count = len(self._given)
-        if results[:count] == self._given:
+        count = len(self._delivered)
+        if results[:count] == self._delivered:
             return (sequences, [results[count:]], [Status.MANY]), None
         error = MessageFailed(
             f"message to {' -> '.join(map(str, route))}: the function ran again and its results differ from the "

@@ -5,7 +5,7 @@ from __future__ import annotations
 from logging import Logger
 from typing import Sequence
 
-from palm.client.outcomes import error_of
+from palm.client.message_errors import error_of
 from palm.core.message import Payload, Status
 from palm.core.route import Route
 from palm.core.text.printable import one_line
@@ -15,24 +15,26 @@ from palm.observe.ledger import Ledger
 LOG_INTERVAL_NS = 10_000_000_000
 """Minimum interval between two log lines about failed messages."""
 
-SILENT = (Status.OK, Status.MANY, Status.CANCELLED)
+UNLOGGED_STATUSES = (Status.OK, Status.MANY, Status.CANCELLED)
 """Statuses that are not logged. A cancellation is deliberate, so it is not a failure to report."""
 
 
-class UnattendedLog:
+class FailureLog:
     """Rate-limited logging of the failures of one job whose results are discarded."""
 
     def __init__(self, route: Route, log: Logger | None) -> None:
         """Create the failure log of one job. Nothing is logged if `log` is None."""
         self._route = route
-        self._where = " -> ".join(map(str, route))
+        self._route_text = " -> ".join(map(str, route))
         self._log = log
         self._failed = 0
         self._logged_at: int | None = None
 
-    def failures(self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], now: int) -> None:
+    def log_failures(
+        self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], now: int
+    ) -> None:
         """Count the failures among these outcomes, and log the last one unless one was logged recently."""
-        failed = [place for place, status in enumerate(statuses) if status not in SILENT]
+        failed = [index for index, status in enumerate(statuses) if status not in UNLOGGED_STATUSES]
         if self._log is None or not failed:
             return
         self._failed += len(failed)
@@ -41,24 +43,24 @@ class UnattendedLog:
         self._logged_at = now
         last = failed[-1]
         error = error_of(sequences[last], statuses[last], payloads[last], self._route)
-        self._log.error("message %d of the job to %s: %s", sequences[last], self._where, one_line(error))
+        self._log.error("message %d of the job to %s: %s", sequences[last], self._route_text, one_line(error))
 
-    def end(self, ledger: Ledger, error: BaseException | None) -> None:
+    def log_totals(self, ledger: Ledger, error: BaseException | None) -> None:
         """Log the job's final counts if anything failed. `error` is the error that failed the whole job; it is omitted
         if a caller will receive it.
         """
         if self._log is None:
             return
         if error is not None:
-            log_reason(self._log, self._route, error)
+            log_job_error(self._log, self._route, error)
         if self._failed or (error is not None and ledger.sent):
-            self._log.error("the job to %s finished with errors: %s", self._where, ledger)
+            self._log.error("the job to %s finished with errors: %s", self._route_text, ledger)
 
 
-def log_reason(log: Logger, route: Route, error: BaseException) -> None:
+def log_job_error(log: Logger, route: Route, error: BaseException) -> None:
     """Log why a job stopped early. An exception from its payload iterator is logged with the traceback."""
-    where = " -> ".join(map(str, route))
+    route_text = " -> ".join(map(str, route))
     if isinstance(error, PalmError):
-        log.error("the job to %s did not complete: %s", where, one_line(error))
+        log.error("the job to %s did not complete: %s", route_text, one_line(error))
     else:
-        log.error("the job to %s stopped because its payload iterator raised an exception", where, exc_info=error)
+        log.error("the job to %s stopped because its payload iterator raised an exception", route_text, exc_info=error)

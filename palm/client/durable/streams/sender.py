@@ -12,10 +12,10 @@ from collections import deque
 from functools import partial
 from typing import Sequence
 
-from palm.client.durable.flow import Ending, FlowJob, Inputs, Progress
-from palm.client.durable.records import pack_error, storable, unpack_error
-from palm.client.durable.streams.lanes import Event
-from palm.client.durable.streams.stages import Changes, KeyedStage, OrdinaryStages, WindowedStage
+from palm.client.durable.records import escape_for_storage, pack_error, unpack_error
+from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
+from palm.client.durable.streams.partitions import Event
+from palm.client.durable.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage
 from palm.core.kinds import kind_named
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
@@ -23,16 +23,16 @@ from palm.ports.journal import Row, Transaction
 from palm.wire.declared import Form
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
-Stage = OrdinaryStages | KeyedStage | WindowedStage
+Stage = StatelessStages | KeyedStage | WindowedStage
 
 MIN_BATCH, MAX_BATCH = 16, 16_384
 MAX_BATCH_BYTES = 32 << 20
 """The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 
-BATCH_S = 1.0
+TARGET_BATCH_S = 1.0
 """The target duration of a batch. A crash of the client loses roughly this much work at most."""
 
-IDLE_CHECK_S = 0.1
+IDLE_CHECK_INTERVAL_S = 0.1
 
 
 class BatchSize:
@@ -43,19 +43,19 @@ class BatchSize:
         self._fastest_s = float("inf")
 
     def record(self, count: int, seconds: float, size_bytes: int) -> None:
-        # With a slow function, even the smallest batch exceeds `BATCH_S`. Let the batch grow as long as its duration
-        # stays near the fastest seen, which means that there were idle workers.
+        # With a slow function, even the smallest batch exceeds `TARGET_BATCH_S`. Let the batch grow as long as its
+        # duration stays near the fastest seen, which means that there were idle workers.
         self._fastest_s = min(self._fastest_s, seconds)
-        target_s = max(BATCH_S, 2 * self._fastest_s)
-        room = min(target_s / max(seconds, 1e-6), MAX_BATCH_BYTES / max(size_bytes, 1))
-        wanted = int(count * min(room, 4))
-        self.limit = max(MIN_BATCH, min(MAX_BATCH, wanted if room < 1 else max(wanted, self.limit)))
+        target_s = max(TARGET_BATCH_S, 2 * self._fastest_s)
+        headroom = min(target_s / max(seconds, 1e-6), MAX_BATCH_BYTES / max(size_bytes, 1))
+        wanted = int(count * min(headroom, 4))
+        self.limit = max(MIN_BATCH, min(MAX_BATCH, wanted if headroom < 1 else max(wanted, self.limit)))
 
 
-class StreamFlow:
+class StreamSender:
     """Passes a job's inputs through its route. `run` returns when the source is finished and every window is closed."""
 
-    def __init__(self, job: FlowJob) -> None:
+    def __init__(self, job: SenderContext) -> None:
         self._job = job
         self._stages = _stages_of(job)
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
@@ -69,7 +69,7 @@ class StreamFlow:
     def run(self) -> None:
         self._emit_closed_windows()
         while not self._is_finished or self._waiting:
-            if batch := self._take_batch():
+            if batch := self._next_batch():
                 self._process_inputs(batch)
                 self._emit_closed_windows()
             if not (self._waiting or self._is_finished):
@@ -80,12 +80,12 @@ class StreamFlow:
 
     # -- inputs -------------------------------------------------------------------------------------------------------
 
-    def _take_batch(self) -> list[tuple[Event, str]]:
-        can_idle = any(stage.has_open and stage.window.idle_s for stage in self._windows)
-        timeout_s = 0 if self._waiting else IDLE_CHECK_S if can_idle else None
+    def _next_batch(self) -> list[tuple[Event, str]]:
+        can_idle = any(stage.has_open_windows and stage.window.idle_s for stage in self._windows)
+        timeout_s = 0 if self._waiting else IDLE_CHECK_INTERVAL_S if can_idle else None
         size_bytes = sum(len(event.payload) for event, _ in self._waiting)
         while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
-            inputs = self._job.take(timeout_s)
+            inputs = self._job.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
@@ -98,22 +98,22 @@ class StreamFlow:
     def _process_inputs(self, batch: list[tuple[Event, str]]) -> None:
         started_at, changes = time.monotonic(), Changes(size_bytes=sum(len(event.payload) for event, _ in batch))
         sequences = [event.sequence for event, _ in batch if event.sequence is not None]
-        entering: dict[int, list[Event]] = {}
+        events_by_stage: dict[int, list[Event]] = {}
         errors: dict[int, PalmError] = {}
         if retried := [sequence for sequence in sequences if sequence < self._next_sequence]:
-            batch = self._resume(retried, batch, entering, errors, changes)
-        entering[0] = [event for event, _ in batch]
+            batch = self._resume(retried, batch, events_by_stage, errors, changes)
+        events_by_stage[0] = [event for event, _ in batch]
         forms = "".join([form for _, form in batch])
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
         changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
-        self._pass_through(entering, forms if forms.strip(Form.OTHER) else "", sequences, errors, changes)
+        self._pass_through(events_by_stage, forms if forms.strip(Form.OTHER) else "", sequences, errors, changes)
         self._size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
 
     def _resume(
         self,
         retried: list[int],
         batch: list[tuple[Event, str]],
-        entering: dict[int, list[Event]],
+        events_by_stage: dict[int, list[Event]],
         errors: dict[int, PalmError],
         changes: Changes,
     ) -> list[tuple[Event, str]]:
@@ -135,7 +135,7 @@ class StreamFlow:
                 continue
             numbers.append((number,))
             if stage:
-                entering.setdefault(stage, []).append(Event(sequence, id, payload))
+                events_by_stage.setdefault(stage, []).append(Event(sequence, id, payload))
             else:
                 from_start.add(sequence)
         changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
@@ -146,7 +146,7 @@ class StreamFlow:
     def _emit_closed_windows(self) -> None:
         """Send the results of closed windows through the rest of the route, committing them in batches."""
         for stage, size in self._windows.items():
-            while stage.has_closed:
+            while stage.has_closed_windows:
                 started_at, changes = time.monotonic(), Changes()
                 if events := stage.closed_results(size.limit, changes):
                     self._pass_through({stage.index + 1: events}, "", (), {}, changes)
@@ -154,10 +154,10 @@ class StreamFlow:
 
     def _close_idle_windows(self) -> None:
         for stage in self._windows:
-            if stage.has_open and stage.window.idle_s is not None:
+            if stage.has_open_windows and stage.window.idle_s is not None:
                 # Close nothing while inputs are pending, since they may belong to these windows. Later stages must stay
                 # open too, because they will receive this stage's results.
-                if self._job.quiet_s() - stage.last_event_at < stage.window.idle_s or self._job.has_backlog():
+                if self._job.source_wait_s() - stage.last_event_at < stage.window.idle_s or self._job.has_backlog():
                     return
                 stage.close_all()
                 self._emit_closed_windows()
@@ -166,7 +166,7 @@ class StreamFlow:
 
     def _pass_through(
         self,
-        entering: dict[int, list[Event]],
+        events_by_stage: dict[int, list[Event]],
         forms: str,
         sequences: Sequence[int],
         errors: dict[int, PalmError],
@@ -174,18 +174,18 @@ class StreamFlow:
     ) -> None:
         """Pass events through the route, and queue their outcomes for the next commit.
 
-        `entering` maps the index of a stage to the events that start there. `forms` has the string encodings of the
-        events that start at stage 0. `sequences` lists the messages that finish with this batch, and `errors` contains
-        those that have already failed.
+        `events_by_stage` maps the index of a stage to the events that start there. `forms` has the string encodings of
+        the events that start at stage 0. `sequences` lists the messages that finish with this batch, and `errors`
+        contains those that have already failed.
         """
         events: list[Event] = []
         failures: list[tuple[int, Event, PalmError]] = []
         for stage in self._stages:
-            if arriving := entering.get(stage.index, []) + events:
+            if arriving := events_by_stage.get(stage.index, []) + events:
                 events = stage.process(arriving, changes, "" if stage.index else forms)
                 failures += [(stage.index, event, event.error) for event in arriving if event.error is not None]
                 changes.size_bytes += sum([len(event.payload) for event in events])
-        events = entering.get(len(self._job.route), events)
+        events = events_by_stage.get(len(self._job.route), events)
 
         emitted: list[tuple[str, bytes | PalmError]] = []
         for _, event, error in failures:
@@ -203,12 +203,14 @@ class StreamFlow:
                 emitted.append((event.id, event.payload))
             else:
                 results.setdefault(event.sequence, []).append(event.payload)
-        endings.update((sequence, own[0] if len(own) == 1 else tuple(own)) for sequence, own in results.items())
+        endings.update(
+            (sequence, payloads[0] if len(payloads) == 1 else tuple(payloads)) for sequence, payloads in results.items()
+        )
         endings.update(errors.items())
 
         def write(tx: Transaction) -> None:
-            for one in changes.writes:
-                one(tx)
+            for write_change in changes.writes:
+                write_change(tx)
             self._write_failures(failures, tx)
 
         self._job.flush()  # the stages rely on there being at most one uncommitted batch
@@ -240,14 +242,20 @@ class StreamFlow:
                 "INSERT INTO palm_stream_failures (job, sequence, stage, is_late, id, payload, error) "
                 "VALUES (?, ?, ?, ?, ?, ?, ?)",
                 [
-                    (self._job.id, event.sequence, stage, int(isinstance(error, LateEvent)), storable(event.id))
+                    (
+                        self._job.id,
+                        event.sequence,
+                        stage,
+                        int(isinstance(error, LateEvent)),
+                        escape_for_storage(event.id),
+                    )
                     + (event.payload, pack_error(error))
                     for stage, event, error in failures
                 ],
             )
 
 
-def _stages_of(job: FlowJob) -> list[Stage]:
+def _stages_of(job: SenderContext) -> list[Stage]:
     """Split the route at its stateful stages. Raises BadRequest for a reduction, or a stateful stage in a branch."""
     route, stages, start = job.route, list[Stage](), 0
     for index, instance in enumerate(job.instances()):
@@ -259,16 +267,16 @@ def _stages_of(job: FlowJob) -> list[Stage]:
         if isinstance(route, Branching) and index in route.within or branches_after(route, index):
             raise BadRequest(f"{route[index]} is a {kind.name}, so it cannot be inside a branch or start branches")
         if start < index:
-            stages.append(OrdinaryStages(job, start, slice_route(route, start, index)))
-        description = _describe(job, index)
+            stages.append(StatelessStages(job, start, slice_route(route, start, index)))
+        description = _fetch_description(job, index)
         stages.append((KeyedStage if description.window is None else WindowedStage)(job, index, description))
         start = index + 1
     if start < len(route):
-        stages.append(OrdinaryStages(job, start, slice_route(route, start, len(route))))
+        stages.append(StatelessStages(job, start, slice_route(route, start, len(route))))
     return stages
 
 
-def _describe(job: FlowJob, index: int) -> Description:
+def _fetch_description(job: SenderContext, index: int) -> Description:
     request = encode_request(Request("describe"))
     [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.prefix}describe"], [request]))
     if isinstance(ending, PalmError):

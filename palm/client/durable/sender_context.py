@@ -38,7 +38,7 @@ class Inputs(NamedTuple):
         """Return the payloads, with strings converted to the encoding `form` (plain text or JSON)."""
         if not self.forms or form is Form.OTHER:
             return self.payloads
-        return [convert(payload, Form(own), form) for payload, own in zip(self.payloads, self.forms, strict=True)]
+        return [convert(payload, Form(code), form) for payload, code in zip(self.payloads, self.forms, strict=True)]
 
 
 class Progress(NamedTuple):
@@ -62,7 +62,7 @@ class Progress(NamedTuple):
     write: Callable[[Transaction], None] | None = None
 
 
-class FlowJob(Protocol):
+class SenderContext(Protocol):
     """The operations that a running named job offers to the code that sends its messages.
 
     Once the job is stopping, the blocking methods raise `JobStopped`.
@@ -81,7 +81,7 @@ class FlowJob(Protocol):
         """Return one server instance for each stage of the route, as registered when the run began."""
         ...
 
-    def take(self, timeout_s: float | None = None) -> Inputs | None:
+    def next_inputs(self, timeout_s: float | None = None) -> Inputs | None:
         """Wait for the next batch of inputs, and return it.
 
         Returns an empty batch if `timeout_s` passes first, and None once the source has no more inputs.
@@ -100,12 +100,12 @@ class FlowJob(Protocol):
         """Call `query` in a read-only transaction, retrying while the journal is unavailable."""
         ...
 
-    def quiet_s(self) -> float:
+    def source_wait_s(self) -> float:
         """Return the total seconds that this run has spent waiting for its source to supply records."""
         ...
 
     def has_backlog(self) -> bool:
-        """Whether records have been read from the source that `take` has not returned yet."""
+        """Whether records have been read from the source that `next_inputs` has not returned yet."""
         ...
 
     def record(self, progress: Progress) -> None:
@@ -117,7 +117,7 @@ class FlowJob(Protocol):
         ...
 
 
-Flow = Callable[[FlowJob], None]
+Flow = Callable[[SenderContext], None]
 """A blocking function that sends a named job's inputs, and returns once it has recorded an outcome for each one. It
 runs on its own thread.
 """

@@ -13,13 +13,13 @@ from typing import Callable, Literal, Sequence
 
 import msgspec
 
-from palm.client.durable.flow import Ending
+from palm.client.durable.sender_context import Ending
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
-MIN_LANES, MAX_LANES = 8, 256
-WAIT_PER_LANE_S = 0.004
+MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
+WAIT_PER_PARTITION_S = 0.004
 """A batch is split into one parallel queue for every this many seconds that the previous batch waited for the server.
 Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
 workers.
@@ -30,7 +30,7 @@ REQUEST_BYTES = 1024 * 1024
 """The size limit for the events and states in one request. A request with a single event may exceed it."""
 
 Operation = Literal["classify", "apply"]
-Slot = tuple[int, bytes]
+StateKey = tuple[int, bytes]
 """The key of a stored state: the end time of its window (0 if the stage has no windows) and the JSON-encoded key."""
 
 Send = Callable[[list[str], list[bytes]], Sequence[Ending]]
@@ -49,12 +49,12 @@ class Event(msgspec.Struct, gc=False):
     payload: bytes
     key: bytes = b""
     time_us: int = 0
-    slots: Sequence[Slot] = ()
+    state_keys: Sequence[StateKey] = ()
     results: Sequence[bytes] = ()
     error: PalmError | None = None
 
 
-class Lanes:
+class PartitionedSender:
     """Sends batches of events to one stateful function, split into parallel queues.
 
     The `send` callback sends one request for each queue and waits for the replies.
@@ -62,35 +62,39 @@ class Lanes:
 
     def __init__(self, send: Send) -> None:
         self._send = send
-        self._counts = {"classify": MAX_LANES, "apply": MAX_LANES}
+        self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
         """The number of parallel queues to use for the next batch of each operation."""
 
     def classify(self, events: list[Event]) -> None:
         """Ask the server for the `key` and `time_us` of each event. If that fails, set the event's `error`."""
-        count = self._counts["classify"]
+        count = self._partition_counts["classify"]
         self._run("classify", [events[first::count] for first in range(count)], {})
 
-    def apply(self, events: list[Event], states: dict[Slot, bytes | None]) -> None:
+    def apply(self, events: list[Event], states: dict[StateKey, bytes | None]) -> None:
         """Have the server apply the events to `states`, and set the `results` or the `error` of each event."""
-        lanes: list[list[Event]] = [[] for _ in range(self._counts["apply"])]
-        lane_of = dict(zip(dict.fromkeys([event.key for event in events]), cycle(lanes)))
+        partitions: list[list[Event]] = [[] for _ in range(self._partition_counts["apply"])]
+        partition_of = dict(zip(dict.fromkeys([event.key for event in events]), cycle(partitions)))
         for event in events:
-            lane_of[event.key].append(event)
-        self._run("apply", lanes, states)
+            partition_of[event.key].append(event)
+        self._run("apply", partitions, states)
 
-    def _run(self, operation: Operation, groups: list[list[Event]], states: dict[Slot, bytes | None]) -> None:
-        lanes, waited_s = [_Lane(operation, events, states) for events in groups if events], 0.0
-        while lanes := [lane for lane in lanes if lane.prepare()]:
+    def _run(self, operation: Operation, groups: list[list[Event]], states: dict[StateKey, bytes | None]) -> None:
+        partitions, waited_s = [_Partition(operation, events, states) for events in groups if events], 0.0
+        while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
-            endings = self._send([lane.sent[0].id for lane in lanes], [lane.payload for lane in lanes])
+            endings = self._send(
+                [partition.sent[0].id for partition in partitions], [partition.payload for partition in partitions]
+            )
             waited_s += time.monotonic() - sent_at
-            for lane, ending in zip(lanes, endings, strict=True):
-                lane.on_ending(ending)
-        self._counts[operation] = max(MIN_LANES, min(MAX_LANES, int(waited_s / WAIT_PER_LANE_S)))
+            for partition, ending in zip(partitions, endings, strict=True):
+                partition.on_ending(ending)
+        self._partition_counts[operation] = max(
+            MIN_PARTITIONS, min(MAX_PARTITIONS, int(waited_s / WAIT_PER_PARTITION_S))
+        )
 
 
-class _Lane:
-    def __init__(self, operation: Operation, events: list[Event], states: dict[Slot, bytes | None]) -> None:
+class _Partition:
+    def __init__(self, operation: Operation, events: list[Event], states: dict[StateKey, bytes | None]) -> None:
         self.sent: list[Event] = []
         """The events of the request in flight."""
         self.payload = b""
@@ -100,7 +104,7 @@ class _Lane:
         self._next = 0
         self._isolate_until = 0
         """Events below this index are sent one at a time, to find out which of them made a request fail."""
-        self._slots: list[Slot] = []
+        self._state_keys: list[StateKey] = []
         """The keys of the states that were sent with the request in flight."""
 
     def prepare(self) -> bool:
@@ -129,27 +133,27 @@ class _Lane:
         self._next += 1
 
     def _request(self) -> Request:
-        most = 1 if self._next < self._isolate_until else MAX_REQUEST_EVENTS
+        max_events = 1 if self._next < self._isolate_until else MAX_REQUEST_EVENTS
         while True:
-            self.sent = sent = self._events[self._next : self._next + most]
-            used = [slot for event in sent for slot in event.slots]
-            slots = dict.fromkeys(used)
-            payloads, states = [event.payload for event in sent], list(map(self._states.get, slots))
+            self.sent = sent = self._events[self._next : self._next + max_events]
+            used = [state_key for event in sent for state_key in event.state_keys]
+            state_keys = dict.fromkeys(used)
+            payloads, states = [event.payload for event in sent], list(map(self._states.get, state_keys))
             size = sum(map(len, payloads)) + sum(map(len, filter(None, states)))
             if size <= REQUEST_BYTES or len(sent) == 1:
                 break
-            most = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
-        self._slots = list(slots)
-        index_of = dict(zip(slots, range(len(slots)), strict=True))
+            max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
+        self._state_keys = list(state_keys)
+        index_of = dict(zip(state_keys, range(len(state_keys)), strict=True))
         indexes = list(map(index_of.__getitem__, used))
-        counts = [len(event.slots) for event in sent] if slots else []
+        counts = [len(event.state_keys) for event in sent] if state_keys else []
         return Request(self._operation, [event.id for event in sent], payloads, counts, indexes, states)
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):
             raise ValueError("a reply makes progress")
         if self._operation == "apply":
-            self._states.update(zip(self._slots, reply.states, strict=True))
+            self._states.update(zip(self._state_keys, reply.states, strict=True))
             for event, results in zip(self.sent, reply.results, strict=False):
                 event.results = results
         else:

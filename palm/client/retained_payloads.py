@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import Any, Iterable, Sequence
 
 
-class KeptPayloads:
+class RetainedPayloads:
     """The payloads of a job's messages, by sequence number.
 
     If the source is a list, tuple or range, payloads are looked up in it by index and nothing is stored. For any other
@@ -19,7 +19,7 @@ class KeptPayloads:
         self._source: Sequence[Any] | None = source if type(source) in (list, tuple, range) else None
         self.by_sequence: dict[int, Any] | None = {} if self._source is None else None
         self._failed: dict[int, Any] = {}
-        self._floor = 0
+        self._discarded_below = 0
 
     def pop(self, sequence: int) -> Any:
         if self._source is not None:
@@ -27,22 +27,22 @@ class KeptPayloads:
         return self._failed.pop(sequence) if sequence in self._failed else (self.by_sequence or {}).pop(sequence, None)
 
     def discard_all(self) -> None:
-        kept, self.by_sequence = self.by_sequence, None
-        if kept is not None:
-            kept.clear()
+        payloads, self.by_sequence = self.by_sequence, None
+        if payloads is not None:
+            payloads.clear()
 
     def set_aside(self, failed: Iterable[int]) -> None:
         """Keep the payloads of messages that failed in a reduction, so that `discard_below` does not remove them."""
-        kept = self.by_sequence
-        if kept is not None:
-            self._failed.update((sequence, kept.pop(sequence, None)) for sequence in failed)
+        payloads = self.by_sequence
+        if payloads is not None:
+            self._failed.update((sequence, payloads.pop(sequence, None)) for sequence in failed)
 
-    def discard_below(self, floor: int) -> None:
-        """Discard the payloads with sequence numbers below `floor`. Messages merged into a reduction have no
+    def discard_below(self, limit: int) -> None:
+        """Discard the payloads with sequence numbers below `limit`. Messages merged into a reduction have no
         outcome.
         """
-        kept = self.by_sequence
-        if kept is not None:
-            for sequence in range(self._floor, floor):
-                kept.pop(sequence, None)
-            self._floor = floor
+        payloads = self.by_sequence
+        if payloads is not None:
+            for sequence in range(self._discarded_below, limit):
+                payloads.pop(sequence, None)
+            self._discarded_below = limit

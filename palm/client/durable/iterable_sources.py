@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, Iterable, Sequence
 
 from palm.client.durable.connector import Batch, Connector, Sink, Source
-from palm.client.durable.records import encode_payloads, pack, storable
+from palm.client.durable.records import encode_payloads, escape_for_storage, pack
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import JobChanged
 
@@ -66,7 +66,7 @@ def sinks_of(into: Any) -> list[Sink]:
 
 def description_of(connector: object) -> str:
     describe = getattr(connector, "describe", None)
-    return storable(str(describe()) if callable(describe) else type(connector).__name__)
+    return escape_for_storage(str(describe()) if callable(describe) else type(connector).__name__)
 
 
 def _check_blocking(connector: object, *methods: str) -> None:

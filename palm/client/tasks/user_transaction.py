@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any, Iterator
 
-from palm.client.tasks.operations import Prepared, TaskOperations
+from palm.client.tasks.operations import PreparedTasks, TaskOperations
 from palm.client.tasks.records import work_channel
 from palm.client.tasks.requests import Statement
 from palm.errors import BadRequest
@@ -26,7 +26,7 @@ def create_tables(operations: TaskOperations) -> None:
         operations.has_tables = True
 
 
-def enqueue(operations: TaskOperations, prepared: Prepared) -> list[str]:
+def enqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     ids: list[str] = []
     with _cursor(prepared.connection, "__enter__", "a blocking connection, such as a psycopg.Connection") as cursor:
         for sql, rows in _statements(operations, prepared, ids):
@@ -34,7 +34,7 @@ def enqueue(operations: TaskOperations, prepared: Prepared) -> list[str]:
     return ids
 
 
-async def aenqueue(operations: TaskOperations, prepared: Prepared) -> list[str]:
+async def aenqueue(operations: TaskOperations, prepared: PreparedTasks) -> list[str]:
     ids: list[str] = []
     async with _cursor(prepared.connection, "__aenter__", "a psycopg.AsyncConnection") as cursor:
         for sql, rows in _statements(operations, prepared, ids):
@@ -52,7 +52,7 @@ def _cursor(connection: Any, method: str, expected: str) -> Any:
     return cursor
 
 
-def _statements(operations: TaskOperations, prepared: Prepared, ids: list[str]) -> Iterator[Statement]:
+def _statements(operations: TaskOperations, prepared: PreparedTasks, ids: list[str]) -> Iterator[Statement]:
     """Yield the statements that add the tasks, and append the ids of the tasks to `ids`."""
     namespace = operations.table.namespace
     for chunk in prepared.chunks:
