@@ -8,7 +8,8 @@ from functools import partial
 from threading import get_ident
 from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Self, TypeVar
 
-from palm.client.job_runner import FeedFactory, JobRunner
+from palm.client.job_input import FeedFactory
+from palm.client.job_runner import JobRunner
 from palm.client.jobs import Job, Result
 from palm.client.message_outcomes import Outcome, OutcomeReader
 from palm.client.result_wait import ResultWait

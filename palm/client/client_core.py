@@ -14,7 +14,8 @@ from weakref import WeakKeyDictionary
 from palm.client.caller import Caller
 from palm.client.dead_letters import DeadLetterStore
 from palm.client.engine_handle import EngineHandle
-from palm.client.job_runner import FeedFactory, JobRunner
+from palm.client.job_input import FeedFactory
+from palm.client.job_runner import JobRunner
 from palm.client.jobs import Job, runner_of
 from palm.client.middleware import ClientMiddleware, JobScope
 from palm.client.missing_servers import MissingServerReporter

@@ -1,21 +1,19 @@
-"""The implementation of a `Job`: passes its payloads to the client engine, and buffers its results for the caller."""
+"""The implementation of a `Job`: opens the job in the client engine, and buffers its results for the caller."""
 
 from __future__ import annotations
 
 import logging
 from collections import deque
-from contextlib import suppress
-from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
+from typing import AsyncIterable, Callable, Iterable
 
 from palm.client.dead_letters import DeadLetter, DeadLetterStore
 from palm.client.failure_log import FailureLog, log_job_error
-from palm.client.list_feed import ListFeed
+from palm.client.job_input import FeedFactory, JobInput
 from palm.client.message_errors import dead_letters_of, with_reduction_key
 from palm.client.middleware import JobScope
 from palm.client.options import Errors
-from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
+from palm.client.payloads import ResultDecoder
 from palm.client.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer
-from palm.client.retained_payloads import RetainedPayloads
 from palm.client.streamed_results import StreamedResults
 from palm.core.client.window import WINDOW
 from palm.core.effect import Deliver
@@ -25,9 +23,7 @@ from palm.core.route import Route, RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.tally import length_of
-from palm.runtime.client.world import ClientWorld, Feed, Offer
-from palm.wire.declared import Form
+from palm.runtime.client.world import ClientWorld
 
 CALLER, NO_CONSUMER = "caller", "nobody"
 """The possible consumers of a job's results: the caller's iterator, or none, in which case the results are
@@ -37,21 +33,15 @@ discarded.
 MAX_DEAD_LETTERS = 1_000
 """The number of dead letters that a job keeps in memory."""
 
-FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
-"""A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
-callbacks: one for payloads and one for the end of the iterable.
-"""
 
-
-class JobRunner:
+class JobRunner(JobInput):
     """Passes a job's results from the client engine, which runs on the I/O thread, to the thread that consumes them.
 
     Results are buffered until the caller pops them, up to the job's limit on messages in flight. If the caller abandons
     the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
     to completion, its results are discarded and its failures are logged.
 
-    The class uses no lock. When two threads can race, each sets its own flag before it reads the other thread's flag,
-    so that at least one of them sees both flags set.
+    Like its base class, this class uses ordered flags instead of a lock.
     """
 
     def __init__(
@@ -76,68 +66,38 @@ class JobRunner:
     ) -> None:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
-        self.source = source
-        self.payloads = RetainedPayloads(source)
-        self._length = length_of(source)
-        self.route = route
+        super().__init__(source, route, window_bytes, max_payload_bytes, decoder)
         self.ordered = ordered
         self.errors: Errors = errors
         self.deadline_s = deadline_s
         self.at_most_once = at_most_once
         self.window = window
-        self.window_bytes = window_bytes
-        self.max_payload_bytes = max_payload_bytes
         self.trace = trace
         self.metadata = metadata
         """The encoded metadata for all messages (see `palm.wire.metadata`). Replace it only before the job is
         submitted.
         """
-        self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
-        """An optional callback that returns the encoded metadata of individual messages, given their sequence numbers.
-        The callback runs on the I/O thread, once for each group of payloads that has been read, and must not block or
-        raise.
-        """
         self.scope: JobScope | None = None
         """The middleware that is active for this job, from submission until the result iterator ends."""
-        self._offered = self._offered_bytes = 0
-        self._deferred_demand: list[tuple[int, int]] = []
-        self._wants_outcomes = False
-        self.reduces = False
-        """Whether the route has a reduction. This is set before the first payload is read."""
         self.priority = priority
         self.session = session
-        self.decoder = decoder
-        self._form = Form.OTHER
         self._route_text = route_text or [str(stage) for stage in route]
         self._dead_letter_store = dead_letter_store
         self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
-        self.number: int | None = None
         self.is_part_of_named_job = False
         """Whether this job sends messages for a named job, which then handles middleware and dead letters itself."""
         self.was_submitted = False
         self.is_ready = False
-        self.has_ended = False
         self.is_closed = False
         """Whether the job has ended and no more results will be consumed."""
-        self.error: BaseException | None = None
-        """The error that failed the whole job, because the job was refused or its payload iterable raised. The error is
-        raised after the last result.
-        """
 
         self.client: object = None
         """A reference that keeps the client alive while the job runs, because a client closes when it is
         garbage-collected.
         """
-        self.engine: ClientEngine | None = None
-        self._world: ClientWorld | None = None
-        self._feed: Feed | None = None
-        self._make_feed: FeedFactory | None = None
         self._wake: Callable[[], None] = lambda: None
         self._watchers: list[Callable[[], None]] = []
         self._on_closed: Callable[[JobRunner], None] = lambda job: None
-        self._consumer: dict[str, str] = {}  # holds one entry, so that `setdefault` decides atomically between threads
-        self._source_has_ended = False
-        self._source_error: PalmError | None = None
         self._is_reading = False
         self.is_abandoned = False
         """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
@@ -173,7 +133,7 @@ class JobRunner:
 
     def open(self, world: ClientWorld, engine: ClientEngine) -> None:
         """Open the job in the engine. Runs on the I/O thread."""
-        self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
+        self._world, self.engine = world, engine  # set before the flags below are read: see `JobInput`
         self.number = engine.new_number()
         if self._length is not None:
             engine.tally.totals[self.number] = self._length
@@ -273,42 +233,6 @@ class JobRunner:
         self.is_ready = True
         self._wake()
 
-    def demand(self, count: int, until_bytes: int) -> None:
-        if self.has_ended:
-            return
-        if self.reduces and self.engine is not None and self.number is not None:
-            self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
-        elif self._offered_bytes > self.window_bytes and not self._consumer:
-            # Until the caller starts reading, payloads are kept in case it calls `outcomes()`. Pause the source to
-            # limit the memory that they use.
-            self._deferred_demand.append((count, until_bytes))
-            if self._consumer:  # read again after the append: see the class docstring
-                self._resume_demand()
-            return
-        if self._feed is None:
-            assert self._world is not None
-            self._read_declarations()
-            if self._make_feed is not None:
-                self._feed = self._make_feed(self._offer, self._source_ended)
-            elif self._is_source_in_memory and self.engine is not None:
-                call_soon = self.engine.host.call_soon
-                self._feed = ListFeed(self._encoded_payloads(), self._offer, self._source_ended, call_soon)
-            else:
-                self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
-        self._feed.demand(count, until_bytes)
-
-    def _resume_demand(self) -> None:
-        deferred, self._deferred_demand = self._deferred_demand, []
-        if deferred:
-            self.demand(sum(count for count, _ in deferred), deferred[-1][1])
-
-    def _read_declarations(self) -> None:
-        if self.engine is not None and self.number is not None:
-            self.reduces = self.engine.reduces(self.number)
-            self._form = self.engine.directory.declared(self.route[0]).takes
-            if self.decoder is not None:
-                self.decoder.source_form = form_of_results(self.engine.directory, self.route)
-
     def deliver(self, outcomes: Deliver) -> None:
         sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
         dead_letters = dead_letters_of(sequences, payloads, statuses, self._route_text)
@@ -364,24 +288,6 @@ class JobRunner:
         for watcher in self._watchers:
             watcher()
 
-    def _offer(self, payloads: list[bytes], withheld: int) -> None:
-        if self.engine is not None and self.number is not None:
-            sequences = range(self._offered, self._offered + len(payloads))
-            self._offered = sequences.stop
-            if not self._consumer and self.payloads.by_sequence is not None:
-                self._offered_bytes += sum(map(len, payloads))
-            metadata = None if self.message_metadata is None else self.message_metadata(sequences)
-            self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
-
-    def _source_ended(self, error: BaseException | None) -> None:
-        if self._source_has_ended:
-            return
-        self._source_has_ended = True
-        if self.engine is not None and self.number is not None:
-            if error is not None and not self.has_ended:
-                self.error = error
-            self.engine.source_ended(self.number)
-
     def _refresh_ledger(self) -> None:
         if self.engine is not None and self.number is not None:
             self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
@@ -412,16 +318,6 @@ class JobRunner:
         if self._world is not None and self.engine is not None and self.number is not None and not self.has_ended:
             engine, number = self.engine, self.number
             self._world.submit(lambda: engine.cancel(number))
-
-    def fail_source(self, error: PalmError) -> None:
-        """Stop reading the job's payload iterable, and report `error` as the reason."""
-        self._source_error = error  # set before `_world` is read; `open` does the reverse
-        if self._world is not None:
-            self._world.submit(lambda: self._source_ended(error))
-
-    def stop_source(self) -> None:
-        if self._feed is not None:
-            self._feed.stop()
 
     def describe(self) -> str:
         """Describe what the job is waiting for, for error messages."""
@@ -520,18 +416,6 @@ class JobRunner:
         if self._failure_log is not None:
             self._failure_log.log_totals(self._last_ledger, None if self._watchers else self.error)
 
-    # -- claiming results and reading the source ----------------------------------------------------------------------
-
-    def _choose_consumer(self, consumer: str) -> str:
-        """Record who consumes the job's results, unless that is already decided, and return the recorded consumer."""
-        consumer = self._consumer.setdefault("is", consumer)
-        if not self._wants_outcomes:
-            self.payloads.discard_all()
-        if self._deferred_demand and self._world is not None:
-            with suppress(ClientClosed):
-                self._world.submit(self._resume_demand)
-        return consumer
-
     def _claim_results(self) -> bool:
         """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned them."""
         if self._choose_consumer(CALLER) != CALLER:
@@ -541,34 +425,6 @@ class JobRunner:
             )
         self._is_reading = not self.is_abandoned
         return self._is_reading
-
-    @property
-    def _is_source_in_memory(self) -> bool:
-        """Whether the job's payloads can be read without blocking or encoding, as is true of a single payload or a list
-        of bytes.
-
-        Only the first element's type is checked.
-        """
-        source: Any = self.source
-        return type(source) in (list, tuple) and (len(source) < 2 or type(source[0]) is bytes)
-
-    def _encoded_payloads(self) -> Iterator[bytes]:
-        """Iterate over the source, encoding each payload and checking its size."""
-        limit, kept_payloads = self.max_payload_bytes, self.payloads
-        assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
-        for index, payload in enumerate(self.source):
-            if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
-                payload = self.encode(index, payload)
-            elif (by_sequence := kept_payloads.by_sequence) is not None:
-                by_sequence[index] = payload
-            yield payload
-
-    def encode(self, index: int, payload: object) -> bytes:
-        """Encode the payload with index `index`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
-        description = f"message {index} of the job to {self.route[0]}"
-        if (by_sequence := self.payloads.by_sequence) is not None:
-            by_sequence[index] = payload
-        return encoded_payload(payload, self.max_payload_bytes, description, self._form)
 
 
 def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
