@@ -65,7 +65,7 @@ class JobRunner(JobInput):
         metadata: bytes = b"",
     ) -> None:
         if errors not in ("raise", "yield", "skip"):
-            raise ValueError(f"errors is {errors!r}; it takes 'raise', 'yield' or 'skip'")
+            raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
         super().__init__(source, route, window_bytes, max_payload_bytes, decoder)
         self.ordered = ordered
         self.errors: Errors = errors
@@ -293,7 +293,7 @@ class JobRunner(JobInput):
             self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
             self._emitted = max(self._emitted, self.engine.emitted(self.number))
 
-    # -- behind the public Job, and for the client --------------------------------------------------------------------
+    # -- methods for `Job` and the client -----------------------------------------------------------------------------
 
     @property
     def ledger(self) -> Ledger:
@@ -366,7 +366,7 @@ class JobRunner(JobInput):
             log_job_error(logging.getLogger("palm.client"), self.route, error)
 
     def disown_after_fork(self) -> None:
-        """Mark the job as over in a forked child, because it belongs to the parent."""
+        """Mark the job as closed in a forked child, because it belongs to the parent."""
         self.buffer = self._new_buffer()
         self.is_closed = self.has_ended = True
         self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
@@ -394,7 +394,9 @@ class JobRunner(JobInput):
 
     def _discard_chunk(self, chunk: Chunk) -> None:
         """Count the outcomes as consumed and log the failures among them."""
-        assert self.engine is not None and self.number is not None and self._failure_log is not None, "it was opened"
+        assert self.engine is not None and self.number is not None and self._failure_log is not None, (
+            "only an open job has results"
+        )
         sequences, payloads, statuses = chunk
         count, successes, size = _totals_of(chunk)
         self.engine.taken(self.number, count, successes, size)

@@ -106,8 +106,8 @@ def check_source(source: object, *, is_async: bool = False) -> None:
     kinds = (Iterable, AsyncIterable) if is_async else (Iterable,)
     if isinstance(source, str | bytes | bytearray | memoryview) or not isinstance(source, kinds):
         remedy = (
-            "AsyncClient takes these"
+            "use AsyncClient for an async iterable"
             if isinstance(source, AsyncIterable)
-            else "an iterable comes first, as [payload], and then the route"
+            else "pass an iterable such as [payload] first, and then the route"
         )
         raise TypeError(f"the payloads of a job are {source!r:.80}: {remedy}")

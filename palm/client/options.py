@@ -51,21 +51,21 @@ def check_seconds(name: str, value: float | None) -> float | None:
     except TypeError:  # a string (from an environment variable, say) or a timedelta
         is_valid = False
     if not is_valid:
-        raise BadRequest(f"{name} is {value!r:.80}; a number of seconds above 0 is needed, or None")
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a number of seconds above 0, or None")
     return value
 
 
 def check_count(name: str, value: int, maximum: int) -> int:
     """Return `value` if it is an integer from 1 to `maximum`, and raise `BadRequest` otherwise."""
     if not isinstance(value, int) or isinstance(value, bool) or not 1 <= value <= maximum:
-        raise BadRequest(f"{name} is {value!r:.80}; a whole number from 1 to {maximum} is needed")
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a whole number from 1 to {maximum}")
     return value
 
 
 def check_trace(trace: bytes) -> bytes:
     """Return `trace` if it is a 16-byte trace id or empty, and raise `BadRequest` otherwise."""
     if not isinstance(trace, bytes) or len(trace) not in (0, 16):
-        raise BadRequest(f"trace is {trace!r:.80}; 16 bytes are needed, or none")
+        raise BadRequest(f"trace is {trace!r:.80}; it must be 16 bytes long, or empty")
     return trace
 
 

@@ -1,4 +1,4 @@
-"""The progress bar for `progress=True`. It is shown only on a terminal."""
+"""The progress bar for `progress=True`, which is shown only on a terminal."""
 
 from __future__ import annotations
 

@@ -65,8 +65,8 @@ class ResultBuffer:
         self._route = route
         self._ordered = ordered
         self._chunks: deque[Chunk] = deque()
-        # Indexes into the current batch: the caller has read the outcomes before `_index`, those before `_counted` are
-        # included in the totals, and the totals are next updated at `_stop`.
+        # Indexes into the current batch: the caller has read the outcomes before `_index`, those before `_counted`
+        # are included in the totals, and the totals are next updated at `_stop`.
         self._sequences: Sequence[int] = ()
         self._values: Sequence[Ending] = ()
         self._index = self._counted = self._stop = 0

@@ -127,9 +127,7 @@ class _Outcomes(Iterator[Outcome]):
 
 
 def run_steps(steps: Steps[Value], signal: Signal) -> Value:
-    """Drive a `Steps` generator to completion, blocking on the signal whenever it yields a
-    wait.
-    """
+    """Drive a `Steps` generator to completion, blocking on the signal whenever it yields a wait."""
     try:
         wait_s = next(steps)
         while True:

@@ -26,9 +26,7 @@ def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
 
 
 RunSteps = Callable[[Callable[[Wake], Steps[Any]]], Any]
-"""A function that drives a `Steps` generator, and returns its result or an awaitable of that
-result.
-"""
+"""A function that drives a `Steps` generator, and returns its result or an awaitable of that result."""
 
 
 class _StoreBase:

@@ -1,5 +1,4 @@
-"""The store's operations, which `Store` and `AsyncStore` share. The operations are generators (see
-`palm.client.steps`).
+"""The operations that `Store` and `AsyncStore` share, as generators (see `palm.client.steps`).
 
 Each operation is an ordinary message to the server's leader, so it is retried and deduplicated like any other.
 """
@@ -118,7 +117,7 @@ class StoreOperations:
 
     def increment(self, wake: Wake, key: str, amount: int, ttl: float | None) -> Steps[int]:
         if not isinstance(amount, SupportsIndex):
-            raise TypeError(f"the amount to add to {key!r:.200} is {type(amount).__name__}, but an int is needed")
+            raise TypeError(f"the amount to add to {key!r:.200} is {type(amount).__name__}, but it must be an int")
         if int(amount) not in COUNTER_RANGE:
             raise StoreRefused(f"the amount to add to {key!r:.200} is not a signed 64-bit integer")
         reply = yield from self._request(
@@ -176,7 +175,7 @@ class StoreOperations:
             hint = ": decode it, e.g. key.decode()" if isinstance(text, bytes) else ", e.g. str(key)"
             type_name = type(text).__name__
             raise TypeError(
-                f"a {argument_name} of the store of {self.server!r} is {type_name}, but text (str) is needed{hint}"
+                f"a {argument_name} of the store of {self.server!r} is {type_name}, but it must be a str{hint}"
             )
         return text
 
@@ -185,7 +184,7 @@ class StoreOperations:
             hint = ": encode it, e.g. text.encode()" if isinstance(value, str) else ""
             raise TypeError(
                 f"the value for {key!r:.200} in the store of {self.server!r} is {type(value).__name__}, "
-                f"but bytes are needed{hint}"
+                f"but it must be bytes{hint}"
             )
         return value
 

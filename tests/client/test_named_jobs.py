@@ -337,7 +337,7 @@ def test_changed_generator_is_refused(sim: Simulation, items: list[int]) -> None
     client = sim.client()
     for _ in range(2):
         assert client.run("job", iter([1, 2, 3]), "work.square").ledger.delivered == 3
-    with pytest.raises(JobChanged, match="other items"):
+    with pytest.raises(JobChanged, match="items of the iterator differ"):
         client.run("job", iter(items), "work.square")
 
 

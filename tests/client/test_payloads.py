@@ -126,10 +126,10 @@ async def one() -> AsyncIterator[bytes]:
 @pytest.mark.parametrize(
     ("payloads", "said"),
     [
-        (None, r"are None: an iterable comes first, as \[payload\], and then the route"),
+        (None, r"are None: pass an iterable, as \[payload\], and then the route"),
         ("text", "are 'text': an iterable"),
         (b"bytes", "are b'bytes': an iterable"),
-        (one(), "AsyncClient takes these"),
+        (one(), "use AsyncClient"),
     ],
 )
 def test_invalid_source_is_refused_immediately(client: Client, payloads: Any, said: str) -> None:

@@ -57,7 +57,7 @@ def counters_are_decimal_64_bit_integers(client: Client) -> None:
         store.increment("text")
     with pytest.raises(StoreRefused, match="would become -9223372036854775810"):
         store.increment("n", -(2**63))
-    with pytest.raises(TypeError, match="is float, but an int is needed"):
+    with pytest.raises(TypeError, match="is float, but it must be an int"):
         store.increment("n", 0.5)  # type: ignore[arg-type]  # the mistake under test
     assert store.increment("n", 0) == -2
 
@@ -151,7 +151,7 @@ def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Cli
         store.get("")
     with pytest.raises(TypeError, match="is bytes, but text .str. is needed: decode it"):
         store.set(b"value", key=b"k")  # type: ignore[arg-type] the mistake under test
-    with pytest.raises(TypeError, match="is str, but bytes are needed: encode it"):
+    with pytest.raises(TypeError, match="is str, but it must be bytes: encode it"):
         store.set("text", "a")  # type: ignore[arg-type]  # the mistake under test
     assert store.list() == ["whole"]
     store.drop()

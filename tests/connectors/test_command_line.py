@@ -73,7 +73,7 @@ def test_files_tables_queries_and_standard_input_are_connected(shell: Shell, tmp
     )
     assert (tmp_path / "out.csv").read_text(encoding="utf-8") == "N,WORD\n1,CAFé\n"
     assert shell.job("letters.shout", "--name", "piped", stdin=b"a\nb\n")[:2] == (0, "A\nB\n")
-    assert "other items" in shell.job("letters.shout", "--name", "piped", stdin=b"c\n")[2]
+    assert "items of the iterator differ" in shell.job("letters.shout", "--name", "piped", stdin=b"c\n")[2]
 
 
 @pytest.mark.parametrize(

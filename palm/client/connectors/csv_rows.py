@@ -61,7 +61,9 @@ class CsvRows:
         self._columns = list(columns) if columns else self._read_header(rows[1:])
         for name in types if self._columns else ():
             if name not in self._columns:
-                raise BadRequest(f"it has no column {name!r}{did_you_mean(name, self._columns)}, which types= names")
+                raise BadRequest(
+                    f"types= names {name!r}, but there is no such column{did_you_mean(name, self._columns)}"
+                )
         self._types = {name: hinted_types[name] for name in self._columns if name in hinted_types} | dict(types)
 
     def __iter__(self) -> Iterator[bytes | Unreadable]:

@@ -137,10 +137,10 @@ class Files(Connector):
 
     def write(self, output: Output) -> None:
         """Internal: write a batch of results to a file."""
-        assert self._sink is not None, "open comes first"
+        assert self._sink is not None, "open() must be called first"
         self._sink.write(output)
 
     def finish(self) -> None:
         """Internal: complete the output file, and remove the temporary files."""
-        assert self._sink is not None, "open comes first"
+        assert self._sink is not None, "open() must be called first"
         self._sink.finish()

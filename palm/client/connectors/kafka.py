@@ -298,7 +298,9 @@ class Kafka(Connector):
             raise _import_kafka().KafkaException(topic.error)
         if self._partition is not None and self._partition not in topic.partitions:
             count = len(topic.partitions)
-            raise BadRequest(f"partition is {self._partition}, but the topic {self._topic!r} has {count}, from 0")
+            raise BadRequest(
+                f"partition is {self._partition}, but the topic {self._topic!r} has partitions 0 to {count - 1}"
+            )
         return sorted(topic.partitions) if self._partition is None else [self._partition]
 
     def _topic_partitions(self, offsets: Mapping[str, int]) -> list[Any]:

@@ -113,7 +113,7 @@ class Query(Connector):
     def _transaction(self, *, read_only: bool = True) -> ContextManager[Transaction]:
         if self._database is not None:
             return self._database.transaction()
-        assert self._journal is not None, "open comes first"
+        assert self._journal is not None, "open() must be called first"
         return self._journal.transaction(read_only=read_only)
 
     def _find_columns(self) -> list[str]:
@@ -131,7 +131,7 @@ class Query(Connector):
                 raise BadRequest(f"the query has several columns called {name!r}: rename them with AS")
         for name in self._key:
             if name not in columns:
-                raise BadRequest(f"the query has no column {name!r}{did_you_mean(name, columns)}, which key= names")
+                raise BadRequest(f"invalid key=: the query has no column {name!r}{did_you_mean(name, columns)}")
         return columns
 
     def _check_key(self, tx: Transaction) -> None:

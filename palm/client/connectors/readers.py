@@ -176,4 +176,4 @@ class _WholeFile:
         return None
 
     def seek(self, offset: Any) -> None:
-        raise AssertionError("a whole file has no marks")
+        raise AssertionError("a file that is read whole has no offsets")

@@ -180,7 +180,7 @@ class Table(Connector):
             try:
                 return [self._column(name, columns).name for name in self._key]
             except ResultRejected as error:
-                raise BadRequest(f"{error}, which key= names") from None
+                raise BadRequest(f"invalid key=: {error}") from None
         if ID_COLUMN in columns:
             return [ID_COLUMN]
         key = [name for name, column in columns.items() if column.is_primary_key]

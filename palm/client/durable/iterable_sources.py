@@ -37,7 +37,7 @@ def source_of(source: Any) -> Source:
     if isinstance(source, str | bytes | bytearray):
         remedy = "to read files, use palm.Files(path); to send one payload, put it in a list"
     elif isinstance(source, set | frozenset):
-        remedy = "a set has another order in each process, so use sorted(...)"
+        remedy = "the order of a set differs between processes, so use sorted(...)"
     elif hasattr(source, "__len__") and hasattr(source, "__getitem__") and not hasattr(source, "keys"):
         return SequenceSource(source)
     elif isinstance(source, Iterable):
@@ -136,7 +136,7 @@ class IterableSource(Connector):
         for item in islice(self._iterator, count + is_end):
             self._add(item)
         if (self._count, self._checksum) != (count, checksum):
-            raise JobChanged(f"the iterator yields other items than the {count} that the job has already read")
+            raise JobChanged(f"the first {count} items of the iterator differ from those that the job already read")
         self._has_ended = is_end
 
     def read(self, position: list[int] | None) -> Batch | None:

@@ -150,7 +150,7 @@ class NamedJobRunner:
             tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)
             row = insert()
             job, position = self._find_job(tx)
-        assert job is not None, "it has just been inserted"
+        assert job is not None, "the job has just been inserted"
         [(is_read, shared.commits, shared.retries, shared.acked)] = row
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
         shared.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
@@ -162,7 +162,7 @@ class NamedJobRunner:
         shared.ackable = ackable_position(shared, claim)
         return claim
 
-    # -- running it ---------------------------------------------------------------------------------------------------
+    # -- running the job ----------------------------------------------------------------------------------------------
 
     def _run_threads(self, shared: SharedState, claim: Claim) -> None:
         job, journal, sinks = claim.job, self._core.journal, self._spec.sinks
@@ -180,7 +180,7 @@ class NamedJobRunner:
                 shared.spawn("outbox", OutboxWriter(shared, job, index, sinks[index]).run)
             reader = Reader(shared, job, self._spec.source, claim.position, claim.is_read)
             shared.spawn("reader", reader.run)
-            shared.spawn("flow", JobSender(shared, job, self._route, self._spec.options).run_sender)
+            shared.spawn("sender", JobSender(shared, job, self._route, self._spec.options).run_sender)
             self._commit_until_drained(shared, claim, reader)
             for sink in claim.journal_sinks:
                 sink.finish()
@@ -199,7 +199,7 @@ class NamedJobRunner:
             return bool(shared.unsaved or shared.progress)
 
         def has_phase_ended() -> bool:
-            return not (threads.total() if shared.is_draining else threads["flow"])
+            return not (threads.total() if shared.is_draining else threads["sender"])
 
         while not (self.is_cancelled or self._core.is_closed):
             with shared.changed:

@@ -203,9 +203,9 @@ def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate
 
     def next_inputs() -> Inputs | None:
         is_due = max(segment.window_span, segment.explicit_id_count) >= ROTATE_AFTER_MESSAGES
-        if not (can_rotate and is_due and shared.threads["flow"] < MAX_SEGMENTS):
+        if not (can_rotate and is_due and shared.threads["sender"] < MAX_SEGMENTS):
             return shared.next_inputs()
-        shared.spawn("flow", partial(send_all, shared, options, route, can_rotate))
+        shared.spawn("sender", partial(send_all, shared, options, route, can_rotate))
         return None
 
     segment = Segment(shared, route, options, inputs, next_inputs)

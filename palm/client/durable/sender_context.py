@@ -1,8 +1,8 @@
-"""The interface between a named job and its *flow*, the function that sends the job's messages to the servers.
+"""The interface between a named job and its *sender*, the thread that sends the job's messages to the servers.
 
-The job reads its source, commits the inputs to the journal, and passes them to the flow function. The flow function
-reports finished messages, and the job commits these reports in order, together with the writes to the sinks. After a
-restart, the flow function again receives every input whose outcome was not committed, in source order.
+The job reads its source, commits the inputs to the journal, and passes them to the sender. The sender reports finished
+messages, and the job commits these reports in order, together with the writes to the sinks. After a restart, the sender
+again receives every input whose outcome was not committed, in source order.
 """
 
 from __future__ import annotations
@@ -115,12 +115,6 @@ class SenderContext(Protocol):
     def flush(self) -> None:
         """Wait until all recorded progress is committed."""
         ...
-
-
-Flow = Callable[[SenderContext], None]
-"""A blocking function that sends a named job's inputs, and returns once it has recorded an outcome for each one. It
-runs on its own thread.
-"""
 
 
 class JobStopped(Exception):

@@ -16,7 +16,7 @@ from palm.errors import JournalError, PalmError
 from palm.ports.journal import Transaction
 
 Value = TypeVar("Value")
-Role = Literal["reader", "flow", "outbox"]
+Role = Literal["reader", "sender", "outbox"]
 
 MAX_BACKLOG = 32_768
 MAX_BACKLOG_BYTES = 32 << 20
@@ -73,7 +73,7 @@ class SharedState:
 
     - The *reader* reads records from the source and adds them to `unsaved`.
     - The *committer* saves `unsaved` and `progress` in the journal, and moves the saved records to `ready`.
-    - The *flow* sends the inputs in `ready` to the servers and adds their outcomes to `progress`.
+    - The *sender* sends the inputs in `ready` to the servers and adds their outcomes to `progress`.
 
     Hold the condition variable `changed` while modifying an attribute, and notify it afterwards. The first error in any
     thread stops all the threads.
@@ -203,7 +203,7 @@ class SharedState:
         """Whether a thread or the caller cannot continue until the next commit."""
         needs_inputs = self.unsaved is not None and not self.ready
         is_full = self.progress_count >= MAX_BACKLOG or self.progress_bytes >= MAX_BACKLOG_BYTES
-        return needs_inputs or is_full or self.flushed > self.committed or not self.threads["flow"]
+        return needs_inputs or is_full or self.flushed > self.committed or not self.threads["sender"]
 
     def add_backlog(self, payloads: Sequence[bytes], sign: int = 1) -> None:
         self.backlog += sign * len(payloads)

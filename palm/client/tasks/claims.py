@@ -217,5 +217,7 @@ class Claims:
 
 
 def _dead_letter_outcome(number: int, attempts: int, crashes: int, id: str) -> TaskOutcome:
-    error = DeadLettered(f"task {id!r} was given up: {crashes} processes died or were cut off while dispatching it")
+    error = DeadLettered(
+        f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while dispatching it"
+    )
     return TaskOutcome("failed", encode_error(error), None, None, None, number, attempts)

@@ -1,8 +1,7 @@
 """The dispatcher: a thread in a server's process that claims the server's tasks, sends them and stores the outcomes.
 
 The dispatcher sends tasks through an ordinary client, so they are load-balanced, retried and redelivered like any other
-message. Each iteration of its loop, called a *round*, is one transaction that stores the new outcomes and claims more
-tasks.
+message. Each iteration of its loop is one transaction that stores the new outcomes and claims more tasks.
 """
 
 from __future__ import annotations

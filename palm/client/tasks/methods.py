@@ -178,7 +178,7 @@ class TaskMethods:
 
         Args:
             cron: Minute, hour, day of month, month and day of week, or a nickname such as `"@daily"`. With six fields,
-                the first is the second.
+                the first one gives the seconds.
             route: The route of the tasks, as for `enqueue`.
             payload: The payload of the tasks.
             name: The schedule's name. By default it is derived from the route and the payload, so two schedules that
@@ -243,7 +243,7 @@ class AsyncTaskMethods:
         Args:
             route: The task's route, as for `Client.enqueue`.
             payload: Bytes or a value.
-            id: The task's id. The same id enqueues once.
+            id: The task's id. If a task with this id exists, nothing is added.
             options: The other options of `Client.enqueue`. `connection` must be a `psycopg.AsyncConnection`.
 
         Returns:

@@ -53,10 +53,10 @@ class TaskInfo:
         priority: The priority that the task was enqueued with.
         enqueued_at: When the task was enqueued.
         due_at: When a delayed task becomes due. None for any other task.
-        started_at: When a dispatcher last took the task, or None.
+        started_at: When a dispatcher last claimed the task, or None.
         finished_at: When the task ended, or None.
         expires_at: When a finished task will be deleted, or None.
-        attempts: How often a dispatcher has taken the task. Retries with `@palm.function(retries=...)` do not count.
+        attempts: How often a dispatcher has claimed the task. Retries with `@palm.function(retries=...)` do not count.
         error: The exception that `result` raises for a failed task, or None.
     """
 

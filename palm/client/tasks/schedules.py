@@ -109,7 +109,7 @@ def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: flo
         try:
             next_at = next_firing(cron, timezone, now)
         except BadRequest as error:
-            log.error("schedule %r cannot fire: %s", name, error)
+            log.error("cannot enqueue the task of schedule %r: %s", name, error)
             next_at = now + RETRY_DELAY_S
         else:
             insert(tx, namespace, Request(parse_queue(queue), keep_s), [NewTask(_task_id(name, due_at), form, payload)])

@@ -43,7 +43,7 @@ CAPACITY_CHECK_INTERVAL_NS = 50_000_000
 
 
 class Capacity(NamedTuple):
-    """How many tasks, and how many bytes of payloads, a queue can take now."""
+    """How many tasks, and how many bytes of payloads, a queue can accept now."""
 
     tasks: int
     payload_bytes: int

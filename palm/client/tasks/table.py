@@ -185,7 +185,7 @@ class TaskTable:
             return self._dispatchers(tx)[server] > 0
 
     def explain(self, info: TaskInfo) -> str:
-        """Say why an unfinished task has no result yet."""
+        """Explain why an unfinished task has no result yet."""
         server, now = server_of(info), time.time()
         if not self.has_dispatcher(server):
             return self.no_dispatcher_message(server)
@@ -194,8 +194,8 @@ class TaskTable:
         if info.state == "running" and info.started_at is not None:
             return f"it has been running for {duration_text(max(0, round(now - info.started_at)))}"
         return (
-            f"no dispatcher has taken it yet, because server {server!r} is busy or has just died, or another server on "
-            "the route is missing (see `palm why`)"
+            f"no dispatcher has claimed it yet, because server {server!r} is busy or has just died, or another server "
+            "on the route is missing (see `palm why`)"
         )
 
     def no_dispatcher_message(self, server: str) -> str:

@@ -1,7 +1,7 @@
 """Sends a batch of events to a stateful server, in parallel but in order for each key.
 
-The events are partitioned by key into queues called *lanes*, each with at most one request in flight. A request carries
-the next events of one queue and the current states of their keys. The client accepts only one reply per request, so the
+The events are partitioned by key, and each partition has at most one request in flight. A request carries the next
+events of one partition and the current states of their keys. The client accepts only one reply per request, so the
 states change only once even if the server runs a request twice.
 """
 
@@ -20,7 +20,7 @@ from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WAIT_PER_PARTITION_S = 0.004
-"""A batch is split into one parallel queue for every this many seconds that the previous batch waited for the server.
+"""A batch is split into one partition for every this many seconds that the previous batch waited for the server.
 Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
 workers.
 """
@@ -55,15 +55,15 @@ class Event(msgspec.Struct, gc=False):
 
 
 class PartitionedSender:
-    """Sends batches of events to one stateful function, split into parallel queues.
+    """Sends batches of events to one stateful function, split into parallel partitions.
 
-    The `send` callback sends one request for each queue and waits for the replies.
+    The `send` callback sends one request for each partition and waits for the replies.
     """
 
     def __init__(self, send: Send) -> None:
         self._send = send
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
-        """The number of parallel queues to use for the next batch of each operation."""
+        """The number of partitions to use for the next batch of each operation."""
 
     def classify(self, events: list[Event]) -> None:
         """Ask the server for the `key` and `time_us` of each event. If that fails, set the event's `error`."""
@@ -115,7 +115,7 @@ class _Partition:
                 return True
             size = f"{len(self.payload)} bytes, over the limit of {MAX_PAYLOAD_BYTES}"
             self.on_ending(
-                PayloadTooLarge(f"event {self.sent[0].id} and its states have {size}: keep less for each key")
+                PayloadTooLarge(f"event {self.sent[0].id} and its states have {size}: store less state for each key")
             )
         return False
 
@@ -151,7 +151,7 @@ class _Partition:
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):
-            raise ValueError("a reply makes progress")
+            raise ValueError("the reply answers no event")
         if self._operation == "apply":
             self._states.update(zip(self._state_keys, reply.states, strict=True))
             for event, results in zip(self.sent, reply.results, strict=False):
