@@ -188,12 +188,14 @@ class DeadLetterStore:
 
     def get(self, ids: Sequence[int]) -> list[StoredDeadLetter]:
         """Return the dead letters with these ids, oldest first. Raises BadRequest if an id does not exist."""
-        known_ids = {one.id for one in self.all_without_payloads()}
-        for one in ids:
-            if one not in known_ids:
+        known_ids = {stored.id for stored in self.all_without_payloads()}
+        for letter_id in ids:
+            if letter_id not in known_ids:
                 hint = f"the ids are {min(known_ids)} to {max(known_ids)}" if known_ids else "there are none"
-                raise BadRequest(f"no dead letter {one} in namespace {self._namespace!r} of {self.location}; {hint}")
-        return [letter for one in sorted(set(ids)) for letter in self._select(True, one)]
+                raise BadRequest(
+                    f"no dead letter {letter_id} in namespace {self._namespace!r} of {self.location}; {hint}"
+                )
+        return [letter for letter_id in sorted(set(ids)) for letter in self._select(True, letter_id)]
 
     def remove(self, ids: Sequence[int]) -> int:
         """Delete dead letters and return how many existed. The file shrinks unless another process is writing to it."""

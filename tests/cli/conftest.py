@@ -11,6 +11,6 @@ from tests.support.cluster import Cluster, cluster
 
 @pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve()
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        yield real_cluster

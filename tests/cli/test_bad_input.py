@@ -2,7 +2,7 @@
 suggestion.
 """
 
-# ruff: noqa: E501  (a mistake and its answer stand in one line)
+# ruff: noqa: E501  (each mistake is on one line with its expected error)
 from __future__ import annotations
 
 from pathlib import Path
@@ -127,10 +127,10 @@ def refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> str:
         code = main(arguments)
     except SystemExit as ends:
         code = int(ends.code or 0)
-    shown = capsys.readouterr()
-    assert (code, shown.out) == (3, "") and shown.err.count("\n") == 1, shown
-    assert "Traceback" not in shown.err and len(shown.err) < 1000
-    return shown.err
+    output = capsys.readouterr()
+    assert (code, output.out) == (3, "") and output.err.count("\n") == 1, output
+    assert "Traceback" not in output.err and len(output.err) < 1000
+    return output.err
 
 
 def test_baseline_file_is_valid_in_every_encoding(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -145,22 +145,22 @@ def test_baseline_file_is_valid_in_every_encoding(folder: Path, capsys: pytest.C
 @pytest.mark.parametrize("mistake", BOTH)
 def test_mistake_in_a_file_is_one_line(mistake: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Checking and running the file both report the file, line, key and expected value."""
-    data, said = BOTH[mistake]
+    data, expected = BOTH[mistake]
     file = folder / "x.yaml"
     file.write_bytes(data)
-    for verb, arguments in (("scenario", ["scenario", "check"]), ("simulate", ["simulate"])):
-        shown = refused([*arguments, str(file)], capsys)
-        assert shown.startswith(f"palm {verb}: {file}:") and said in shown, shown
+    for subcommand, arguments in (("scenario", ["scenario", "check"]), ("simulate", ["simulate"])):
+        output = refused([*arguments, str(file)], capsys)
+        assert output.startswith(f"palm {subcommand}: {file}:") and expected in output, output
 
 
 @pytest.mark.parametrize("mistake", RUNNING)
 def test_runtime_mistake_is_one_line(mistake: str, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The error gives the line in the user's file, if there is one."""
-    data, said = RUNNING[mistake]
+    data, expected = RUNNING[mistake]
     file = folder / "x.yaml"
     file.write_bytes(data)
-    shown = refused(["simulate", str(file)], capsys)
-    assert shown.startswith("palm simulate: ") and said in shown, shown
+    output = refused(["simulate", str(file)], capsys)
+    assert output.startswith("palm simulate: ") and expected in output, output
 
 
 @pytest.mark.parametrize("kind", ["a directory", "nothing", "a loop", "a name that is too long"])
@@ -180,12 +180,12 @@ def test_misspelled_file_name_suggests_the_closest_in_its_folder(
     folder: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     (folder / "good.yaml").write_text(GOOD)
-    shown = refused(["simulate", str(folder / "good.yml")], capsys)
-    assert "good.yml: cannot be read: No such file or directory (did you mean 'good.yaml'?)" in shown
+    output = refused(["simulate", str(folder / "good.yml")], capsys)
+    assert "good.yml: cannot be read: No such file or directory (did you mean 'good.yaml'?)" in output
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (["simulate", "x", "--seeds", "5..1"], "'5..1' holds no seed: the first is after the last"),
         (["simulate", "x", "--seeds", "1..9999999999999"], "holds more than 1000000 seeds: sweep them by parts"),
@@ -204,7 +204,9 @@ def test_misspelled_file_name_suggests_the_closest_in_its_folder(
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
-def test_invalid_command_line_is_one_line(arguments: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_invalid_command_line_is_one_line(
+    arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]
+) -> None:
     """The exit code is 3, because 2 means an inconclusive verdict."""
-    shown = refused(arguments, capsys)
-    assert said in shown and "--help" in shown
+    output = refused(arguments, capsys)
+    assert expected in output and "--help" in output

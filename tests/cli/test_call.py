@@ -15,15 +15,15 @@ from tests.support.etcd import free_ports
 
 def test_call_prints_the_result_and_nothing_else(letters: Cluster) -> None:
     """The result's bytes go to stdout unchanged."""
-    done = letters.palm("call", "letters.shout", "hello")
-    assert (done.returncode, done.stdout, done.stderr) == (0, b"HELLO", b"")
+    completed = letters.palm("call", "letters.shout", "hello")
+    assert (completed.returncode, completed.stdout, completed.stderr) == (0, b"HELLO", b"")
 
 
 @pytest.mark.parametrize("text", ["-1,5", "-help me", "--json"])
 def test_message_may_start_with_a_dash(letters: Cluster, text: str) -> None:
     """An argument that is not an option is the message, and so is anything after `--`."""
-    words = ("--", text) if text == "--json" else (text,)
-    assert palm("call", "--etcd", letters.endpoint, "letters.echo", *words).stdout == text.encode()
+    fragments = ("--", text) if text == "--json" else (text,)
+    assert palm("call", "--etcd", letters.endpoint, "letters.echo", *fragments).stdout == text.encode()
 
 
 def test_call_takes_several_stages(letters: Cluster) -> None:
@@ -49,7 +49,7 @@ def test_call_with_json_encodes_binary_results_in_base64(letters: Cluster) -> No
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "fragments"),
     [
         (("letters.shot", "x"), ["'letters' has no function 'shot'", "did you mean 'shout'?", "echo"]),
         (("leters.shout", "x", "--wait", "1"), ["'leters'", "did you mean 'letters'?", "palm run"]),
@@ -58,19 +58,19 @@ def test_call_with_json_encodes_binary_results_in_base64(letters: Cluster) -> No
         (("letters.doze", "30", "--timeout", "1.2"), ["no answer from letters.doze within 1.2 s", "busy in doze"]),
     ],
 )
-def test_call_error_is_one_line(letters: Cluster, arguments: tuple[str, ...], words: list[str]) -> None:
+def test_call_error_is_one_line(letters: Cluster, arguments: tuple[str, ...], fragments: list[str]) -> None:
     """The cause and fix go to stderr, stdout stays empty, and the exit code is 1."""
-    done = letters.palm("call", *arguments)
-    said = done.stderr.decode()
-    assert (done.returncode, done.stdout, said.count("\n")) == (1, b"", 1)
-    assert said.startswith("palm call: ") and all(word in said for word in words), said
+    completed = letters.palm("call", *arguments)
+    output = completed.stderr.decode()
+    assert (completed.returncode, completed.stdout, output.count("\n")) == (1, b"", 1)
+    assert output.startswith("palm call: ") and all(fragment in output for fragment in fragments), output
 
 
 def test_debug_shows_the_remote_traceback(letters: Cluster) -> None:
     """The traceback names the handler's own file."""
-    said = letters.palm("call", "letters.fail", "x", "--debug").stderr.decode()
-    assert "grpc" not in said, "its own steps are nobody's"
-    assert "letters.py" in said and "raise KeyError" in said
+    output = letters.palm("call", "letters.fail", "x", "--debug").stderr.decode()
+    assert "grpc" not in output, "gRPC's debug logs must stay hidden"
+    assert "letters.py" in output and "raise KeyError" in output
 
 
 @pytest.mark.parametrize(
@@ -79,25 +79,25 @@ def test_debug_shows_the_remote_traceback(letters: Cluster) -> None:
 )
 def test_invalid_command_line_exits_with_2(arguments: tuple[str, ...]) -> None:
     """The registry is not contacted, and no traceback is shown."""
-    done = palm("call", *arguments)
-    assert done.returncode == 2
-    assert b"usage: palm call" in done.stderr and b"Traceback" not in done.stderr
+    completed = palm("call", *arguments)
+    assert completed.returncode == 2
+    assert b"usage: palm call" in completed.stderr and b"Traceback" not in completed.stderr
 
 
 def test_missing_registry_is_reported_within_the_timeout() -> None:
     """The error names the endpoint, the time spent and the fix."""
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
-    done = palm("call", "letters.echo", "x", "--timeout", "1", "--etcd", endpoint)
-    said = done.stderr.decode()
-    assert (done.returncode, said.count("\n")) == (1, 1)
-    assert endpoint in said and "palm run" in said
-    [tried_s] = re.findall(r"within ([\d.]+) s", said)
-    assert float(tried_s) < REGISTRY_S, "it was tried for as long as without --timeout"
+    completed = palm("call", "letters.echo", "x", "--timeout", "1", "--etcd", endpoint)
+    output = completed.stderr.decode()
+    assert (completed.returncode, output.count("\n")) == (1, 1)
+    assert endpoint in output and "palm run" in output
+    [tried_s] = re.findall(r"within ([\d.]+) s", output)
+    assert float(tried_s) < REGISTRY_S, "--timeout did not limit the wait for the registry"
 
 
 def test_call_can_start_before_its_server() -> None:
-    with cluster() as made:
-        call = made.start("call", "letters.shout", "early", "--wait", "60")
-        made.serve()
+    with cluster() as real_cluster:
+        call = real_cluster.start("call", "letters.shout", "early", "--wait", "60")
+        real_cluster.serve()
         assert call.wait() == 0
         assert call.said == "EARLY"

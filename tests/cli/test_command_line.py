@@ -17,7 +17,7 @@ from palm.lab.shrink.found import write_found
 from palm.process.palm_command import command, environment
 from tests.support.cluster import cluster, palm
 
-RUDE = """
+ESCAPING_SERVER = """
 from palm import RegisteredServer
 
 class Rude(RegisteredServer):
@@ -44,12 +44,12 @@ expect:
 """
 
 
-def refused(words: list[str], capsys: pytest.CaptureFixture[str]) -> tuple[int | str | None, str]:
+def refused(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> tuple[int | str | None, str]:
     with pytest.raises(SystemExit) as ended:
-        main(words)
-    said = capsys.readouterr().err
-    assert said.count("\n") == 1, said
-    return ended.value.code, said
+        main(arguments)
+    stderr = capsys.readouterr().err
+    assert stderr.count("\n") == 1, stderr
+    return ended.value.code, stderr
 
 
 HEAVY = """
@@ -64,23 +64,23 @@ print(*sorted(heavy.intersection(sys.modules)), file=sys.stderr)
 """
 
 
-@pytest.mark.parametrize("words", [["health"], ["--help"]])
-def test_probes_and_help_avoid_heavy_imports(words: list[str], tmp_path: Path) -> None:
+@pytest.mark.parametrize("arguments", [["health"], ["--help"]])
+def test_probes_and_help_avoid_heavy_imports(arguments: list[str], tmp_path: Path) -> None:
     """A probe runs every few seconds, and the imports of other subcommands take a second."""
-    run = [sys.executable, "-c", HEAVY, *words]
+    run = [sys.executable, "-c", HEAVY, *arguments]
     asked = subprocess.run(run, env={**environment(), "TMPDIR": str(tmp_path)}, capture_output=True, text=True)
     assert asked.stdout and asked.stderr == "\n"
 
 
 def test_version_flag_and_subcommand_print_the_package_version(capsys: pytest.CaptureFixture[str]) -> None:
-    for word in ("--version", "version"):
+    for argument in ("--version", "version"):
         with pytest.raises(SystemExit):
-            main([word])
+            main([argument])
         assert capsys.readouterr().out == f"palm {version('palm-cluster')}\n"
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("arguments", "expected"),
     [
         (["cal", "srv.f", "x"], "did you mean 'call'?"),
         (["rnu", "run"], "did you mean 'run'?"),
@@ -94,74 +94,76 @@ def test_version_flag_and_subcommand_print_the_package_version(capsys: pytest.Ca
     ],
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )  # fmt: skip
-def test_typo_is_one_line_with_a_fix(words: list[str], said: str, capsys: pytest.CaptureFixture[str]) -> None:
+def test_typo_is_one_line_with_a_fix(arguments: list[str], expected: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The exit code is 2."""
-    code, shown = refused(words, capsys)
-    assert code == 2 and said in shown, shown
+    code, output = refused(arguments, capsys)
+    assert code == 2 and expected in output, output
 
 
 def test_output_to_a_full_disk_is_an_error() -> None:
     with open("/dev/full", "wb") as full:
-        done = subprocess.run(command("scenario", "schema"), env=environment(), stdout=full, stderr=subprocess.PIPE)
-    assert (done.returncode, done.stderr) == (1, b"palm: cannot write the output: No space left on device\n")
+        completed = subprocess.run(
+            command("scenario", "schema"), env=environment(), stdout=full, stderr=subprocess.PIPE
+        )
+    assert (completed.returncode, completed.stderr) == (1, b"palm: cannot write the output: No space left on device\n")
 
 
 def test_unencodable_file_name_is_escaped(tmp_path: Path) -> None:
     """The output's encoding is ASCII."""
     (tmp_path / "größe.yaml").write_text(SCENARIO)
-    (tmp_path / "rude.py").write_text(RUDE)
+    (tmp_path / "rude.py").write_text(ESCAPING_SERVER)
     ascii_only = {**environment(), "PYTHONIOENCODING": "ascii"}
-    done = subprocess.run(
+    completed = subprocess.run(
         command("scenario", "check", str(tmp_path / "größe.yaml")), env=ascii_only, capture_output=True, check=True
     )
-    assert rb"gr\xf6\xdfe.yaml: rude, 1 job" in done.stdout
+    assert rb"gr\xf6\xdfe.yaml: rude, 1 job" in completed.stdout
 
 
-def on_terminal(*words: str) -> bytes:
+def on_terminal(*arguments: str) -> bytes:
     """Run `palm` on a terminal, and return what it writes to stdout and stderr."""
-    ours, theirs = pty.openpty()
+    master_fd, terminal_fd = pty.openpty()
     wide = {**environment(), "COLUMNS": "200"}
-    process = subprocess.Popen(command(*words), env=wide, stdin=theirs, stdout=theirs, stderr=theirs)
-    os.close(theirs)
-    shown = b""
+    process = subprocess.Popen(command(*arguments), env=wide, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd)
+    os.close(terminal_fd)
+    output = b""
     try:
-        while more := os.read(ours, 65536):
-            shown += more
+        while more := os.read(master_fd, 65536):
+            output += more
     except OSError:  # all writers have closed the terminal
         pass
-    os.close(ours)
+    os.close(master_fd)
     process.wait()
-    return shown
+    return output
 
 
 def test_control_characters_are_escaped_on_a_terminal(tmp_path: Path) -> None:
     """This applies to errors and payloads. A pipe gets the bytes unchanged."""
-    (tmp_path / "rude.py").write_text(RUDE)
+    (tmp_path / "rude.py").write_text(ESCAPING_SERVER)
     (tmp_path / "one").write_text("x\n")
-    with cluster() as made:
-        made.serve(script=str(tmp_path / "rude.py"))
-        registry = ("--etcd", made.endpoint)
-        for words in (("call", "rude.fail", "x"), ("job", "rude.fail", "--in", str(tmp_path / "one"))):
-            shown = on_terminal(*words, *registry)
-            assert rb"disk full retry \x1b[2J\x1b]0;title\x07" in shown, shown
-            assert b"\x1b[2J" not in shown and b"\x1b]0;" not in shown
+    with cluster() as real_cluster:
+        real_cluster.serve(script=str(tmp_path / "rude.py"))
+        registry = ("--etcd", real_cluster.endpoint)
+        for arguments in (("call", "rude.fail", "x"), ("job", "rude.fail", "--in", str(tmp_path / "one"))):
+            output = on_terminal(*arguments, *registry)
+            assert rb"disk full retry \x1b[2J\x1b]0;title\x07" in output, output
+            assert b"\x1b[2J" not in output and b"\x1b]0;" not in output
         rude = "\x1b[2Jfünf\x9b"
         assert on_terminal("call", "rude.echo", rude, *registry) == "\\x1b[2Jfünf\\x9b\r\n".encode()
         assert palm("call", "rude.echo", rude, *registry).stdout == rude.encode()
         (tmp_path / "one").write_text(f"{rude}\n")
-        shown = on_terminal("job", "rude.echo", "--in", str(tmp_path / "one"), *registry)
-        assert shown.startswith("\\x1b[2Jfünf\\x9b\r\npalm job: sent 1".encode()), shown
+        output = on_terminal("job", "rude.echo", "--in", str(tmp_path / "one"), *registry)
+        assert output.startswith("\\x1b[2Jfünf\\x9b\r\npalm job: sent 1".encode()), output
 
 
 def test_found_scenario_is_valid_despite_control_characters_in_the_error(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """The function's error is printed, and recorded in the file, without its control characters."""
-    (tmp_path / "rude.py").write_text(RUDE)
+    (tmp_path / "rude.py").write_text(ESCAPING_SERVER)
     source = tmp_path / "rude.yaml"
     source.write_text(SCENARIO)
     assert main(["simulate", str(source)]) == 1
-    shown = capsys.readouterr().out
-    assert r"disk full retry \x1b[2J" in shown and "\x1b" not in shown
+    output = capsys.readouterr().out
+    assert r"disk full retry \x1b[2J" in output and "\x1b" not in output
     found = write_found(SCENARIO, source, 1, Target("exactly-once", "main"), "it raised \x1b[2J\r\nof", "ab" * 16)
     assert r"# it raised \x1b[2J of" in found.read_text() and main(["scenario", "check", str(found)]) == 0

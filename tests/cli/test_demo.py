@@ -37,9 +37,9 @@ def test_demo_processes_a_library_and_verifies_the_totals(tmp_path: Path) -> Non
     library = shutil.copytree(Path(json.__file__).parent, tmp_path / "json")
     (library / "old.py").write_text("print 'old'")
     program = [sys.executable, "-c", IN_A_SMALL_LIBRARY.format(str(tmp_path)), "demo", "--json"]
-    done = subprocess.run(program, env=environment(), capture_output=True, timeout=170)
-    assert done.returncode == 0, done.stderr
-    value = json.loads(done.stdout)
+    completed = subprocess.run(program, env=environment(), capture_output=True, timeout=170)
+    assert completed.returncode == 0, completed.stderr
+    value = json.loads(completed.stdout)
     assert list(value) == ["messages", "seconds", "messages_per_s", "totals_match", "ledger"]
     files = len(list(library.rglob("*.py")))
     assert value["totals_match"] is True and value["messages"] == files > 5
@@ -48,9 +48,9 @@ def test_demo_processes_a_library_and_verifies_the_totals(tmp_path: Path) -> Non
 
 @pytest.mark.long
 def test_demo_processes_the_standard_library_by_default() -> None:
-    done = palm("demo", "--json", within_s=170)
-    assert done.returncode == 0, done.stderr
-    value = json.loads(done.stdout)
+    completed = palm("demo", "--json", within_s=170)
+    assert completed.returncode == 0, completed.stderr
+    value = json.loads(completed.stdout)
     assert value["totals_match"] is True and value["messages"] == len(list(work.standard_library())) > 500
 
 
@@ -81,9 +81,9 @@ def test_demo_reports_a_dead_server_and_cleans_up() -> None:
         children = _children_of(process)
         server = next(child for child in children if any("score.py" in word for word in child.cmdline()))
         server.kill()
-        _, said = process.communicate(timeout=60)
+        _, stderr = process.communicate(timeout=60)
     assert process.returncode == 1
-    assert said.startswith(b"palm demo: ") and said.count(b"\n") == 1, said
+    assert stderr.startswith(b"palm demo: ") and stderr.count(b"\n") == 1, stderr
     wait_gone(children)
 
 
@@ -130,5 +130,5 @@ WANTED = {"registry", "parse.py", "score.py"}
 
 
 def _runs(parent: psutil.Process) -> set[str]:
-    words = [word for child in parent.children() for word in child.cmdline()]
-    return {wanted for wanted in WANTED if any(word.endswith(wanted) or f"{wanted}:" in word for word in words)}
+    argv = [word for child in parent.children() for word in child.cmdline()]
+    return {wanted for wanted in WANTED if any(word.endswith(wanted) or f"{wanted}:" in word for word in argv)}

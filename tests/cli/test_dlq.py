@@ -41,15 +41,15 @@ def folder(tmp_path: Path) -> str:
 def sick(tmp_path: Path) -> Iterator[Cluster]:
     script = tmp_path / "sick.py"
     script.write_text(FRAGILE.format(mended=tmp_path / "mended"))
-    with cluster() as made:
-        made.serve(script=CLEAN)
+    with cluster() as real_cluster:
+        real_cluster.serve(script=CLEAN)
         for _ in range(4):
-            made.serve(script=str(script))
-        yield made
+            real_cluster.serve(script=str(script))
+        yield real_cluster
 
 
-def dlq(made: Cluster, *words: str) -> subprocess.CompletedProcess[bytes]:
-    return made.palm("dlq", *words)
+def dlq(real_cluster: Cluster, *argv: str) -> subprocess.CompletedProcess[bytes]:
+    return real_cluster.palm("dlq", *argv)
 
 
 def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tmp_path: Path) -> None:
@@ -66,8 +66,8 @@ def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tm
     [entry] = json.loads(palm("dlq", "ls", "--json", *offline).stdout)
     assert entry["route"] == ["clean.line", "sick.measure"] and (entry["sequence"], entry["bytes"]) == (1, 0)
     assert "3 instances of sick died while they had this message" in entry["evidence"]
-    shown = json.loads(palm("dlq", "show", str(entry["id"]), "--json", *offline).stdout)
-    assert shown["payload"] == {"text": ""} and shown["evidence"] == entry["evidence"]
+    details = json.loads(palm("dlq", "show", str(entry["id"]), "--json", *offline).stdout)
+    assert details["payload"] == {"text": ""} and details["evidence"] == entry["evidence"]
     (tmp_path / "mended").touch()
     replayed = dlq(sick, "replay", str(entry["id"]), *offline)
     assert (replayed.returncode, replayed.stdout) == (0, b"0\n"), replayed.stderr
@@ -78,23 +78,23 @@ def test_dlq_option_rejects_a_file(tmp_path: Path) -> None:
     """The error says that a directory is expected."""
     file = tmp_path / "dead-letters.sqlite3"
     file.write_bytes(b"")
-    done = palm("dlq", "ls", "--dlq", str(file))
-    assert (done.returncode, done.stdout) == (1, b"")
-    assert f"{file} is a file: --dlq expects the dead-letter directory" in done.stderr.decode()
+    completed = palm("dlq", "ls", "--dlq", str(file))
+    assert (completed.returncode, completed.stdout) == (1, b"")
+    assert f"{file} is a file: --dlq expects the dead-letter directory" in completed.stderr.decode()
 
 
 def test_replay_keeps_letters_that_fail_again(sick: Cluster, folder: str) -> None:
     """Delivered letters are removed, and the exit code reports the failures."""
     letters = DeadLetterStore(folder, "palm")
-    kept = [DeadLetter(n, payload, "sick.measure", "died") for n, payload in enumerate([b"good", b"bad"])]
-    letters.save("a-client", 1, kept)
+    dead_letters = [DeadLetter(n, payload, "sick.measure", "died") for n, payload in enumerate([b"good", b"bad"])]
+    letters.save("a-client", 1, dead_letters)
     assert len(letters.all()) == 2
-    done = dlq(sick, "replay", "--all", "--json", "--dlq", folder)
-    said = json.loads(done.stdout)
+    completed = dlq(sick, "replay", "--all", "--json", "--dlq", folder)
+    report = json.loads(completed.stdout)
     good, bad = 1, 2
-    assert done.returncode == 1 and said["delivered"] == [good] and said["results"] == [{"text": "4"}]
-    assert "ValueError" in said["failed"][str(bad)]
-    assert [one.id for one in letters.all()] == [bad]
+    assert completed.returncode == 1 and report["delivered"] == [good] and report["results"] == [{"text": "4"}]
+    assert "ValueError" in report["failed"][str(bad)]
+    assert [stored.id for stored in letters.all()] == [bad]
 
 
 def test_purge_removes_the_named_letters(folder: str) -> None:

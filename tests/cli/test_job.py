@@ -18,24 +18,24 @@ NUMBERS = b"".join(b"%d\n" % number for number in range(10))
 
 def piped(letters: Cluster, route: str) -> subprocess.Popen[bytes]:
     """Start `palm job ROUTE` with pipes for stdin, stdout and stderr."""
-    words = command("job", route, "--etcd", letters.endpoint)
+    argv = command("job", route, "--etcd", letters.endpoint)
     pipe = subprocess.PIPE
-    return subprocess.Popen(words, env=environment(), stdin=pipe, stdout=pipe, stderr=pipe)
+    return subprocess.Popen(argv, env=environment(), stdin=pipe, stdout=pipe, stderr=pipe)
 
 
 def test_job_reads_and_writes_files(letters: Cluster, tmp_path: Path) -> None:
     """Each input line is a message, whatever its line ending. Each result is a line, and the ledger comes last."""
     (tmp_path / "in").write_bytes(b"alpha\n\nbeta\r\nlast line without an end")
     files = ("--in", str(tmp_path / "in"), "--out", str(tmp_path / "out"))
-    done = letters.palm("job", "letters.shout", *files, "--ordered")
-    assert (done.returncode, done.stdout) == (0, b"")
+    completed = letters.palm("job", "letters.shout", *files, "--ordered")
+    assert (completed.returncode, completed.stdout) == (0, b"")
     assert (tmp_path / "out").read_bytes() == b"ALPHA\n\nBETA\nLAST LINE WITHOUT AN END\n"
-    assert b"sent 4  delivered 4  failed 0" in done.stderr
+    assert b"sent 4  delivered 4  failed 0" in completed.stderr
 
 
 def test_job_reads_stdin_and_writes_stdout(letters: Cluster) -> None:
-    done = letters.palm("job", "letters.odd,letters.echo", "--ordered", stdin=b"2\n4\n6")
-    assert (done.returncode, done.stdout) == (0, b"2\n4\n6\n")
+    completed = letters.palm("job", "letters.odd,letters.echo", "--ordered", stdin=b"2\n4\n6")
+    assert (completed.returncode, completed.stdout) == (0, b"2\n4\n6\n")
 
 
 def test_results_stream_while_stdin_is_open(letters: Cluster) -> None:
@@ -52,31 +52,31 @@ def test_results_stream_while_stdin_is_open(letters: Cluster) -> None:
 
 def test_failed_messages_are_reported_and_the_job_continues(letters: Cluster) -> None:
     """With the default `--errors yield`, stderr names each failed line, and the exit code is 1."""
-    done = letters.palm("job", "letters.odd", "--ordered", stdin=NUMBERS)
-    said = done.stderr.decode()
-    assert (done.returncode, done.stdout) == (1, b"0\n2\n4\n6\n8\n")
-    assert said.count("letters.odd raised ValueError") == 5
-    assert "palm job: line 10: letters.odd raised ValueError: 9 is odd" in said
-    assert "sent 10  delivered 5  failed 5  expired 0  dead lettered 0  in flight 0" in said
+    completed = letters.palm("job", "letters.odd", "--ordered", stdin=NUMBERS)
+    stderr = completed.stderr.decode()
+    assert (completed.returncode, completed.stdout) == (1, b"0\n2\n4\n6\n8\n")
+    assert stderr.count("letters.odd raised ValueError") == 5
+    assert "palm job: line 10: letters.odd raised ValueError: 9 is odd" in stderr
+    assert "sent 10  delivered 5  failed 5  expired 0  dead lettered 0  in flight 0" in stderr
 
 
 def test_errors_skip_only_counts_failures(letters: Cluster) -> None:
-    done = letters.palm("job", "letters.odd", "--errors", "skip", "--ordered", stdin=NUMBERS)
-    assert (done.returncode, done.stdout, done.stderr.count(b"\n")) == (1, b"0\n2\n4\n6\n8\n", 1)
+    completed = letters.palm("job", "letters.odd", "--errors", "skip", "--ordered", stdin=NUMBERS)
+    assert (completed.returncode, completed.stdout, completed.stderr.count(b"\n")) == (1, b"0\n2\n4\n6\n8\n", 1)
 
 
 def test_errors_raise_stops_at_the_first_failure(letters: Cluster) -> None:
     """One line names the failure, and the ledger accounts for the rest."""
-    done = letters.palm("job", "letters.odd", "--errors", "raise", "--ordered", stdin=NUMBERS)
-    said = done.stderr.decode()
-    assert (done.returncode, done.stdout, said.count("\n")) == (1, b"0\n", 2)
-    assert "1 is odd" in said
+    completed = letters.palm("job", "letters.odd", "--errors", "raise", "--ordered", stdin=NUMBERS)
+    stderr = completed.stderr.decode()
+    assert (completed.returncode, completed.stdout, stderr.count("\n")) == (1, b"0\n", 2)
+    assert "1 is odd" in stderr
 
 
 def test_json_prints_one_object(letters: Cluster) -> None:
     """Without `--out`, the object holds the ledger, failures and results."""
-    done = letters.palm("job", "letters.odd", "--ordered", "--json", stdin=b"2\n3\n")
-    value = json.loads(done.stdout)
+    completed = letters.palm("job", "letters.odd", "--ordered", "--json", stdin=b"2\n3\n")
+    value = json.loads(completed.stdout)
     assert value["ledger"] == {
         "sent": 2, "delivered": 1, "failed": 1, "expired": 0, "dead_lettered": 0, "in_flight": 0,
     }  # fmt: skip
@@ -86,15 +86,15 @@ def test_json_prints_one_object(letters: Cluster) -> None:
 
 
 def test_json_omits_results_when_out_is_given(letters: Cluster, tmp_path: Path) -> None:
-    done = letters.palm("job", "letters.echo", "--json", "--out", str(tmp_path / "out"), stdin=b"a\n")
-    assert "results" not in json.loads(done.stdout)
+    completed = letters.palm("job", "letters.echo", "--json", "--out", str(tmp_path / "out"), stdin=b"a\n")
+    assert "results" not in json.loads(completed.stdout)
     assert (tmp_path / "out").read_bytes() == b"a\n"
 
 
 def test_unreadable_input_file_exits_with_2() -> None:
     """The one-line error comes before the registry is contacted."""
-    done = palm("job", "letters.echo", "--in", "no-such-file")
-    assert (done.returncode, done.stderr) == (2, b"palm job: no-such-file: No such file or directory\n")
+    completed = palm("job", "letters.echo", "--in", "no-such-file")
+    assert (completed.returncode, completed.stderr) == (2, b"palm job: no-such-file: No such file or directory\n")
 
 
 @pytest.mark.parametrize("name", ["in", "another name"])
@@ -103,9 +103,9 @@ def test_output_file_cannot_be_the_input_file(name: str, tmp_path: Path) -> None
     source = tmp_path / "in"
     source.write_bytes(b"one\n")
     (tmp_path / "another name").hardlink_to(source)
-    done = palm("job", "letters.echo", "--in", str(source), "--out", str(tmp_path / name))
-    assert (done.returncode, source.read_bytes()) == (2, b"one\n")
-    assert b"is also an input file and would be overwritten: choose another" in done.stderr
+    completed = palm("job", "letters.echo", "--in", str(source), "--out", str(tmp_path / name))
+    assert (completed.returncode, source.read_bytes()) == (2, b"one\n")
+    assert b"is also an input file and would be overwritten: choose another" in completed.stderr
 
 
 def test_old_output_is_kept_until_there_are_new_results(letters: Cluster, tmp_path: Path) -> None:
@@ -121,17 +121,17 @@ def test_old_output_is_kept_until_there_are_new_results(letters: Cluster, tmp_pa
 def test_overlong_line_fails_and_the_job_continues(letters: Cluster) -> None:
     """The line counts in the ledger, and later lines keep their numbers."""
     long = b"2" * (MAX_PAYLOAD_BYTES + 1)
-    done = letters.palm("job", "letters.odd", "--ordered", stdin=b"2\n" + long + b"\n4\n5\n")
-    assert (done.returncode, done.stdout) == (1, b"2\n4\n")
-    assert b"palm job: line 2 is longer than 33554432 bytes and was not sent: split it\n" in done.stderr
-    assert b"palm job: line 4: letters.odd raised ValueError: 5 is odd" in done.stderr
-    assert b"sent 4  delivered 2  failed 2" in done.stderr
+    completed = letters.palm("job", "letters.odd", "--ordered", stdin=b"2\n" + long + b"\n4\n5\n")
+    assert (completed.returncode, completed.stdout) == (1, b"2\n4\n")
+    assert b"palm job: line 2 is longer than 33554432 bytes and was not sent: split it\n" in completed.stderr
+    assert b"palm job: line 4: letters.odd raised ValueError: 5 is odd" in completed.stderr
+    assert b"sent 4  delivered 2  failed 2" in completed.stderr
 
 
 def test_full_disk_fails_the_job_with_one_line(letters: Cluster) -> None:
-    done = letters.palm("job", "letters.echo", "--out", "/dev/full", stdin=b"one\n")
-    assert (done.returncode, done.stderr.count(b"\n")) == (1, 2)
-    assert b"palm job: /dev/full: No space left on device" in done.stderr
+    completed = letters.palm("job", "letters.echo", "--out", "/dev/full", stdin=b"one\n")
+    assert (completed.returncode, completed.stderr.count(b"\n")) == (1, 2)
+    assert b"palm job: /dev/full: No space left on device" in completed.stderr
 
 
 def test_closed_stdout_ends_the_job_quietly(letters: Cluster) -> None:
@@ -144,9 +144,9 @@ def test_closed_stdout_ends_the_job_quietly(letters: Cluster) -> None:
         job.stdout.close()
         job.stdin.write(b"two\n")
         job.stdin.close()
-        said = job.stderr.read()
+        stderr = job.stderr.read()
         assert job.wait(30) == 1
-    assert b"Traceback" not in said and b"Exception" not in said, said
+    assert b"Traceback" not in stderr and b"Exception" not in stderr, stderr
 
 
 def test_ctrl_c_ends_the_job_and_prints_the_ledger(letters: Cluster) -> None:
@@ -160,5 +160,5 @@ def test_ctrl_c_ends_the_job_and_prints_the_ledger(letters: Cluster) -> None:
         assert job.stdout.readline() == b"0\n"
         job.send_signal(signal.SIGINT)
         assert job.wait(30) == 130
-        said = job.stderr.read().decode()
-    assert "sent 2  delivered 1  failed 1 (1 of them cancelled)" in said and said.count("\n") == 1, said
+        stderr = job.stderr.read().decode()
+    assert "sent 2  delivered 1  failed 1 (1 of them cancelled)" in stderr and stderr.count("\n") == 1, stderr

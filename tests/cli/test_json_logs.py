@@ -37,8 +37,8 @@ palm.run_server(Orders, "orders")
 HOSTILE = 'a"b\n{"level": "INFO"}\r\x1b[2J\x7f\u2028é'
 
 
-def events(said: str) -> list[dict[str, Any]]:
-    return [json.loads(line) for line in said.split("\n") if line]
+def events(text: str) -> list[dict[str, Any]]:
+    return [json.loads(line) for line in text.split("\n") if line]
 
 
 def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
@@ -47,9 +47,9 @@ def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
     """
     file = tmp_path / "orders.py"
     file.write_text(SERVER)
-    with cluster() as made:
-        server = made.serve("--json-logs", script=str(file))
-        with Client(made.endpoint) as client:
+    with cluster() as real_cluster:
+        server = real_cluster.serve("--json-logs", script=str(file))
+        with Client(real_cluster.endpoint) as client:
             (instance,) = client.instances()
             for function in ("note", "apart"):
                 client.call(f"orders.{function}", HOSTILE.encode())
@@ -61,31 +61,31 @@ def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
         assert server.wait() == 0
         text = server.said
 
-    said = events(text)
+    logged = events(text)
     assert text.isascii() and "\x1b" not in text and "\x7f" not in text
-    assert said[0]["message"].startswith("orders (") and said[-1]["message"] == "orders is drained"
-    assert {(one["server"], one["instance"]) for one in said} == {("orders", instance.peer)}
-    assert all(one["time"].endswith("+00:00") for one in said)
-    (noted,) = [one for one in said if "noted" in one["message"]]
+    assert logged[0]["message"].startswith("orders (") and logged[-1]["message"] == "orders is drained"
+    assert {(one["server"], one["instance"]) for one in logged} == {("orders", instance.peer)}
+    assert all(one["time"].endswith("+00:00") for one in logged)
+    (noted,) = [one for one in logged if "noted" in one["message"]]
     assert noted["level"] == "WARNING" and noted["message"].endswith(f"noted {HOSTILE}") and noted["sequence"] == 0
-    caught, raised = [one for one in said if "exception" in one]
+    caught, raised = [one for one in logged if "exception" in one]
     assert caught["message"].endswith("no such order")
     assert raised["message"].startswith("orders.refuse raised ValueError") and "\n" not in raised["message"]
     for one, kind, line in (
         (caught, "KeyError", SERVER.split("\n").index("            return {}[text]") + 1),
         (raised, "ValueError", SERVER.split("\n").index("        raise ValueError(text)") + 1),
     ):
-        told = one["exception"]
-        assert (told["type"], told["file"], told["line"]) == (kind, str(file), line)
-        assert told["traceback"].startswith("Traceback")
+        exception = one["exception"]
+        assert (exception["type"], exception["file"], exception["line"]) == (kind, str(file), line)
+        assert exception["traceback"].startswith("Traceback")
     assert raised["exception"]["text"] == HOSTILE
 
 
 def test_gateway_and_workers_log_json() -> None:
     """The gateway's address still appears in the message, for scripts that wait for it."""
-    with cluster() as made:
-        workers = made.start("run", LETTERS, "--json-logs", "--workers", "2")
-        gateway = made.start("gateway", "--port", "0", "--json-logs")
+    with cluster() as real_cluster:
+        workers = real_cluster.start("run", LETTERS, "--json-logs", "--workers", "2")
+        gateway = real_cluster.start("gateway", "--port", "0", "--json-logs")
         gateway.wait_for("serves at http://127.0.0.1:")
         workers.wait_for("serves at", times=2)
         for one in (gateway, workers):
@@ -96,13 +96,13 @@ def test_gateway_and_workers_log_json() -> None:
 
 def test_registry_logs_json() -> None:
     """This covers its address, and the error when the port is taken."""
-    with cluster() as made:
-        port = made.endpoint.rpartition(":")[2]
-        taken = palm("registry", "--port", port, "--json-logs")
-        (refused,) = events(taken.stderr.decode())
-        assert (taken.returncode, refused["level"]) == (1, "ERROR")
-        made.endpoint = ""  # `palm registry` takes no --etcd
-        registry = made.start("registry", "--port", "0", "--json-logs")
+    with cluster() as real_cluster:
+        port = real_cluster.endpoint.rpartition(":")[2]
+        second_registry = palm("registry", "--port", port, "--json-logs")
+        (refused,) = events(second_registry.stderr.decode())
+        assert (second_registry.returncode, refused["level"]) == (1, "ERROR")
+        real_cluster.endpoint = ""  # `palm registry` takes no --etcd
+        registry = real_cluster.start("registry", "--port", "0", "--json-logs")
         registry.wait_for("is ready on 127.0.0.1:")
         registry.process.send_signal(signal.SIGTERM)
         assert registry.wait() == 0
@@ -112,7 +112,7 @@ def test_registry_logs_json() -> None:
 def test_startup_error_is_a_json_event(tmp_path: Path) -> None:
     """A log collector would skip a plain-text line."""
     (tmp_path / "broken.py").write_text("import no_such_module\n")
-    done = palm("run", str(tmp_path / "broken.py"), "--json-logs", "--etcd", "127.0.0.1:1")
-    (said,) = events(done.stderr.decode())
-    assert done.returncode == 2
-    assert said["level"] == "ERROR" and "no_such_module" in said["message"]
+    completed = palm("run", str(tmp_path / "broken.py"), "--json-logs", "--etcd", "127.0.0.1:1")
+    (logged,) = events(completed.stderr.decode())
+    assert completed.returncode == 2
+    assert logged["level"] == "ERROR" and "no_such_module" in logged["message"]

@@ -36,7 +36,7 @@ def script(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["server.py", "run"])
 
 
-def said(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
+def error_output(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
     with pytest.raises(SystemExit, match="2"):
         run_server(*arguments)
     out, line = capfd.readouterr()
@@ -45,7 +45,7 @@ def said(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "arguments"),
     [
         ((Some(), "some"), "an object of class Some: pass the class"),
         (("some", Some, ["up"]), "the class, the server's name and its functions' names"),
@@ -57,10 +57,10 @@ def said(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
     ],
 )
 def test_wrong_arguments_show_the_correct_call(
-    arguments: tuple[Any, ...], words: str, capfd: pytest.CaptureFixture[str]
+    arguments: tuple[Any, ...], expected: str, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """The mistakes are an instance for a class, swapped arguments, and functions for names."""
-    assert words in said(capfd, *arguments)
+    assert expected in error_output(capfd, *arguments)
 
 
 def test_script_without_a_subcommand_suggests_run(
@@ -70,26 +70,26 @@ def test_script_without_a_subcommand_suggests_run(
     main = ModuleType("__main__")
     monkeypatch.setitem(sys.modules, "__main__", main)
     monkeypatch.setattr(sys, "argv", ["my shop/server.py"])
-    assert "python 'my shop/server.py' run" in said(capfd, Some, "some")
+    assert "python 'my shop/server.py' run" in error_output(capfd, Some, "some")
     main.__spec__ = ModuleSpec("shop.server", None)
-    assert "python -m shop.server run" in said(capfd, Some, "some")
+    assert "python -m shop.server run" in error_output(capfd, Some, "some")
 
 
 def test_unnamed_server_is_named_after_its_class(capfd: pytest.CaptureFixture[str]) -> None:
     """Scripts and `palm run` use the same rule. A factory function needs an explicit name."""
     class_of_two_words = type("HarbourMap", (Some,), {})
     assert announced(class_of_two_words, None, None).name == "harbour_map"
-    assert "the class, the server's name" in said(capfd, lambda: Some())
+    assert "the class, the server's name" in error_output(capfd, lambda: Some())
 
 
 def test_run_server_is_rejected_in_a_coroutine_or_thread(capfd: pytest.CaptureFixture[str]) -> None:
     """The server needs to own the signals and the event loop."""
 
     async def main() -> str:
-        return said(capfd, Some, "some")
+        return error_output(capfd, Some, "some")
 
     assert "in a running event loop" in asyncio.run(main())
-    assert "in a thread" in asyncio.run(asyncio.to_thread(said, capfd, Some, "some"))  # type: ignore[arg-type]
+    assert "in a thread" in asyncio.run(asyncio.to_thread(error_output, capfd, Some, "some"))  # type: ignore[arg-type]
 
 
 def test_run_server_in_a_notebook_suggests_writing_a_file(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -109,14 +109,14 @@ def test_abstract_class_error_names_the_missing_methods() -> None:
 def test_slow_constructor_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """A constructor may load a model for a minute, or wait for an unavailable database."""
     lines: list[str] = []
-    told = threading.Event()
+    was_reported = threading.Event()
 
     class Model:
         def __init__(self) -> None:
-            assert told.wait(20)
+            assert was_reported.wait(20)
 
     monkeypatch.setattr("palm.process.blame.SLOW_START_NOTICE_S", 0.0)
-    monkeypatch.setattr("palm.process.blame.say", lambda line: (lines.append(line), told.set()))
+    monkeypatch.setattr("palm.process.blame.say", lambda line: (lines.append(line), was_reported.set()))
     make_server(Model)
     assert len(lines) == 1 and "Model() is still running" in lines[0]
 

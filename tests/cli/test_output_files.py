@@ -52,9 +52,9 @@ def test_no_subcommand_overwrites_its_input(
     file.write_text(SCENARIO)
     assert main([str(file) if word == "FILE" else word for word in arguments]) == 3
     assert file.read_text() == SCENARIO
-    said = capsys.readouterr().err
+    stderr = capsys.readouterr().err
     if arguments[0] != "calibrate":  # calibrate reads first, and fails because the file is not a recording
-        assert f"{file} is also an input file and would be overwritten" in said
+        assert f"{file} is also an input file and would be overwritten" in stderr
 
 
 def test_file_is_replaced_atomically(tmp_path: Path) -> None:

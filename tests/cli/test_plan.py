@@ -53,10 +53,10 @@ def test_plan_prints_a_table_and_writes_an_svg(file: Path, capsys: pytest.Captur
 
 def test_plan_prints_json(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["plan", str(file), "--vary", "window=8,64", "--jobs", "1", "--json"]) == 0
-    told = json.loads(capsys.readouterr().out)
-    assert (told["vary"], told["of"], told["knee"]) == ("window", "main", None)
-    assert [point["value"] for point in told["points"]] == [8, 64]
-    assert all(point["delivered"] == 200 and point["verdict"] == "holds" for point in told["points"])
+    output = json.loads(capsys.readouterr().out)
+    assert (output["vary"], output["of"], output["knee"]) == ("window", "main", None)
+    assert [point["value"] for point in output["points"]] == [8, 64]
+    assert all(point["delivered"] == 200 and point["verdict"] == "holds" for point in output["points"])
 
 
 def test_plan_reports_runs_that_hit_the_time_limit(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -67,7 +67,7 @@ def test_plan_reports_runs_that_hit_the_time_limit(file: Path, capsys: pytest.Ca
 
 
 @pytest.mark.parametrize(
-    ("arguments", "said"),
+    ("arguments", "expected"),
     [
         (["--vary", "worker=1..2"], "--vary: expected one of workers"),
         (["--vary", "workers=2..1"], "is empty"),
@@ -76,12 +76,12 @@ def test_plan_reports_runs_that_hit_the_time_limit(file: Path, capsys: pytest.Ca
     ],
 )
 def test_invalid_plan_is_one_line(
-    file: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], said: str
+    file: Path, capsys: pytest.CaptureFixture[str], arguments: list[str], expected: str
 ) -> None:
     """The exit code is 3, as for any scenario that cannot run."""
     assert main(["plan", str(file), "--jobs", "1", *arguments]) == 3
-    told = capsys.readouterr().err
-    assert told.startswith("palm plan: ") and said in told and told.count("\n") == 1
+    output = capsys.readouterr().err
+    assert output.startswith("palm plan: ") and expected in output and output.count("\n") == 1
 
 
 def test_plan_for_a_missing_file_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -100,12 +100,12 @@ def test_calibrate_writes_a_fragment_and_reports_the_fit(tmp_path: Path, capsys:
     assert "palm: calibration/1" in fragment and "cpu: {handling: 2ms, " in fragment
     assert main(["calibrate", str(recording), "--out", str(out)]) == 0
     assert out.read_text() == fragment
-    told = capsys.readouterr().out
-    assert "work: service" in told and "* uniform" in told and "use `calibration: fit.yaml`" in told
+    output = capsys.readouterr().out
+    assert "work: service" in output and "* uniform" in output and "use `calibration: fit.yaml`" in output
 
 
 @pytest.mark.parametrize(
-    ("content", "said"),
+    ("content", "expected"),
     [
         (b"", "the recording is empty"),
         (b"\x00\xff\n", "run.jsonl:1: expected a recording (record/1)"),
@@ -114,13 +114,13 @@ def test_calibrate_writes_a_fragment_and_reports_the_fit(tmp_path: Path, capsys:
     ],
 )
 def test_invalid_recording_is_one_line(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], content: bytes, said: str
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], content: bytes, expected: str
 ) -> None:
     """The exit code is 3, also for a missing file or a directory."""
     path = tmp_path / "run.jsonl"
     path.write_bytes(content)
     assert main(["calibrate", str(path)]) == 3
-    told = capsys.readouterr().err
-    assert told.startswith("palm calibrate: ") and said in told and told.count("\n") == 1
+    output = capsys.readouterr().err
+    assert output.startswith("palm calibrate: ") and expected in output and output.count("\n") == 1
     assert main(["calibrate", str(tmp_path)]) == main(["calibrate", str(tmp_path / "none")]) == 3
     assert capsys.readouterr().err.count("\n") == 2

@@ -31,10 +31,10 @@ def test_ps_lists_live_instances(letters: Cluster) -> None:
     assert 0 < entry["age_s"] < 120 and entry["pid"] > 1
 
 
-def test_ps_prints_a_table_for_people(letters: Cluster) -> None:
+def test_ps_prints_a_table(letters: Cluster) -> None:
     """Nothing is truncated when the output is a pipe."""
-    said = letters.palm("ps").stdout.decode()
-    assert "in flight" in said and "letters" in said and "shout" in said and "idle" in said
+    output = letters.palm("ps").stdout.decode()
+    assert "in flight" in output and "letters" in output and "shout" in output and "idle" in output
 
 
 @pytest.mark.parametrize(("width", "lines"), [(80, 4), (PIPE_WIDTH, 2)])
@@ -54,21 +54,21 @@ def test_ps_can_be_read_on_a_terminal_of_any_usual_width(width: int, lines: int)
         "functions": ["up", "down"],
     }
     console = Console(width=width)
-    with console.capture() as shown:
+    with console.capture() as capture:
         console.print(table([entry], width))
-    said = shown.get()
+    output = capture.get()
     words = {"letters", "4c5d4279575865828b7a-j", "vm-17", "16404", "1h23m", "1,022", "112", "unreachable", "keeper"}
-    assert said.count("\n") == lines
-    assert words | {"up,", "down", "server", "instance", "functions"} <= {*said.split()}
+    assert output.count("\n") == lines
+    assert words | {"up,", "down", "server", "instance", "functions"} <= {*output.split()}
 
 
 def test_ps_reports_an_empty_cluster() -> None:
     """It prints an empty list or a hint, and succeeds."""
-    with cluster() as made:
-        assert json.loads(made.palm("ps", "--json").stdout) == []
-        done = made.palm("ps")
-        assert (done.returncode, done.stdout) == (0, b"")
-        assert b"no server is registered in namespace 'palm'" in done.stderr
+    with cluster() as real_cluster:
+        assert json.loads(real_cluster.palm("ps", "--json").stdout) == []
+        completed = real_cluster.palm("ps")
+        assert (completed.returncode, completed.stdout) == (0, b"")
+        assert b"no server is registered in namespace 'palm'" in completed.stderr
 
 
 def test_ps_leaves_out_other_namespaces(letters: Cluster) -> None:
@@ -76,16 +76,16 @@ def test_ps_leaves_out_other_namespaces(letters: Cluster) -> None:
     assert json.loads(letters.palm("ps", "--json", "--namespace", "elsewhere").stdout) == []
 
 
-def test_ps_shows_a_working_and_a_silent_instance_as_they_are() -> None:
+def test_ps_shows_a_busy_and_an_unresponsive_instance() -> None:
     """One instance is busy in a function. The other is stopped, and no figures are shown for it."""
-    with cluster() as made:
-        busy, stopped = made.serve("--name", "busy"), made.serve("--name", "stopped")
-        made.start("call", "busy.nap", "60")
+    with cluster() as real_cluster:
+        busy, stopped = real_cluster.serve("--name", "busy"), real_cluster.serve("--name", "stopped")
+        real_cluster.start("call", "busy.nap", "60")
         os.kill(stopped.pid, signal.SIGSTOP)
         try:
-            wait_until(lambda: _state(made, "busy") == "busy", 20, lambda: "it never was busy")
-            entries = {entry["server"]: entry for entry in json.loads(made.palm("ps", "--json").stdout)}
-            table = made.palm("ps").stdout.decode()
+            wait_until(lambda: _state(real_cluster, "busy") == "busy", 20, lambda: "it never was busy")
+            entries = {entry["server"]: entry for entry in json.loads(real_cluster.palm("ps", "--json").stdout)}
+            table = real_cluster.palm("ps").stdout.decode()
         finally:
             os.kill(stopped.pid, signal.SIGCONT)
         assert entries["busy"]["in_flight"] == 1 and "in nap for" in entries["busy"]["detail"]
@@ -99,10 +99,10 @@ def test_ps_shows_a_working_and_a_silent_instance_as_they_are() -> None:
 
 def test_ps_shows_a_stopped_instance_as_unreachable() -> None:
     """It still holds its lease, but does not answer."""
-    with cluster() as made:
-        stopped = made.serve()
+    with cluster() as real_cluster:
+        stopped = real_cluster.serve()
         os.kill(stopped.pid, signal.SIGSTOP)
-        [entry] = json.loads(made.palm("ps", "--json").stdout)
+        [entry] = json.loads(real_cluster.palm("ps", "--json").stdout)
         assert (entry["state"], entry["in_flight"], entry["rate_per_s"]) == ("unreachable", None, None)
         assert "cannot be reached at" in entry["detail"] and entry["silent_s"] >= 1.5
 
@@ -124,30 +124,30 @@ def test_ps_distinguishes_stuck_from_unreachable(tmp_path: Path, capsys: pytest.
     """A stuck process answers ZeroMQ's own heartbeats, but nothing that needs Python."""
     script = tmp_path / "stuck.py"
     script.write_text(STUCK)
-    with cluster() as made:
-        server = made.serve(script=str(script))
-        made.start("call", "stuck.search", "x")
+    with cluster() as real_cluster:
+        server = real_cluster.serve(script=str(script))
+        real_cluster.start("call", "stuck.search", "x")
         server.wait_for("searching")
         # Survey in this process: the lease lasts only a few seconds, which a new process may need just to start.
-        assert main(["ps", "--json", "--etcd", made.endpoint]) == 0
+        assert main(["ps", "--json", "--etcd", real_cluster.endpoint]) == 0
         [entry] = json.loads(capsys.readouterr().out)
         assert entry["state"] == "stuck" and "holds the GIL" in entry["detail"]
 
 
 def test_ps_shows_the_leader() -> None:
     """The output gives the role and term of each instance of a parallel server."""
-    with cluster() as made:
+    with cluster() as real_cluster:
         for _ in range(2):
-            made.serve(script=PRIMES)
+            real_cluster.serve(script=PRIMES)
         roles: list[dict[str, Any]] = []
 
         def settled() -> bool:
-            roles[:] = json.loads(made.palm("ps", "--json").stdout)
+            roles[:] = json.loads(real_cluster.palm("ps", "--json").stdout)
             return sorted(entry["role"] for entry in roles) == ["leader", "worker"]
 
         wait_until(settled, 20, lambda: f"roles are {roles}")
         assert [entry["term"] > 0 for entry in sorted(roles, key=lambda entry: str(entry["role"]))] == [True, False]
-        assert "leader (term " in made.palm("ps").stdout.decode()
+        assert "leader (term " in real_cluster.palm("ps").stdout.decode()
 
 
 def test_ps_explains_why_a_server_has_no_leader() -> None:
@@ -169,20 +169,20 @@ def test_ps_explains_why_a_server_has_no_leader() -> None:
     new = [entry("new", 0, "idle"), entry("new", 0, "draining")]
     equal = [entry("equal", 7, "stuck", "RegisteredServer"), entry("equal", 0, "idle", "RegisteredServer")]
     far = [entry("far", 7, "unreachable"), entry("far", 0, "stuck")]
-    said = leader_notes([*well, *lost, *leaving, *new, *equal, *far])
+    output = leader_notes([*well, *lost, *leaving, *new, *equal, *far])
     leaderless_ones = ("lost", "leaving", "new", "the store of equal")
-    assert [line.partition(":")[0] for line in said] == [f"{name} has no leader" for name in leaderless_ones]
-    assert "i7 on h led it, and has been silent for 2 s or longer" in said[0]
-    assert "all instances are draining" in said[1]
-    assert "none has been elected yet" in said[2]
+    assert [line.partition(":")[0] for line in output] == [f"{name} has no leader" for name in leaderless_ones]
+    assert "i7 on h led it, and has been silent for 2 s or longer" in output[0]
+    assert "all instances are draining" in output[1]
+    assert "none has been elected yet" in output[2]
 
 
 def test_ps_without_a_registry_is_one_line() -> None:
     """The error names the endpoint and how to fix it, and the exit code is 1."""
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
-    done = palm("ps", "--etcd", endpoint)
-    assert (done.returncode, done.stdout, done.stderr.count(b"\n")) == (1, b"", 1)
-    assert endpoint.encode() in done.stderr
+    completed = palm("ps", "--etcd", endpoint)
+    assert (completed.returncode, completed.stdout, completed.stderr.count(b"\n")) == (1, b"", 1)
+    assert endpoint.encode() in completed.stderr
 
 
 def test_ages_use_the_largest_unit_that_fits() -> None:
@@ -190,13 +190,16 @@ def test_ages_use_the_largest_unit_that_fits() -> None:
     assert [age(seconds) for seconds in (0.4, 59, 200, 18_130, 187_300)] == ["0s", "59s", "3m20s", "5h02m", "2d04h"]
 
 
-def _state(made: Cluster, server: str) -> str:
-    entries = json.loads(made.palm("ps", "--json").stdout)
+def _state(real_cluster: Cluster, server: str) -> str:
+    entries = json.loads(real_cluster.palm("ps", "--json").stdout)
     return next((str(entry["state"]) for entry in entries if entry["server"] == server), "")
 
 
 def test_a_missing_certificate_is_a_one_line_error() -> None:
     """The error comes before the client's thread has started anything."""
-    done = palm("ps", "--etcd", "127.0.0.1:1", "--ca", "no-such.pem")
-    said = done.stderr.decode()
-    assert (done.returncode, said) == (1, "palm ps: ca file 'no-such.pem' cannot be read: No such file or directory\n")
+    completed = palm("ps", "--etcd", "127.0.0.1:1", "--ca", "no-such.pem")
+    output = completed.stderr.decode()
+    assert (completed.returncode, output) == (
+        1,
+        "palm ps: ca file 'no-such.pem' cannot be read: No such file or directory\n",
+    )

@@ -17,11 +17,11 @@ def test_servers_and_clients_append_to_one_recording(tmp_path: Path) -> None:
     """
     recording = tmp_path / "run.jsonl"
     lines = b"".join(b"line %d\n" % number for number in range(COUNT))
-    with cluster() as made:
-        first = made.serve("--record", str(recording))
-        second = made.serve("--record", str(recording))
-        done = made.palm("job", "letters.step", "--record", str(recording), stdin=lines)
-        assert done.returncode == 0 and done.stdout.count(b"\n") == COUNT, done.stderr
+    with cluster() as real_cluster:
+        first = real_cluster.serve("--record", str(recording))
+        second = real_cluster.serve("--record", str(recording))
+        completed = real_cluster.palm("job", "letters.step", "--record", str(recording), stdin=lines)
+        assert completed.returncode == 0 and completed.stdout.count(b"\n") == COUNT, completed.stderr
         for running in (first, second):
             running.interrupt()
             assert running.wait() == 0

@@ -19,7 +19,7 @@ CLASS = "import palm\nclass S(palm.RegisteredServer): "
 
 
 @pytest.mark.parametrize(
-    ("text", "words"),
+    ("text", "fragments"),
     [
         ("import no_such_module\n", ["ModuleNotFoundError", "no_such_module", "line 1"]),
         ("def broken(:\n", ["SyntaxError", "line 1"]),
@@ -43,33 +43,33 @@ CLASS = "import palm\nclass S(palm.RegisteredServer): "
         (f"{CLASS}f = print\npalm.run_server(S, 'my server')\n", ["server 'my server' is not a name"]),
     ],
 )
-def test_invalid_server_file_is_one_line(tmp_path: Path, text: str, words: list[str]) -> None:
+def test_invalid_server_file_is_one_line(tmp_path: Path, text: str, fragments: list[str]) -> None:
     """If the file fails to import or defines no server, the error gives the file, line and cause without a
     traceback.
     """
     path = tmp_path / "server.py"
     path.write_text(text)
-    done = palm("run", str(path), "--etcd", "127.0.0.1:1")
-    said = done.stderr.decode()
-    assert done.returncode in (1, 2) and said.count("\n") == 1, said
-    assert all(word in said for word in words), said
+    completed = palm("run", str(path), "--etcd", "127.0.0.1:1")
+    output = completed.stderr.decode()
+    assert completed.returncode in (1, 2) and output.count("\n") == 1, output
+    assert all(fragment in output for fragment in fragments), output
 
 
 @pytest.mark.parametrize("name", ["no_such_server", "no_such.server", "server.txt"])
 def test_unknown_file_or_module_is_reported(name: str) -> None:
     """The error must not point to a line in the standard library."""
-    done = palm("run", name, "--etcd", "127.0.0.1:1")
-    said = done.stderr.decode()
-    assert (done.returncode, said.count("\n")) == (2, 1)
-    assert f"there is no module '{name}' (a file is named with its .py" in said
+    completed = palm("run", name, "--etcd", "127.0.0.1:1")
+    output = completed.stderr.decode()
+    assert (completed.returncode, output.count("\n")) == (2, 1)
+    assert f"there is no module '{name}' (a file is named with its .py" in output
 
 
 def test_script_and_palm_run_start_the_same_server() -> None:
     """`python server.py run` and `palm run server.py` are two instances of one server, with the same functions."""
-    with cluster() as made:
-        made.serve()
-        made.start("run", script=LETTERS).wait_for("serves at")
-        with Client(made.endpoint) as client:
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        real_cluster.start("run", script=LETTERS).wait_for("serves at")
+        with Client(real_cluster.endpoint) as client:
             first, second = client.instances()
         assert first.functions == second.functions and first.server == second.server == "letters"
         assert first.peer != second.peer
@@ -117,38 +117,40 @@ def test_palm_run_gives_a_file_the_same_environment_as_python(tmp_path: Path, mo
     (tmp_path / "my shop").mkdir()
     (tmp_path / "my shop" / "queue.py").write_text(ITSELF)
     monkeypatch.chdir(tmp_path)
-    with cluster() as made:
-        script = made.start("run", script="my shop/queue.py")
-        made.start("run", "my shop/queue.py", "--name", "run", "--workers", "2").wait_for("serves at", times=2)
+    with cluster() as real_cluster:
+        script = real_cluster.start("run", script="my shop/queue.py")
+        real_cluster.start("run", "my shop/queue.py", "--name", "run", "--workers", "2").wait_for("serves at", times=2)
         script.wait_for("serves at")
         folder = str(tmp_path / "my shop")
-        with Client(made.endpoint) as client:
+        with Client(real_cluster.endpoint) as client:
             for function in ("here", "apart", "spawned"):
-                said = [client.call(f"{server}.{function}", b'{"inner": {"number": 1}}') for server in ("shop", "run")]
-                assert [json.loads(one) for one in said] == [
+                output = [
+                    client.call(f"{server}.{function}", b'{"inner": {"number": 1}}') for server in ("shop", "run")
+                ]
+                assert [json.loads(one) for one in output] == [
                     [7, folder, f"{folder}/queue.py", folder, "queue.py", "run"]
                 ] * 2
 
 
 def test_ctrl_c_drains() -> None:
     """The instance finishes and delivers accepted messages, deregisters, and exits with 0."""
-    with cluster() as made:
-        server = made.serve()
-        call = made.start("call", "letters.nap", "2")
-        _wait_in_flight(made, 1)
+    with cluster() as real_cluster:
+        server = real_cluster.serve()
+        call = real_cluster.start("call", "letters.nap", "2")
+        _wait_in_flight(real_cluster, 1)
         server.interrupt()
         assert server.wait() == 0
         assert "drains: 1 in flight" in server.said and server.said.rstrip().endswith("is drained")
         assert call.wait() == 0 and call.said == "2"
-        with Client(made.endpoint) as client:
+        with Client(real_cluster.endpoint) as client:
             assert client.instances() == []
 
 
 def test_same_name_with_different_functions_logs_a_warning() -> None:
     """Two projects on one machine share a registry, and would silently get each other's messages."""
-    with cluster() as made:
-        first, like = made.serve("--functions", "shout"), made.serve("--functions", "shout")
-        made.serve("--functions", "echo").wait_for("has other functions (shout), and both get messages")
+    with cluster() as real_cluster:
+        first, like = real_cluster.serve("--functions", "shout"), real_cluster.serve("--functions", "shout")
+        real_cluster.serve("--functions", "echo").wait_for("has other functions (shout), and both get messages")
         assert "other functions" not in first.said + like.said
 
 
@@ -163,10 +165,10 @@ def test_ctrl_c_during_startup_prints_no_traceback(monkeypatch: pytest.MonkeyPat
 
 
 def test_second_ctrl_c_stops_immediately() -> None:
-    with cluster() as made:
-        server = made.serve()
-        made.start("call", "letters.nap", "60")
-        _wait_in_flight(made, 1)
+    with cluster() as real_cluster:
+        server = real_cluster.serve()
+        real_cluster.start("call", "letters.nap", "60")
+        _wait_in_flight(real_cluster, 1)
         server.interrupt()
         server.wait_for("drains: 1 in flight")
         server.interrupt()
@@ -175,10 +177,10 @@ def test_second_ctrl_c_stops_immediately() -> None:
 
 def test_drain_gives_up_after_its_timeout() -> None:
     """After `--drain` seconds, the process reports the timeout and exits with 3."""
-    with cluster() as made:
-        server = made.serve("--drain", "1")
-        made.start("call", "letters.nap", "60")
-        _wait_in_flight(made, 1)
+    with cluster() as real_cluster:
+        server = real_cluster.serve("--drain", "1")
+        real_cluster.start("call", "letters.nap", "60")
+        _wait_in_flight(real_cluster, 1)
         server.interrupt()
         assert server.wait() == 3
         assert "gave up draining after 1 s" in server.said
@@ -201,10 +203,10 @@ def test_thread_that_outlasts_the_drain_does_not_block_exit(tmp_path: Path) -> N
     """Python would normally wait for that thread."""
     script = tmp_path / "letters.py"
     script.write_text(NEVER_ENDS)
-    with cluster() as made:
-        server = made.serve("--drain", "0.5", script=str(script))
-        made.start("call", "letters.nap", "600")
-        _wait_in_flight(made, 1)
+    with cluster() as real_cluster:
+        server = real_cluster.serve("--drain", "0.5", script=str(script))
+        real_cluster.start("call", "letters.nap", "600")
+        _wait_in_flight(real_cluster, 1)
         server.interrupt()
         assert server.wait() == 3 and "still running after 0.5 s: asyncio_0" in server.said
 
@@ -238,8 +240,8 @@ class Letters(RegisteredServer):
 def test_user_threads_can_finish_before_exit(tmp_path: Path) -> None:
     script = tmp_path / "letters.py"
     script.write_text(HAS_A_THREAD)
-    with cluster() as made:
-        server = made.serve(script=str(script))
+    with cluster() as real_cluster:
+        server = real_cluster.serve(script=str(script))
         server.interrupt()
         assert server.wait() == 0
         assert "before exiting: of-mine" in server.said
@@ -248,8 +250,8 @@ def test_user_threads_can_finish_before_exit(tmp_path: Path) -> None:
 
 def test_dead_worker_is_restarted() -> None:
     """The supervisor reports the cause and the delay before the restart. Ctrl-C drains all workers."""
-    with cluster() as made:
-        supervisor = made.start("run", LETTERS, "--workers", "2")
+    with cluster() as real_cluster:
+        supervisor = real_cluster.start("run", LETTERS, "--workers", "2")
         supervisor.wait_for("serves at", times=2)
         victim, other = psutil.Process(supervisor.pid).children()
         victim.kill()
@@ -259,8 +261,8 @@ def test_dead_worker_is_restarted() -> None:
         workers = psutil.Process(supervisor.pid).children()
         assert other in workers and len(workers) == 2
         threads = {worker.environ()["OMP_NUM_THREADS"] for worker in workers}
-        assert threads == {str(max(1, cores() // 2))}, "they share the cores"
-        with Client(made.endpoint) as client:
+        assert threads == {str(max(1, cores() // 2))}, "the workers must share the cores"
+        with Client(real_cluster.endpoint) as client:
             assert client.call("letters.shout", b"x") == b"X"
         supervisor.interrupt()
         assert supervisor.wait() == 0
@@ -284,10 +286,10 @@ def test_one_command_runs_several_servers(tmp_path: Path) -> None:
     """Each server has its own processes. A dead one is restarted, and Ctrl-C drains them all."""
     path = tmp_path / "two servers.py"
     path.write_text(TWO)
-    with cluster() as made:
-        all_of_them = made.start("run", f"{path}:First", f"{path}:Second", "--workers", "2")
+    with cluster() as real_cluster:
+        all_of_them = real_cluster.start("run", f"{path}:First", f"{path}:Second", "--workers", "2")
         all_of_them.wait_for("serves at", times=4)
-        with Client(made.endpoint) as client:
+        with Client(real_cluster.endpoint) as client:
             assert client.call(["first.up", "second.twice"], b"a") == b"AA"
             first, _ = psutil.Process(all_of_them.pid).children()
             first.kill()
@@ -296,7 +298,7 @@ def test_one_command_runs_several_servers(tmp_path: Path) -> None:
             assert client.call(["first.up", "second.twice"], b"b") == b"BB"
         all_of_them.interrupt()
         assert all_of_them.wait() == 0
-        wrong = made.palm("run", f"{path}:First", f"{path}:Second", "--name", "one")
+        wrong = real_cluster.palm("run", f"{path}:First", f"{path}:Second", "--name", "one")
         assert (wrong.returncode, wrong.stderr.count(b"\n")) == (2, 1) and b"--name is for one server" in wrong.stderr
 
 
@@ -304,12 +306,12 @@ def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
     """A restart would not help. A constructor that raises is retried, because its dependencies may become available."""
     path = tmp_path / "server.py"
     path.write_text(f"{CLASS}pass\n")
-    with cluster() as made:
-        supervisor = made.start("run", str(path), "--workers", "2")
+    with cluster() as real_cluster:
+        supervisor = real_cluster.start("run", str(path), "--workers", "2")
         assert supervisor.wait() == 2
         assert "offers no function" in supervisor.said and "a new one starts" not in supervisor.said
         path.write_text(f"{CLASS}\n def __init__(self): {{}}['a']\n f = print\n")
-        made.start("run", str(path), "--workers", "2").wait_for("a new one starts")
+        real_cluster.start("run", str(path), "--workers", "2").wait_for("a new one starts")
 
 
 def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
@@ -322,18 +324,18 @@ def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
         "    def f(self, message): return message\n"
         "run_server(S, 's', ['f'])\n"
     )
-    with cluster() as made:
-        supervisor = made.start("run", str(path), "--workers", "2")
-        said = supervisor.wait_for("starts in 1 s")
-        assert "exited with code 9" in said and "starts in 0.5 s" in said
+    with cluster() as real_cluster:
+        supervisor = real_cluster.start("run", str(path), "--workers", "2")
+        output = supervisor.wait_for("starts in 1 s")
+        assert "exited with code 9" in output and "starts in 0.5 s" in output
         supervisor.interrupt()
         supervisor.wait()
 
 
 def test_workers_exit_when_the_supervisor_is_killed() -> None:
     """SIGKILL runs none of our code, so the kernel signals the workers, which drain."""
-    with cluster() as made:
-        supervisor = made.start("run", LETTERS, "--workers", "2")
+    with cluster() as real_cluster:
+        supervisor = real_cluster.start("run", LETTERS, "--workers", "2")
         supervisor.wait_for("serves at", times=2)
         workers = psutil.Process(supervisor.pid).children()
         os.kill(supervisor.pid, signal.SIGKILL)
@@ -342,20 +344,20 @@ def test_workers_exit_when_the_supervisor_is_killed() -> None:
 
 
 def test_invalid_option_exits_with_2() -> None:
-    done = palm("run", LETTERS, "--workers", "0")
-    assert done.returncode == 2 and b"not a number from 1 to 1024" in done.stderr
+    completed = palm("run", LETTERS, "--workers", "0")
+    assert completed.returncode == 2 and b"not a number from 1 to 1024" in completed.stderr
 
 
 def test_missing_registry_is_reported() -> None:
     """The server does not start, and the error names the endpoint."""
-    done = palm("run", LETTERS, "--etcd", "127.0.0.1:1")
-    assert done.returncode == 1 and done.stderr.count(b"\n") == 1
-    assert b"127.0.0.1:1" in done.stderr
+    completed = palm("run", LETTERS, "--etcd", "127.0.0.1:1")
+    assert completed.returncode == 1 and completed.stderr.count(b"\n") == 1
+    assert b"127.0.0.1:1" in completed.stderr
 
 
-def _wait_in_flight(made: Cluster, count: int) -> None:
+def _wait_in_flight(real_cluster: Cluster, count: int) -> None:
     """Wait until the instances report `count` messages in flight."""
-    with Client(made.endpoint) as client:
+    with Client(real_cluster.endpoint) as client:
         wait_until(
             lambda: sum(standing.pong.in_flight for standing in client.survey() if standing.pong) == count,
             20,

@@ -36,9 +36,9 @@ def test_bad_file_is_one_line_and_other_files_are_still_checked(
     bad = tmp_path / "bad.yaml"
     bad.write_text("palm: scenario/2\n")
     assert main(["scenario", "check", str(bad), str(FILES[0])]) == 3
-    shown = capsys.readouterr()
-    assert "bad.yaml:1: palm: expected scenario/1" in shown.err and "no other version" in shown.err
-    assert shown.err.count("\n") == 1 and FILES[0].name in shown.out
+    output = capsys.readouterr()
+    assert "bad.yaml:1: palm: expected scenario/1" in output.err and "no other version" in output.err
+    assert output.err.count("\n") == 1 and FILES[0].name in output.out
 
 
 @pytest.mark.parametrize("file", FILES, ids=[path.stem for path in FILES])

@@ -55,7 +55,7 @@ def small(tmp_path: Path) -> Path:
     return path
 
 
-def found_beside(path: Path) -> list[Path]:
+def found_files(path: Path) -> list[Path]:
     return sorted((path.parent / "found").iterdir()) if (path.parent / "found").exists() else []
 
 
@@ -64,12 +64,12 @@ def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureF
     fails the same way with exit code 3.
     """
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
-    shown = capsys.readouterr()
-    assert "check falls raised ZeroDivisionError: division by zero (" in shown.out + shown.err
-    assert "shrunk  3 faults to 1, 120 messages to 1, 2 processes to 1" in shown.out
-    assert "FAILED  the simulator (ZeroDivisionError at checks.py:4)" in shown.out
-    assert "nearest passing run: without kill; " in shown.out and "Traceback" not in shown.out + shown.err
-    [found] = found_beside(small)
+    output = capsys.readouterr()
+    assert "check falls raised ZeroDivisionError: division by zero (" in output.out + output.err
+    assert "shrunk  3 faults to 1, 120 messages to 1, 2 processes to 1" in output.out
+    assert "FAILED  the simulator (ZeroDivisionError at checks.py:4)" in output.out
+    assert "nearest passing run: without kill; " in output.out and "Traceback" not in output.out + output.err
+    [found] = found_files(small)
     assert found.name.startswith("harness-") and "do: crash" in found.read_text()
     assert main(["simulate", str(found)]) == 3
     assert "ZeroDivisionError" in capsys.readouterr().err
@@ -78,7 +78,7 @@ def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureF
 def test_single_failing_run_is_not_shrunk_by_default(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The command prints one line and writes nothing."""
     assert main(["simulate", str(small), "--seed", "5"]) == 3
-    assert capsys.readouterr().err.count("\n") == 1 and not found_beside(small)
+    assert capsys.readouterr().err.count("\n") == 1 and not found_files(small)
 
 
 def test_run_that_cannot_start_is_not_shrunk(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -86,15 +86,15 @@ def test_run_that_cannot_start_is_not_shrunk(small: Path, capsys: pytest.Capture
     server = small.parent / "clean.py"
     server.write_text(server.read_text() + "\n1 / 0\n")
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
-    shown = capsys.readouterr()
-    assert "does not load: ZeroDivisionError" in shown.out and "not shrunk: there is no run" in shown.err
+    output = capsys.readouterr()
+    assert "does not load: ZeroDivisionError" in output.out and "not shrunk: there is no run" in output.err
 
 
 def test_shrunk_chaos_run_keeps_only_the_smallest_file(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5", "--shrink", *PATIENTLY]) == 1
     assert "holds it as a plain scenario" not in capsys.readouterr().out
-    [found] = found_beside(small)
+    [found] = found_files(small)
     assert found.name.startswith("never-crashed-") and "chaos:" not in found.read_text()
 
 
@@ -103,11 +103,11 @@ def test_unshrunk_chaos_run_is_saved_as_a_plain_scenario(small: Path, capsys: py
     small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5"]) == 1
     assert "holds it as a plain scenario" in capsys.readouterr().out
-    [found] = found_beside(small)
+    [found] = found_files(small)
     assert found.name == "small-5.yaml" and main(["simulate", str(found), "--seed", "5"]) == 1
 
 
 def test_shrunk_harness_error_is_reported_as_json(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["simulate", str(small), "--seed", "5", "--shrink", "--json", *PATIENTLY]) == 3
-    told = json.loads(capsys.readouterr().out)
-    assert told["check"] == "harness" and told["faults"] == 1 and Path(told["shrunk"]).exists()
+    report = json.loads(capsys.readouterr().out)
+    assert report["check"] == "harness" and report["faults"] == 1 and Path(report["shrunk"]).exists()

@@ -46,15 +46,15 @@ def small(tmp_path: Path) -> Path:
 def test_json_prints_one_object_per_seed(small: Path, capsys: pytest.CaptureFixture[str], tmp_path: Path) -> None:
     """Each line has the documented keys, and `--trace` writes the frames of every seed."""
     assert main(["simulate", str(small), "--seeds", "1..3", "--json", "--trace", str(tmp_path / "trace")]) == 0
-    shown = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
-    assert [one["seed"] for one in shown] == [1, 2, 3]
-    assert len({one["trace_hash"] for one in shown}) == 3
-    for one in shown:
-        assert list(one) == [
+    reports = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
+    assert [report["seed"] for report in reports] == [1, 2, 3]
+    assert len({report["trace_hash"] for report in reports}) == 3
+    for report in reports:
+        assert list(report) == [
             "scenario", "seed", "verdict", "checks", "trace_hash", "events", "simulated_s", "wall_s", "ledger", "waits"
         ]  # fmt: skip
-        assert one["verdict"] == "holds" and one["ledger"]["delivered"] == 200
-        assert all(list(check) == ["check", "verdict", "why"] for check in one["checks"])
+        assert report["verdict"] == "holds" and report["ledger"]["delivered"] == 200
+        assert all(list(check) == ["check", "verdict", "why"] for check in report["checks"])
     frames = [json.loads(line) for line in (tmp_path / "trace").read_text().splitlines()]
     assert all(frame["hash"] and frame["scenario"] == str(small) for frame in frames)
     assert [seed for seed, _ in groupby(frame["seed"] for frame in frames)] == [1, 2, 3]
@@ -94,9 +94,9 @@ def test_mistake_in_the_file_is_one_line_and_exits_with_3(small: Path, capsys: p
     """The line gives the file, line number, key and a suggestion."""
     small.write_text(SMALL.replace("count: 200", "cuont: 200"))
     assert main(["simulate", str(small)]) == 3
-    said = capsys.readouterr().err
-    assert said.startswith(f"palm simulate: {small}:11: ") and "did you mean 'count'?" in said
-    assert said.count("\n") == 1
+    output = capsys.readouterr().err
+    assert output.startswith(f"palm simulate: {small}:11: ") and "did you mean 'count'?" in output
+    assert output.count("\n") == 1
 
 
 def test_missing_file_is_one_line(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -117,8 +117,8 @@ def test_sweep_stops_at_the_first_broken_run(small: Path, capsys: pytest.Capture
     """That run is shown in full with its replay command. `--keep-going` runs the remaining seeds."""
     small.write_text(SMALL.replace("p99: 5s", "p99: 1ns"))
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1"]) == 1
-    shown = capsys.readouterr().out
-    assert shown.startswith(f"palm simulate {small} --seed 1\nBROKEN") and "1 broken, 2 not run" in shown
+    output = capsys.readouterr().out
+    assert output.startswith(f"palm simulate {small} --seed 1\nBROKEN") and "1 broken, 2 not run" in output
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--keep-going"]) == 1
     assert "3 broken" in capsys.readouterr().out
 
@@ -127,11 +127,11 @@ def test_sweep_stops_at_the_first_broken_run(small: Path, capsys: pytest.Capture
 def test_sweep_progress_fits_the_terminal(width: int) -> None:
     """The description is truncated, and the counter is not."""
     bar = progress_bar()
-    words = "339 hold, 1 broken, 1 inconclusive  scenarios/registry/outage-of-many.yaml"
-    bar.update(bar.add_task("", total=1000), advance=341, description=words)
-    shown = Console(width=width, file=StringIO())
-    shown.print(bar.get_renderable())
-    [line] = shown.file.getvalue().splitlines()  # type: ignore[attr-defined]  # it is the StringIO above
+    description = "339 hold, 1 broken, 1 inconclusive  scenarios/registry/outage-of-many.yaml"
+    bar.update(bar.add_task("", total=1000), advance=341, description=description)
+    console = Console(width=width, file=StringIO())
+    console.print(bar.get_renderable())
+    [line] = console.file.getvalue().splitlines()  # type: ignore[attr-defined]  # it is the StringIO above
     assert "341/1000" in line and "339 hold" in line
 
 
@@ -167,10 +167,10 @@ def test_base_option_derives_reproducible_seeds(small: Path, capsys: pytest.Capt
 def test_compare_runs_a_scenario_in_both_worlds(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The output shows both verdicts for each check, and the difference in each figure."""
     assert main(["simulate", str(small), "--compare", "--scale", "0.5"]) == 0
-    said = capsys.readouterr().out
-    assert "small, seed 1: simulated holds, real holds" in said
-    assert "same  exactly-once" in said and "simulated: main: 100 sent, each delivered once" in said
-    assert "main: in flight p99" in said and "simulator is off by" in said
+    output = capsys.readouterr().out
+    assert "small, seed 1: simulated holds, real holds" in output
+    assert "same  exactly-once" in output and "simulated: main: 100 sent, each delivered once" in output
+    assert "main: in flight p99" in output and "simulator is off by" in output
 
 
 def test_simulator_only_options_are_rejected_for_real_runs(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -212,11 +212,11 @@ def test_broken_sweep_ends_with_the_smallest_failing_scenario(small: Path, capsy
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--no-shrink"]) == 1
     assert "shrunk" not in capsys.readouterr().out
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1"]) == 1
-    shown = capsys.readouterr().out
-    assert "shrunk  2 faults to 1, 200 messages to 1, 1 processes to 1" in shown
-    assert "BROKEN  never crashed: seen once" in shown and "nearest passing run: without kill; " in shown
+    output = capsys.readouterr().out
+    assert "shrunk  2 faults to 1, 200 messages to 1, 1 processes to 1" in output
+    assert "BROKEN  never crashed: seen once" in output and "nearest passing run: without kill; " in output
     [found] = (small.parent / "found").iterdir()
-    assert found.name.startswith("never-crashed-") and f"replay  palm simulate {found}" in shown
+    assert found.name.startswith("never-crashed-") and f"replay  palm simulate {found}" in output
     assert main(["simulate", str(found)]) == 1
     assert "never crashed" in capsys.readouterr().out
 

@@ -16,16 +16,16 @@ from tests.support.cluster import Cluster, cluster
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve("--name", "kv", script=f"{keeping.__file__}:Plain")
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve("--name", "kv", script=f"{keeping.__file__}:Plain")
+        yield real_cluster
 
 
 def test_store_operations(served: Cluster) -> None:
     """Only values go to stdout. A missing key gives one line on stderr and exit code 1."""
 
-    def store(*words: str, stdin: bytes = b"") -> tuple[int, bytes]:
-        ran = served.palm("store", "kv", *words, stdin=stdin)
+    def store(*argv: str, stdin: bytes = b"") -> tuple[int, bytes]:
+        ran = served.palm("store", "kv", *argv, stdin=stdin)
         return ran.returncode, ran.stdout
 
     assert store("set", "one", "a") == (0, b"a\n")
@@ -47,8 +47,8 @@ def test_store_operations(served: Cluster) -> None:
 def test_atomic_operations_and_expiry(served: Cluster, capsys: pytest.CaptureFixture[str]) -> None:
     """A conditional write that changes nothing gives exit code 1."""
 
-    def store(*words: str) -> tuple[int, str]:
-        return main(["store", "kv", *words, "--etcd", served.endpoint]), capsys.readouterr().out
+    def store(*argv: str) -> tuple[int, str]:
+        return main(["store", "kv", *argv, "--etcd", served.endpoint]), capsys.readouterr().out
 
     assert [store("increment", "n"), store("increment", "n", "-5", "--json")] == [(0, "1\n"), (0, '{"value": -4}\n')]
     assert [store("put-if-absent", "lock", "ann"), store("put-if-absent", "lock", "bob")] == [(0, ""), (1, "")]

@@ -20,10 +20,10 @@ LOUD = 300  # lines of 1,000 characters for `logs`, which overflow a pipe
 
 
 @contextmanager
-def heard_by_nobody(how: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
-    """Run `palm WORDS` with its output closed, or sent to a pipe that is full or has no reader."""
+def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess.Popen[bytes]]:
+    """Run `palm ARGV` with its output closed, or sent to a pipe that is full or has no reader."""
     reads, writes = os.pipe()
-    if how == "full":
+    if stream_state == "full":
         os.set_blocking(writes, False)
         for size in (4096, 1):
             while True:
@@ -32,11 +32,11 @@ def heard_by_nobody(how: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
                 except BlockingIOError:
                     break
         os.set_blocking(writes, True)
-    elif how == "gone":
+    elif stream_state == "gone":
         os.close(reads)
-    shut = '"$@" >&- 2>&- <&-' if how == "closed" else '"$@"'
+    shut = '"$@" >&- 2>&- <&-' if stream_state == "closed" else '"$@"'
     process = subprocess.Popen(
-        ["sh", "-c", f"exec {shut}", "sh", *command(*words)],
+        ["sh", "-c", f"exec {shut}", "sh", *command(*argv)],
         env=environment(),
         stdout=writes,
         stderr=writes,
@@ -48,27 +48,31 @@ def heard_by_nobody(how: str, *words: str) -> Iterator[subprocess.Popen[bytes]]:
     finally:
         process.kill()
         process.wait()
-        if how != "gone":
+        if stream_state != "gone":
             os.close(reads)
 
 
-@pytest.mark.parametrize("how", ["closed", "gone", "full"])
-def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, how: str) -> None:
+@pytest.mark.parametrize("stream_state", ["closed", "gone", "full"])
+def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
-    server = ["run", ordinary.__file__, "--name", how, "--workers", "2", "--info", "--etcd", letters.endpoint]
-    with heard_by_nobody(how, *server) as process, Client(letters.endpoint, timeout=60) as client:
-        first = int(client.call(f"{how}.pid", b""))
+    server = ["run", ordinary.__file__, "--name", stream_state, "--workers", "2", "--info", "--etcd", letters.endpoint]
+    with run_with_unread_output(stream_state, *server) as process, Client(letters.endpoint, timeout=60) as client:
+        first = int(client.call(f"{stream_state}.pid", b""))
         os.kill(first, signal.SIGKILL)
-        assert list(client.map([b"x"] * LOUD, f"{how}.logs")) == [b"x"] * LOUD
+        assert list(client.map([b"x"] * LOUD, f"{stream_state}.logs")) == [b"x"] * LOUD
         workers = psutil.Process(process.pid).children
-        wait_until(lambda: len(workers()) == 2 and first not in {one.pid for one in workers()}, START_S, lambda: how)
+        wait_until(
+            lambda: len(workers()) == 2 and first not in {worker.pid for worker in workers()},
+            START_S,
+            lambda: stream_state,
+        )
         process.terminate()
         assert process.wait(START_S) == 0
 
 
-@pytest.mark.parametrize("how", ["closed", "gone", "full"])
-def test_registry_with_unread_output_keeps_serving(how: str) -> None:
-    with heard_by_nobody(how, "registry", "--port", "0") as process:
+@pytest.mark.parametrize("stream_state", ["closed", "gone", "full"])
+def test_registry_with_unread_output_keeps_serving(stream_state: str) -> None:
+    with run_with_unread_output(stream_state, "registry", "--port", "0") as process:
         listens = psutil.Process(process.pid).net_connections
         wait_until(lambda: bool(listens("tcp")), START_S, lambda: f"it ended with {process.poll()}")
         process.terminate()

@@ -20,32 +20,32 @@ from tests.support.cluster import Cluster
 def test_top_refreshes_on_a_terminal_and_shows_running_functions(letters: Cluster) -> None:
     """Ctrl-C ends it with exit code 0."""
     busy = letters.start("call", "letters.nap", "60")
-    ours, theirs = pty.openpty()
-    words = command("top", "--etcd", letters.endpoint)
+    master_fd, terminal_fd = pty.openpty()
+    arguments = command("top", "--etcd", letters.endpoint)
     wide = {**environment(), "COLUMNS": "100", "LINES": "30"}
-    top = subprocess.Popen(words, env=wide, stdin=theirs, stdout=theirs, stderr=theirs)
-    os.close(theirs)
-    shown = b""
-    while not re.search(rb"letters\.nap +1 ", shown):
-        shown += os.read(ours, 65536)
+    top = subprocess.Popen(arguments, env=wide, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd)
+    os.close(terminal_fd)
+    screen_bytes = b""
+    while not re.search(rb"letters\.nap +1 ", screen_bytes):
+        screen_bytes += os.read(master_fd, 65536)
     top.send_signal(signal.SIGINT)
     try:
-        while os.read(ours, 65536):
+        while os.read(master_fd, 65536):
             pass
     except OSError:  # the process has closed the terminal
         pass
-    os.close(ours)
+    os.close(master_fd)
     assert top.wait(30) == 0
-    assert b": in nap for " in shown, shown
+    assert b": in nap for " in screen_bytes, screen_bytes
     busy.kill()
 
 
 def test_top_prints_once_to_a_pipe(letters: Cluster) -> None:
     """The output includes the last errors."""
     letters.palm("call", "letters.doze", "x")  # other functions may be queued behind a nap
-    said = letters.palm("top").stdout.decode()
-    assert said.startswith("palm: 1 instance, 1 ") and "letters.shout" in said
-    [heading, error] = said.splitlines()[-2:]
+    text = letters.palm("top").stdout.decode()
+    assert text.startswith("palm: 1 instance, 1 ") and "letters.shout" in text
+    [heading, error] = text.splitlines()[-2:]
     assert heading == "last errors"
     assert re.search(r"s ago, letters\.doze: .*letters\.py, line \d+: ValueError: could not convert", error)
 
@@ -60,5 +60,5 @@ def test_many_problems_and_jobs_leave_room_for_functions() -> None:
     assert lines[0] == "palm: 1000 instances, 1000 unreachable"
     assert len([line for line in lines if "silent for" in line]) == PROBLEMS_SHOWN
     assert f"and {1000 - PROBLEMS_SHOWN} more: palm ps" in lines
-    said = "s.f, of nightly on db7, for 1m30s: 3 of 4 messages ended, none for 7 s; no live instance of s"
-    assert lines.count(said) == JOBS_SHOWN and lines[-1] == f"and {200 - JOBS_SHOWN} more: palm why"
+    text = "s.f, of nightly on db7, for 1m30s: 3 of 4 messages ended, none for 7 s; no live instance of s"
+    assert lines.count(text) == JOBS_SHOWN and lines[-1] == f"and {200 - JOBS_SHOWN} more: palm why"

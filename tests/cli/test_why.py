@@ -42,8 +42,8 @@ def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
         assert found["letters.shout"]["waits"].endswith("results are ready, but the caller is not reading them")
         steady = found["letters.echo"]
         assert steady["waits"] == "it goes on" and steady["ran_s"] >= 5 and 0 < steady["ended"] <= steady["sent"]
-        said = letters.palm("why", missing["job"]).stdout.decode()
-        assert said.endswith(" s: 0 of 1 messages ended\n    no live instance of elsewhere\n") and "shout" not in said
+        text = letters.palm("why", missing["job"]).stdout.decode()
+        assert text.endswith(" s: 0 of 1 messages ended\n    no live instance of elsewhere\n") and "shout" not in text
         assert letters.palm("cancel", found["letters.shout"]["job"]).stdout.endswith(b" to letters.shout\n")
         with pytest.raises(JobCancelled):
             list(unread)

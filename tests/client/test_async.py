@@ -30,16 +30,16 @@ NUMBERS = [b"%d" % number for number in range(1000)]
 
 @pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve()
-        made.serve("--name", "other")
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        real_cluster.serve("--name", "other")
+        yield real_cluster
 
 
 async def trickle(payloads: list[bytes]) -> AsyncIterator[bytes]:
     """An async source that periodically yields to other tasks."""
-    for place, payload in enumerate(payloads):
-        if place % 100 == 0:
+    for index, payload in enumerate(payloads):
+        if index % 100 == 0:
             await asyncio.sleep(0.001)
         yield payload
 
@@ -54,10 +54,10 @@ async def test_a_call_returns_its_result(letters: Cluster) -> None:
 async def test_calls_run_concurrently(letters: Cluster) -> None:
     """A hundred half-second calls would take 50 s in sequence. Each gets its own answer."""
     async with AsyncClient(letters.endpoint) as client:
-        begin = time.monotonic()
-        payloads = [b"0.5" + b"0" * place for place in range(100)]
+        started_at = time.monotonic()
+        payloads = [b"0.5" + b"0" * index for index in range(100)]
         assert await asyncio.gather(*(client.call("letters.doze", payload) for payload in payloads)) == payloads
-        assert time.monotonic() - begin < 50
+        assert time.monotonic() - started_at < 50
 
 
 @in_loop
@@ -269,11 +269,11 @@ async def test_missing_registry_is_reported_within_the_timeout(monkeypatch: pyte
     """The error names the endpoint and the fix. The registry's own timeout is much longer here."""
     monkeypatch.setattr("palm.client.connection.REGISTRY_S", 60.0)
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
-    begin = time.monotonic()
+    started_at = time.monotonic()
     with pytest.raises(RegistryUnavailable, match=f"{endpoint}.*palm run"):
         async with AsyncClient(endpoint, timeout=1):
             pass
-    assert time.monotonic() - begin < 30
+    assert time.monotonic() - started_at < 30
 
 
 @in_loop
@@ -287,10 +287,10 @@ async def test_asyncio_timeout_works_while_the_registry_is_down() -> None:
             lambda: client.store("letters").get("x"),
             client.instances,
         ):
-            with pytest.raises(TimeoutError) as told:
+            with pytest.raises(TimeoutError) as caught:
                 async with asyncio.timeout(0.3):
                     await ask()
-            assert told.type is TimeoutError
+            assert caught.type is TimeoutError
         with pytest.raises(WaitTimeout, match=r"no answer from the registry within 0\.2 s"):
             await client.call("letters.echo", b"x", timeout=0.2)
         await client.aclose()

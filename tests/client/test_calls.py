@@ -1,4 +1,5 @@
-"""A blocking call runs the client's event loop on the caller's thread. These tests check that nothing else suffers."""
+"""A blocking call runs the client's event loop on the caller's thread. These tests check that other work is
+unaffected."""
 
 from __future__ import annotations
 
@@ -21,9 +22,9 @@ CALL_S = 20.0
 
 @pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve()
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        yield real_cluster
 
 
 @pytest.fixture
@@ -35,13 +36,13 @@ def client(letters: Cluster) -> Iterator[Client]:
 
 def test_interrupt_ends_a_call_and_leaves_the_client_usable(client: Client) -> None:
     """After a KeyboardInterrupt, the next call gets its own result in time."""
-    begin = time.monotonic()
+    started_at = time.monotonic()
     for number in range(5):
         with pytest.raises(KeyboardInterrupt):
             threading.Timer(0.05, os.kill, (os.getpid(), signal.SIGINT)).start()
             client.call("letters.doze", b"60")
         assert client.call("letters.echo", b"%d" % number) == b"%d" % number
-    assert time.monotonic() - begin < CALL_S, "an interrupt waited for the end of its call"
+    assert time.monotonic() - started_at < CALL_S, "an interrupt waited for the end of its call"
 
 
 def test_interrupts_at_any_moment_leave_the_client_usable(client: Client) -> None:
@@ -65,7 +66,7 @@ def test_lease_is_renewed_between_calls_and_during_one(client: Client) -> None:
     assert client.call("letters.echo", b"x") == b"x"
 
 
-def test_a_call_that_takes_too_long_does_not_disturb_the_next(client: Client) -> None:
+def test_timed_out_call_does_not_affect_the_next(client: Client) -> None:
     """The late answer is dropped, and is not given to another caller."""
     for _ in range(3):
         with pytest.raises(WaitTimeout):
@@ -82,15 +83,15 @@ def test_caller_that_wakes_late_gets_a_timeout(client: Client, monkeypatch: pyte
 
 def test_job_and_calls_run_concurrently(client: Client) -> None:
     """With a job in one thread and calls in another, each gets all of its own results."""
-    taken: list[bytes] = []
+    received: list[bytes] = []
     numbers = [b"%d" % number for number in range(5_000)]
-    reader = threading.Thread(target=lambda: taken.extend(client.map(numbers, "letters.echo")))
+    reader = threading.Thread(target=lambda: received.extend(client.map(numbers, "letters.echo")))
     reader.start()
     calls = 0
     while reader.is_alive():
         assert client.call("letters.echo", b"call %d" % calls) == b"call %d" % calls
         calls += 1
-    assert sorted(taken) == sorted(numbers) and calls
+    assert sorted(received) == sorted(numbers) and calls
 
 
 def test_instances_can_be_listed_during_calls(client: Client) -> None:

@@ -45,18 +45,18 @@ def test_oldest_letters_are_evicted(tmp_path: Path) -> None:
     """Both the number of letters and their total size are limited."""
     few = DeadLetterStore(str(tmp_path / "few"), "palm", max_letters=3)
     few.save("me", 1, [letter(n) for n in range(10)])
-    assert [one.letter.sequence for one in few.all()] == [7, 8, 9]
+    assert [stored.letter.sequence for stored in few.all()] == [7, 8, 9]
     small = DeadLetterStore(str(tmp_path / "small"), "palm", max_bytes=250)
     for n in range(4):
         small.save("me", 1, [letter(n, bytes(100))])
-    assert [one.letter.sequence for one in small.all()] == [2, 3]
+    assert [stored.letter.sequence for stored in small.all()] == [2, 3]
 
 
 def test_namespaces_do_not_see_each_other(tmp_path: Path) -> None:
     """Several clusters share one file."""
-    one, two = DeadLetterStore(str(tmp_path), "one"), DeadLetterStore(str(tmp_path), "two")
-    one.save("me", 1, [letter(0)])
-    assert two.all() == [] and two.remove([one.all()[0].id]) == 0 and len(one.all()) == 1
+    stored, two = DeadLetterStore(str(tmp_path), "one"), DeadLetterStore(str(tmp_path), "two")
+    stored.save("me", 1, [letter(0)])
+    assert two.all() == [] and two.remove([stored.all()[0].id]) == 0 and len(stored.all()) == 1
 
 
 def test_a_store_that_cannot_be_written_is_a_warning(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -79,7 +79,7 @@ def test_only_readers_wait_for_the_disk(tmp_path: Path) -> None:
         store.save("me", 1, [letter(1)])
         store.save("me", 1, [letter(2)])
         other.rollback()
-    assert [one.letter.sequence for one in store.all()] == [0, 1, 2]
+    assert [stored.letter.sequence for stored in store.all()] == [0, 1, 2]
 
 
 def test_invalid_file_is_reported(tmp_path: Path) -> None:
@@ -96,7 +96,7 @@ def test_an_empty_file_holds_no_letters(tmp_path: Path) -> None:
     store.path.touch()
     assert (store.all(), store.remove([1])) == ([], 0)
     store.save("client", 1, [letter(1)])
-    assert [one.letter for one in store.all()] == [letter(1)]
+    assert [stored.letter for stored in store.all()] == [letter(1)]
 
 
 def test_default_folder_follows_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -116,7 +116,7 @@ def test_listing_skips_payloads_and_purging_shrinks_the_file(tmp_path: Path) -> 
     letters = DeadLetterStore(str(tmp_path), "palm")
     letters.save("client", 1, [letter(number, bytes(1_000_000)) for number in range(8)])
     headings = letters.all_without_payloads()
-    assert [(one.payload_bytes, one.letter.payload) for one in headings] == [(1_000_000, b"")] * 8
-    assert letters.remove([one.id for one in headings[1:]]) == 7
+    assert [(stored.payload_bytes, stored.letter.payload) for stored in headings] == [(1_000_000, b"")] * 8
+    assert letters.remove([stored.id for stored in headings[1:]]) == 7
     assert letters.path.stat().st_size < 2_000_000
     assert letters.all()[0].letter == letter(0, bytes(1_000_000))

@@ -67,9 +67,9 @@ assert ask(7) == (b"7", 100)
 
 @pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve()
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        yield real_cluster
 
 
 @pytest.fixture
@@ -209,24 +209,24 @@ def test_client_recovers_after_its_first_connection_fails(monkeypatch: pytest.Mo
     """A coroutine that gives up waiting does so on time, and leaves the client usable for others."""
 
     async def impatient(client: AsyncClient) -> None:
-        begin = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(TimeoutError):
             async with asyncio.timeout(0.2):
                 await client.call("letters.echo", b"x")
-        assert time.monotonic() - begin < 30, "it waited for as long as the client looks for the registry"
+        assert time.monotonic() - started_at < 30, "the wait lasted as long as the registry's timeout"
 
     async def patient(client: AsyncClient) -> None:
         await impatient(client)
-        made.start_registry()
-        made.serve()
+        real_cluster.start_registry()
+        real_cluster.serve()
         assert await client.call("letters.echo", b"x") == b"x"
         await client.aclose()
 
     monkeypatch.setattr("palm.client.connection.REGISTRY_S", 60.0)
-    with cluster() as made:
-        assert made.registry is not None
-        made.registry.kill()
-        client = Client(made.endpoint, timeout=1)
+    with cluster() as real_cluster:
+        assert real_cluster.registry is not None
+        real_cluster.registry.kill()
+        client = Client(real_cluster.endpoint, timeout=1)
         job = client.job([b"x"], "letters.echo")
         with pytest.raises(RegistryUnavailable):
             client.submit(job)
@@ -234,7 +234,7 @@ def test_client_recovers_after_its_first_connection_fails(monkeypatch: pytest.Mo
             job.wait()
         with pytest.raises(RegistryUnavailable):
             client.call("letters.echo", b"x")
-        asyncio.run(patient(AsyncClient(made.endpoint, timeout=60)))
+        asyncio.run(patient(AsyncClient(real_cluster.endpoint, timeout=60)))
         assert client.call("letters.echo", b"x", timeout=20) == b"x"
         assert list(client.submit(job)) == [b"x"]
         client.close()
@@ -262,10 +262,10 @@ def test_call_timeout_applies_while_the_registry_is_down() -> None:
     client = Client(f"127.0.0.1:{free_ports(1)[0]}")
     with pytest.raises(WaitTimeout, match=r"no answer from the registry within 0\.2 s"):
         client.call("letters.echo", b"x", timeout=0.2)
-    told: list[PalmError | None] = []
-    client._core.when_connected(lambda engine, error: told.append(error))
+    errors: list[PalmError | None] = []
+    client._core.when_connected(lambda engine, error: errors.append(error))
     client.close()
-    assert [type(error) for error in told] == [ClientClosed]
+    assert [type(error) for error in errors] == [ClientClosed]
 
 
 def test_discarded_results_use_no_memory(letters: Cluster) -> None:

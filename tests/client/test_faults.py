@@ -19,14 +19,14 @@ NUMBERS = [b"%d" % number for number in range(COUNT)]
 WHOLE = Ledger(sent=COUNT, delivered=COUNT)
 
 
-def job_through(made: Cluster, route: list[str], halfway: Callable[[], None]) -> tuple[Counter[bytes], Ledger]:
+def job_through(real_cluster: Cluster, route: list[str], halfway: Callable[[], None]) -> tuple[Counter[bytes], Ledger]:
     """Run a job of NUMBERS, and call `halfway` once a third of the results have arrived."""
     received: Counter[bytes] = Counter()
-    with Client(made.endpoint, timeout=60) as client:
+    with Client(real_cluster.endpoint, timeout=60) as client:
         job = client.job(iter(NUMBERS), route)
-        for place, result in enumerate(client.submit()):
+        for index, result in enumerate(client.submit()):
             received[result] += 1
-            if place == COUNT // 3:
+            if index == COUNT // 3:
                 halfway()
     return received, job.ledger
 
@@ -34,75 +34,75 @@ def job_through(made: Cluster, route: list[str], halfway: Callable[[], None]) ->
 @pytest.mark.parametrize("registry", ["embedded", "wheel"])
 def test_one_of_two_instances_is_killed_in_mid_job(registry: Literal["embedded", "wheel"]) -> None:
     """SIGKILL: every message is delivered exactly once, and the ledger is exact."""
-    with cluster(registry) as made:
-        victim, _ = made.serve(), made.serve()
-        received, ledger = job_through(made, ["letters.step"], victim.kill)
+    with cluster(registry) as real_cluster:
+        victim, _ = real_cluster.serve(), real_cluster.serve()
+        received, ledger = job_through(real_cluster, ["letters.step"], victim.kill)
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
 def test_an_instance_of_the_second_stage_is_killed_in_mid_job() -> None:
     """Its messages are resent, and the first stage answers them from its deduplication table."""
-    with cluster() as made:
-        made.serve("--name", "first")
-        victim, _ = made.serve("--name", "second"), made.serve("--name", "second")
-        received, ledger = job_through(made, ["first.echo", "second.step"], victim.kill)
+    with cluster() as real_cluster:
+        real_cluster.serve("--name", "first")
+        victim, _ = real_cluster.serve("--name", "second"), real_cluster.serve("--name", "second")
+        received, ledger = job_through(real_cluster, ["first.echo", "second.step"], victim.kill)
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
 def test_the_only_instance_is_killed_and_another_started() -> None:
     """The job waits for the new instance, and then continues."""
-    with cluster() as made:
-        victim = made.serve()
+    with cluster() as real_cluster:
+        victim = real_cluster.serve()
 
         def replace() -> None:
             victim.kill()
-            made.serve()
+            real_cluster.serve()
 
-        received, ledger = job_through(made, ["letters.step"], replace)
+        received, ledger = job_through(real_cluster, ["letters.step"], replace)
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
 def test_an_instance_is_frozen_and_wakes_up_again() -> None:
     """The freeze outlasts its lease, so its messages go to others and its late answers are dropped."""
-    with cluster() as made:
-        frozen, _ = made.serve(), made.serve()
+    with cluster() as real_cluster:
+        frozen, _ = real_cluster.serve(), real_cluster.serve()
 
         def freeze() -> None:
             os.kill(frozen.pid, signal.SIGSTOP)
 
-        received, ledger = job_through(made, ["letters.step"], freeze)
+        received, ledger = job_through(real_cluster, ["letters.step"], freeze)
         os.kill(frozen.pid, signal.SIGCONT)
-        with Client(made.endpoint, timeout=60) as client:
+        with Client(real_cluster.endpoint, timeout=60) as client:
             assert sorted(client.map(NUMBERS, "letters.echo")) == sorted(NUMBERS)
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
 def test_rolling_upgrade_during_a_job() -> None:
     """One instance starts and another drains, with no effect on the results."""
-    with cluster() as made:
-        old = made.serve()
+    with cluster() as real_cluster:
+        old = real_cluster.serve()
 
         def upgrade() -> None:
-            made.serve()
+            real_cluster.serve()
             old.interrupt()
 
-        received, ledger = job_through(made, ["letters.step"], upgrade)
+        received, ledger = job_through(real_cluster, ["letters.step"], upgrade)
         assert old.wait() == 0
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
 def test_registry_outage_does_not_stop_a_job() -> None:
     """A running job does not need the registry."""
-    with cluster() as made:
-        made.serve()
-        assert made.registry is not None
-        received, ledger = job_through(made, ["letters.step"], made.registry.kill)
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        assert real_cluster.registry is not None
+        received, ledger = job_through(real_cluster, ["letters.step"], real_cluster.registry.kill)
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
 def test_poison_message_is_dead_lettered() -> None:
     """The caller is told after three crashes. A supervisor restarts the instances."""
-    with cluster() as made:
-        made.start("run", LETTERS, "--workers", "3").wait_for("serves at", times=3)
-        with Client(made.endpoint, timeout=120) as client, pytest.raises(DeadLettered, match="no attempts"):
+    with cluster() as real_cluster:
+        real_cluster.start("run", LETTERS, "--workers", "3").wait_for("serves at", times=3)
+        with Client(real_cluster.endpoint, timeout=120) as client, pytest.raises(DeadLettered, match="no attempts"):
             client.call("letters.die", b"x")

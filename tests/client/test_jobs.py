@@ -35,11 +35,11 @@ CLIENT_S = 20.0
 
 @pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve()
-        made.serve()
-        made.serve("--name", "other")
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        real_cluster.serve()
+        real_cluster.serve("--name", "other")
+        yield real_cluster
 
 
 @pytest.fixture
@@ -230,7 +230,7 @@ def test_a_payload_over_the_limit_is_refused(letters: Cluster) -> None:
             list(client.map([bytes(1001)], "letters.echo"))
 
 
-def test_large_payloads_pass(client: Client) -> None:
+def test_large_payloads_are_delivered(client: Client) -> None:
     """Payloads of up to 32 MiB are accepted."""
     payload = bytes(8 * 1024 * 1024)
     assert client.call("letters.echo", payload) == payload
@@ -241,7 +241,7 @@ def test_source_is_read_only_up_to_window_bytes(letters: Cluster, kind: Any) -> 
     """Three 400-byte payloads fill a 1,000-byte window, even before their size is known."""
     with Client(letters.endpoint, timeout=CLIENT_S, window_bytes=1_000) as client:
         job = client.job(kind([b"x" * 400] * 20), "letters.echo")
-        ahead = [job.ledger.sent - taken for taken, _ in enumerate(client.submit())]
+        ahead = [job.ledger.sent - received for received, _ in enumerate(client.submit())]
     assert len(ahead) == 20 and max(ahead) <= 3
 
 
@@ -275,12 +275,12 @@ def test_waiting_for_a_missing_server_logs_a_warning(
 
 def test_unknown_server_is_reported_after_the_timeout(client: Client) -> None:
     """The error lists the live servers, and suggests the closest name."""
-    begin = time.monotonic()
+    started_at = time.monotonic()
     with pytest.raises(NoSuchServer, match=r"'leters' \(did you mean 'letters'\?\) after 0.5 s; .* servers: letters"):
         client.call("leters.echo", b"x", timeout=0.5)
     with pytest.raises(NoSuchServer, match="did you mean 'letters'"):
         list(client.map([b"x"], "leters.echo", timeout=0.5))
-    assert 1.0 <= time.monotonic() - begin < CLIENT_S
+    assert 1.0 <= time.monotonic() - started_at < CLIENT_S
 
 
 @pytest.mark.parametrize(
@@ -344,10 +344,10 @@ def test_missing_registry_is_reported_within_the_timeout(monkeypatch: pytest.Mon
     monkeypatch.setattr("palm.client.connection.REGISTRY_S", 60.0)
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     client = Client(endpoint, timeout=1)
-    begin = time.monotonic()
+    started_at = time.monotonic()
     with pytest.raises(RegistryUnavailable, match=f"{endpoint}.*palm run"):
         client.call("letters.echo", b"x")
-    assert time.monotonic() - begin < 30
+    assert time.monotonic() - started_at < 30
 
 
 # -- time -------------------------------------------------------------------------------------------------------------
@@ -355,10 +355,10 @@ def test_missing_registry_is_reported_within_the_timeout(monkeypatch: pytest.Mon
 
 def test_slow_call_times_out(client: Client) -> None:
     """WaitTimeout names the busy instance and function, and the client keeps working."""
-    begin = time.monotonic()
+    started_at = time.monotonic()
     with pytest.raises(WaitTimeout, match=r"no answer from letters.doze within 1 s: .*busy in doze"):
         client.call("letters.doze", b"20", timeout=1)
-    assert 1.0 <= time.monotonic() - begin < CLIENT_S
+    assert 1.0 <= time.monotonic() - started_at < CLIENT_S
     assert client.call("letters.echo", b"x") == b"x"
 
 

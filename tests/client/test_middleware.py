@@ -12,7 +12,7 @@ from palm.errors import BadRequest
 from palm.testing import simulate
 
 
-class Who(palm.RegisteredServer):
+class Identity(palm.RegisteredServer):
     def user(self, text: str) -> str:
         if text == "fail":
             raise KeyError(text)
@@ -45,21 +45,21 @@ class Login:
 
 
 def test_middleware_surrounds_calls_streams_and_jobs() -> None:
-    login, mine = Login(), {"tenant": "x"}
-    with simulate(Who, name="who", seed=1) as sim:
+    login, own_headers = Login(), {"tenant": "x"}
+    with simulate(Identity, name="who", seed=1) as sim:
         client = sim.client(middleware=[login])
-        assert client.remote(Who.user, headers=mine)("") == "x,ann"
-        assert list(client.stream(Who.user, "")) == ["ann"]
-        results = client.map(["", ""], [Who.user, Who.user], headers=mine)
+        assert client.remote(Identity.user, headers=own_headers)("") == "x,ann"
+        assert list(client.stream(Identity.user, "")) == ["ann"]
+        results = client.map(["", ""], [Identity.user, Identity.user], headers=own_headers)
         assert next(results) == "x,ann" and login.events[-1] == "who.user who.user"
         del results
         client.store("who").put("key", b"store operations are not calls")
     assert login.events == ["who.user", "done", "who.user", "done", "who.user who.user", "done"]
-    assert mine == {"tenant": "x"}
+    assert own_headers == {"tenant": "x"}
 
 
 def test_middleware_can_reject_a_call_and_replace_its_error() -> None:
-    with simulate(Who, name="who", seed=1) as sim:
+    with simulate(Identity, name="who", seed=1) as sim:
         client = sim.client(middleware=[Login()])
         for send in (client.call, lambda *arguments, **options: list(client.stream(*arguments, **options))):
             with pytest.raises(LookupError, match="KeyError"):
@@ -70,18 +70,18 @@ def test_middleware_can_reject_a_call_and_replace_its_error() -> None:
 
 def test_async_client_runs_plain_and_async_middleware() -> None:
     login = Login()
-    with simulate(Who, name="who", seed=1) as sim:
+    with simulate(Identity, name="who", seed=1) as sim:
         client = sim.async_client(middleware=[login.slowly, login])
 
         async def main() -> None:
-            assert await client.call(Who.user, "") == "t,ann"
-            assert [result async for result in client.map(["", ""], Who.user)] == ["t,ann"] * 2
-            job = client.job([""], Who.user)
+            assert await client.call(Identity.user, "") == "t,ann"
+            assert [result async for result in client.map(["", ""], Identity.user)] == ["t,ann"] * 2
+            job = client.job([""], Identity.user)
             client.submit(job)
             assert (await job.wait()).delivered == 1
             await asyncio.sleep(1)
             with pytest.raises(PermissionError):
-                await anext(client.stream(Who.user, "", headers={"banned": ""}))
+                await anext(client.stream(Identity.user, "", headers={"banned": ""}))
 
         sim.complete(main())
     assert login.events == ["who.user", "done", "awaited"] * 3
@@ -89,14 +89,14 @@ def test_async_client_runs_plain_and_async_middleware() -> None:
 
 def test_middleware_surrounds_a_named_job() -> None:
     login = Login()
-    with simulate(Who, name="who", seed=1) as sim:
-        sim.client(middleware=[login]).run("nightly", ["", ""], Who.user)
+    with simulate(Identity, name="who", seed=1) as sim:
+        sim.client(middleware=[login]).run("nightly", ["", ""], Identity.user)
     assert login.events == ["who.user", "done"]
 
 
 def test_unusable_middleware_is_refused() -> None:
-    with simulate(Who, name="who", seed=1) as sim:
+    with simulate(Identity, name="who", seed=1) as sim:
         with pytest.raises(BadRequest, match="must be a list of functions"):
             sim.client(middleware=Login())  # type: ignore[arg-type]  # the mistake under test
         with pytest.raises(BadRequest, match="'slowly' is async"):
-            sim.client(middleware=[Login().slowly]).call(Who.user, "")
+            sim.client(middleware=[Login().slowly]).call(Identity.user, "")

@@ -145,12 +145,12 @@ def test_run_records_each_message_with_its_payload_results_error_and_id(sim: Sim
     BROKEN.add(1)
     run = sim.client().run("job", range(3), Work.square)
     assert tuple(run.ledger) == (3, 2, 1, 0, 0, 0)
-    assert [(one.sequence, one.payload, one.results) for one in run.outcomes()] == [
+    assert [(outcome.sequence, outcome.payload, outcome.results) for outcome in run.outcomes()] == [
         (0, 0, [0]),
         (1, 1, []),
         (2, 2, [4]),
     ]
-    assert [(one.payload, one.id) for one in run.outcomes()] == sorted(RAN)
+    assert [(outcome.payload, outcome.id) for outcome in run.outcomes()] == sorted(RAN)
     [failure] = run.failures()
     assert isinstance(failure.error, HandlerFailed) and (failure.error.kind, failure.error.sequence) == (
         "ValueError",
@@ -160,8 +160,8 @@ def test_run_records_each_message_with_its_payload_results_error_and_id(sim: Sim
 
 def test_payloads_keep_their_kind_and_one_that_cannot_be_sent_fails_alone(sim: Simulation) -> None:
     run = sim.client().run("job", [b"1", "1", 1, Point(1), None, Unreadable("line 6", b"?")], "work.echo")
-    assert [one.payload for one in run.outcomes()] == [b"1", "1", 1, {"x": 1}, b"", b"?"]
-    assert [type(one.error) for one in run.failures()] == [UnreadableRecord] * 2
+    assert [outcome.payload for outcome in run.outcomes()] == [b"1", "1", 1, {"x": 1}, b"", b"?"]
+    assert [type(outcome.error) for outcome in run.failures()] == [UnreadableRecord] * 2
     assert tuple(run.ledger) == (6, 4, 2, 0, 0, 0) and sim.client().named_jobs.retry("job") == 0
 
 
@@ -227,7 +227,7 @@ def test_one_slow_message_does_not_stop_the_others(sim: Simulation, monkeypatch)
     sim.at(40, lambda: seen.append(client.named_jobs.info("job").ledger.delivered))
     run = client.run("job", [50] + [0] * 1499, "work.wait")
     assert seen == [1499]
-    assert {(one.payload, one.id) for one in run.outcomes()} == set(RAN)
+    assert {(outcome.payload, outcome.id) for outcome in run.outcomes()} == set(RAN)
 
 
 def test_read_ahead_is_bounded_while_the_servers_are_slow(sim: Simulation, monkeypatch) -> None:
@@ -246,7 +246,7 @@ def test_async_run_resumes_after_a_kill_and_after_cancellation(sim: Simulation) 
         assert (stopped.state, stopped.error) == ("stopped", "interrupted") and stopped.ledger.delivered > 0
         sim.when("handling", lambda _: sim.crash(client), nth=5)
         run = await client.run("job", range(90), Work.square)
-        return [one.results[0] async for one in run.outcomes()]
+        return [outcome.results[0] async for outcome in run.outcomes()]
 
     client = sim.async_client()
     assert sim.complete(main()) == squares(90)
@@ -314,7 +314,7 @@ def test_deleting_a_job_stops_its_idle_process(sim: Simulation) -> None:
 
 
 @pytest.mark.parametrize(
-    ("source", "route", "into", "what"),
+    ("source", "route", "into", "setting"),
     [
         ([1, 2, 4], "work.square", None, "source"),
         (Pairs([]), "work.square", None, "source"),
@@ -322,10 +322,10 @@ def test_deleting_a_job_stops_its_idle_process(sim: Simulation) -> None:
         ([1, 2, 3], "work.square", Collect(), "list of sinks"),
     ],
 )
-def test_changed_job_is_refused_until_it_is_deleted(sim: Simulation, source, route, into, what: str) -> None:
+def test_changed_job_is_refused_until_it_is_deleted(sim: Simulation, source, route, into, setting: str) -> None:
     client = sim.client()
     [old, *_] = client.run("job", [1, 2, 3], "work.square").outcomes()
-    with pytest.raises(JobChanged, match=f"its {what}.*To start over, use another name, or delete"):
+    with pytest.raises(JobChanged, match=f"its {setting}.*To start over, use another name, or delete"):
         client.run("job", source, route, into=into)
     client.named_jobs.delete("job")
     [new] = client.run("job", [5], route, into=into).outcomes()
@@ -459,7 +459,7 @@ def test_old_outcomes_are_deleted_but_failures_and_counts_stay(sim: Simulation) 
     for seconds, records in ((1, [2]), (30, [3]), (33, [None])):
         sim.at(seconds, lambda records=records: source.records.extend(records))
     run = sim.client().run("job", source, "work.square", keep=10)
-    assert [one.payload for one in run.outcomes()] == [2, 3] and tuple(run.ledger) == (3, 2, 1, 0, 0, 0)
+    assert [outcome.payload for outcome in run.outcomes()] == [2, 3] and tuple(run.ledger) == (3, 2, 1, 0, 0, 0)
 
 
 # -- sinks -------------------------------------------------------------------------------------------------------------
@@ -534,7 +534,7 @@ def test_job_waits_for_a_journal_that_restarts(sim: Simulation) -> None:
 
 
 @pytest.mark.parametrize(("fault", "text"), [("journal_down", "is unavailable"), ("journal_full", "the disk is full")])
-def test_lasting_journal_failure_is_named_and_loses_nothing(sim: Simulation, fault: str, text: str) -> None:
+def test_persistent_journal_failure_is_reported_and_loses_nothing(sim: Simulation, fault: str, text: str) -> None:
     client, source = sim.client(), Pairs([*range(9), None])
     sim.when("handling", lambda _: getattr(sim, fault)(60), nth=5)
     with pytest.raises(JournalError, match=text):

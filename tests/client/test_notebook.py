@@ -13,9 +13,9 @@ EVIL = "<img src=x onerror=alert(1)>\u202e"
 
 def test_client_job_and_cluster_are_displayed() -> None:
     """They show their current state. Displaying a client does not connect it."""
-    with cluster() as made:
-        made.serve()
-        client = Client(made.endpoint)
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        client = Client(real_cluster.endpoint)
         assert "<p>client: not connected yet" in client._repr_html_() and not client._core.is_connected
         with client:
             job = client.job([b"0", b"600"], ["letters.echo", "letters.doze"])
@@ -34,13 +34,13 @@ def test_client_job_and_cluster_are_displayed() -> None:
             list(results)
             assert "<td>finished</td><td>3</td><td>3</td>" in unread._repr_html_()
             assert "<p>client: connected" in client._repr_html_() and "<table>" not in client._repr_html_()
-            shown = client.survey()._repr_html_()
-            assert "<td>letters</td>" in shown and client.instances()[0].peer in shown
+            output = client.survey()._repr_html_()
+            assert "<td>letters</td>" in output and client.instances()[0].peer in output
         assert "<p>client: closed" in client._repr_html_()
 
 
 def test_remote_text_is_escaped() -> None:
     """A host name can contain HTML."""
     instance = Instance(server="letters", peer=Peer("one"), address=EVIL, functions=(), host=EVIL)
-    shown = Cluster([InstanceStatus(instance)])._repr_html_()
-    assert "<img" not in shown and "\u202e" not in shown and shown.count("&lt;img src=x onerror=alert(1)&gt;") == 2
+    output = Cluster([InstanceStatus(instance)])._repr_html_()
+    assert "<img" not in output and "\u202e" not in output and output.count("&lt;img src=x onerror=alert(1)&gt;") == 2

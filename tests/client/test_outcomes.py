@@ -27,8 +27,8 @@ class Numbers(RegisteredServer):
 
 
 class Total(ReduceServer):
-    def add(self, one: int, other: int) -> int:
-        return one + other
+    def add(self, outcome: int, other: int) -> int:
+        return outcome + other
 
 
 @pytest.mark.parametrize("ordered", [False, True])
@@ -37,10 +37,10 @@ def test_each_message_has_one_record_with_its_payload_results_and_error(make, or
     with simulate(Numbers, name="n", instances=2, seed=1) as sim:
         results = sim.client(window=8).map(make(30), "n.below", returns=int, ordered=ordered)
         outcomes = list(results.outcomes())
-    assert [one.sequence for one in outcomes] == list(range(30)) or not ordered
-    assert sorted((one.sequence, one.payload, one.results, type(one.error)) for one in outcomes) == [
-        (n, n, [], HandlerFailed) if n % 5 == 4 else (n, n, list(range(n % 5)), type(None)) for n in range(30)
-    ]
+    assert [outcome.sequence for outcome in outcomes] == list(range(30)) or not ordered
+    assert sorted(
+        (outcome.sequence, outcome.payload, outcome.results, type(outcome.error)) for outcome in outcomes
+    ) == [(n, n, [], HandlerFailed) if n % 5 == 4 else (n, n, list(range(n % 5)), type(None)) for n in range(30)]
     assert tuple(results.job.ledger) == (30, 24, 6, 0, 0, 0)
 
 
@@ -50,18 +50,25 @@ def test_async_client_has_outcomes_for_an_async_source() -> None:
             yield word
 
     async def main():
-        return [one async for one in client.map(payloads(), "n.size", ordered=True).outcomes()]
+        return [outcome async for outcome in client.map(payloads(), "n.size", ordered=True).outcomes()]
 
     with simulate(Numbers, name="n") as sim:
         client = sim.async_client()
-        assert [(one.payload, one.results) for one in sim.complete(main())] == [("a", [b"1"]), ("bcd", [b"3"])]
+        assert [(outcome.payload, outcome.results) for outcome in sim.complete(main())] == [
+            ("a", [b"1"]),
+            ("bcd", [b"3"]),
+        ]
 
 
 def test_payloads_are_known_even_if_their_results_arrived_before_outcomes_was_called() -> None:
     with simulate(Numbers, name="n") as sim:
         results = sim.client().map((b"x" * n for n in range(3)), "n.size", returns=int, errors="skip")
         sim.run(1)
-        assert [(one.payload, one.results) for one in results.outcomes()] == [(b"", [0]), (b"x", [1]), (b"xx", [2])]
+        assert [(outcome.payload, outcome.results) for outcome in results.outcomes()] == [
+            (b"", [0]),
+            (b"x", [1]),
+            (b"xx", [2]),
+        ]
 
 
 def test_job_that_is_read_for_results_keeps_no_payloads() -> None:
@@ -88,7 +95,7 @@ def test_iteration_continues_after_a_timeout() -> None:
         outcomes = sim.client().map([0], "n.slow_first", timeout=3).outcomes()
         with pytest.raises(WaitTimeout):
             next(outcomes)
-        assert [one.results for one in outcomes] == [[b"0"]]
+        assert [outcome.results for outcome in outcomes] == [[b"0"]]
 
 
 def test_result_of_the_wrong_type_is_the_error_of_its_message() -> None:
@@ -101,4 +108,8 @@ def test_reduction_reports_its_failed_messages_and_then_its_result() -> None:
     with simulate(Numbers, name="n") as sim:
         sim.serve(Total, name="total")
         outcomes = list(sim.client(window=4).map(iter(range(10)), ["n.below", "total.add"], returns=int).outcomes())
-    assert [(one.sequence, one.payload, one.results) for one in outcomes] == [(4, 4, []), (9, 9, []), (None, None, [8])]
+    assert [(outcome.sequence, outcome.payload, outcome.results) for outcome in outcomes] == [
+        (4, 4, []),
+        (9, 9, []),
+        (None, None, [8]),
+    ]

@@ -46,9 +46,9 @@ class Desk(RegisteredServer):
 
 @pytest.fixture
 def sim() -> Iterator[Simulation]:
-    with simulate(Shop, name="shop", seed=1) as made:
-        made.serve(Desk, name="desk")
-        yield made
+    with simulate(Shop, name="shop", seed=1) as simulation:
+        simulation.serve(Desk, name="desk")
+        yield simulation
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ async def one() -> AsyncIterator[bytes]:
 
 
 @pytest.mark.parametrize(
-    ("payloads", "said"),
+    ("payloads", "expected"),
     [
         (None, r"are None: pass an iterable, as \[payload\], and then the route"),
         ("text", "are 'text': an iterable"),
@@ -132,10 +132,10 @@ async def one() -> AsyncIterator[bytes]:
         (one(), "use AsyncClient"),
     ],
 )
-def test_invalid_source_is_refused_immediately(client: Client, payloads: Any, said: str) -> None:
+def test_invalid_source_is_refused_immediately(client: Client, payloads: Any, expected: str) -> None:
     """The error comes from `job`, before anything is submitted."""
     for route in ("shop.raw", [1, 2]):  # the second case has its arguments swapped
-        with pytest.raises(TypeError, match=said):
+        with pytest.raises(TypeError, match=expected):
             client.job(payloads, route)  # type: ignore[arg-type]  # as above
 
 

@@ -91,8 +91,8 @@ class Words(ScatterGatherServer):
 
 @pytest.fixture
 def sim() -> Iterator[Simulation]:
-    with simulate(Calc, name="calc", seed=1) as made:
-        yield made
+    with simulate(Calc, name="calc", seed=1) as simulation:
+        yield simulation
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from palm.errors import HandlerFailed
 from tests.core.cast import FIRST
 
 
-def test_only_results_that_the_caller_took_count_as_taken() -> None:
+def test_only_results_that_the_caller_read_count_as_consumed() -> None:
     """Prefetched results do not count until they are consumed."""
     buffer = ResultBuffer(FIRST, ordered=False, report_interval=4)
     buffer.put((range(6), [b"%d" % one for one in range(6)], None))
@@ -33,7 +33,7 @@ def test_failures_and_ordered_results_are_never_prefetched() -> None:
         assert second is not None and (second[1] == b"1" or isinstance(second[1], HandlerFailed))
 
 
-def test_results_that_are_taken_together_count_once() -> None:
+def test_results_that_are_popped_together_count_once() -> None:
     """They can be mixed with results that are popped one at a time."""
     buffer = ResultBuffer(FIRST, ordered=False, report_interval=6)
     buffer.put((range(8), [b"12"] * 8, None))

@@ -17,37 +17,37 @@ FUNCTIONS = ["answer", "answer_async", "answer_apart"]
 
 @pytest.fixture(scope="module")
 def chat() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve(script=CHAT)
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve(script=CHAT)
+        yield real_cluster
 
 
 @pytest.mark.parametrize("function", FUNCTIONS)
 def test_results_arrive_while_the_function_is_running(chat: Cluster, function: str) -> None:
     """This holds for every way of running a function."""
     with Client(chat.endpoint) as client:
-        came = []
-        for said in client.stream(f"chat.{function}", function, returns=str, timeout=30):
-            came.append(said)
-            client.store("chat").put(said, b"heard")
-        assert came == [f"{function} {place}" for place in range(3)]
+        received = []
+        for result in client.stream(f"chat.{function}", function, returns=str, timeout=30):
+            received.append(result)
+            client.store("chat").put(result, b"heard")
+        assert received == [f"{function} {index}" for index in range(3)]
 
 
 @in_loop
 async def test_async_client_streams_results(chat: Cluster) -> None:
     async with AsyncClient(chat.endpoint) as client:
-        came = []
-        async for said in client.stream("chat.answer", "hello", returns=str, timeout=30):
-            came.append(said)
-            await client.store("chat").put(said, b"heard")
-        assert came == ["hello 0", "hello 1", "hello 2"]
+        received = []
+        async for result in client.stream("chat.answer", "hello", returns=str, timeout=30):
+            received.append(result)
+            await client.store("chat").put(result, b"heard")
+        assert received == ["hello 0", "hello 1", "hello 2"]
 
 
 def test_stopping_cancels_the_message(chat: Cluster) -> None:
     """The function sees the cancellation."""
     with Client(chat.endpoint) as client:
-        for said in client.stream("chat.answer", b"enough", timeout=30):
-            assert said == b"enough 0"
+        for result in client.stream("chat.answer", b"enough", timeout=30):
+            assert result == b"enough 0"
             break
         store = client.store("chat")
         wait_until(lambda: store.get("cancelled") == b"enough", 30, lambda: "the function still waits for its caller")

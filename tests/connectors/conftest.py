@@ -14,8 +14,8 @@ from tests.support.letters import Letters
 
 @pytest.fixture
 def sim() -> Iterator[Simulation]:
-    with Simulation(seed=1) as made:
-        yield made
+    with Simulation(seed=1) as simulation:
+        yield simulation
 
 
 @pytest.fixture
@@ -26,6 +26,6 @@ def simulated(sim: Simulation) -> Client:
 
 @pytest.fixture(scope="module")
 def letters() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve()
-        yield made
+    with cluster() as real_cluster:
+        real_cluster.serve()
+        yield real_cluster

@@ -22,12 +22,12 @@ class Shell:
         self._letters, self._capsys = letters, capsys
         self.journal = str(folder / "journal.db")
 
-    def job(self, *words: Any, stdin: bytes = b"") -> tuple[int, str, str]:
-        done = self._letters.palm("job", *map(str, words), "--journal", self.journal, stdin=stdin)
-        return done.returncode, done.stdout.decode(), done.stderr.decode()
+    def job(self, *argv: Any, stdin: bytes = b"") -> tuple[int, str, str]:
+        completed = self._letters.palm("job", *map(str, argv), "--journal", self.journal, stdin=stdin)
+        return completed.returncode, completed.stdout.decode(), completed.stderr.decode()
 
-    def jobs(self, *words: str) -> tuple[int, str, str]:
-        return main(["jobs", "--journal", self.journal, *words]), *self._capsys.readouterr()
+    def jobs(self, *argv: str) -> tuple[int, str, str]:
+        return main(["jobs", "--journal", self.journal, *argv]), *self._capsys.readouterr()
 
 
 @pytest.fixture
@@ -39,24 +39,24 @@ def test_a_job_is_run_listed_shown_retried_and_deleted(shell: Shell, tmp_path: P
     (tmp_path / "a").write_bytes(b"2\r\n3\r\n")
     (tmp_path / "b").write_bytes(b"\xe9\n4\n")
     command = ("letters.odd", "--name", "night ly", "--in", tmp_path / "[ab]")
-    code, out, said = shell.job(*command)
+    code, out, text = shell.job(*command)
     assert (code, out) == (1, "2\n4\n")
-    assert "3 is odd" in said and "b, line 1: byte 0xe9" in said and "sent 4  delivered 2  failed 2" in said
+    assert "3 is odd" in text and "b, line 1: byte 0xe9" in text and "sent 4  delivered 2  failed 2" in text
 
     assert shell.jobs()[1].splitlines()[1].split()[:6] == ["night", "ly", "finished", "4", "2", "2"]
     assert "3 is odd" in shell.jobs("show", "night ly")[1]
     assert json.loads(shell.jobs("show", "night ly", "--json")[1])["failures"][1]["error"] == "UnreadableRecord"
     assert [line[:9] for line in shell.jobs("failures", "night ly")[1].splitlines()] == ["message 1", "message 2"]
     outcomes = [json.loads(line) for line in shell.jobs("outcomes", "night ly")[1].splitlines()]
-    assert [one["error"] for one in outcomes] == [None, "HandlerFailed", "UnreadableRecord", None]
+    assert [outcome["error"] for outcome in outcomes] == [None, "HandlerFailed", "UnreadableRecord", None]
 
     assert "1 queued; to send them, repeat" in shell.jobs("retry", "night ly")[2]
     assert json.loads(shell.jobs("--json")[1])[0]["ledger"]["in_flight"] == 1
     report = json.loads(shell.job(*command, "--json")[1])
     assert (report["ledger"]["failed"], len(report["results"])) == (2, 2)
 
-    code, _, said = shell.job("letters.echo", *command[1:])
-    assert code == 1 and "its route was" in said and "palm jobs delete" in said
+    code, _, text = shell.job("letters.echo", *command[1:])
+    assert code == 1 and "its route was" in text and "palm jobs delete" in text
     assert "did you mean 'night ly'" in shell.jobs("delete", "nightly")[2]
     assert shell.jobs("delete", "night ly")[0] == 0 and "no named jobs" in shell.jobs("ls")[2]
 
@@ -77,7 +77,7 @@ def test_files_tables_queries_and_standard_input_are_connected(shell: Shell, tmp
 
 
 @pytest.mark.parametrize(
-    ("words", "advice"),
+    ("argv", "advice"),
     [
         ("job a.b --table t", "--table applies only to a named job"),
         ("job a.b --name n --timeout 1", "do not apply to a named job"),
@@ -90,11 +90,11 @@ def test_files_tables_queries_and_standard_input_are_connected(shell: Shell, tmp
     ],
 )
 def test_a_mistake_gets_one_line_of_advice(
-    words: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    argv: str, advice: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PALM_ETCD", f"127.0.0.1:{free_ports(1)[0]}")
     (tmp_path / "x").touch()
-    assert main(words.split()) > 0
+    assert main(argv.split()) > 0
     [line] = capsys.readouterr().err.splitlines()
     assert advice in line

@@ -72,7 +72,9 @@ def test_dataclass_fields_get_their_types(sim: Simulation, tmp_path: Path) -> No
         ("untyped", "count\n007\n", {"count": "007"}),
     ],
 )
-def test_other_kinds_of_hint(sim: Simulation, tmp_path: Path, function: str, content: str, expected: Any) -> None:
+def test_rpc_pydantic_and_untyped_functions_get_suitable_cells(
+    sim: Simulation, tmp_path: Path, function: str, content: str, expected: Any
+) -> None:
     assert outcomes_for(sim, tmp_path / "a.csv", content, function) == [expected]
 
 

@@ -36,7 +36,7 @@ def test_the_batch_loads_its_samples_in_the_simulator(capsys: pytest.CaptureFixt
         client = sim.client()
         assert load("batch/nightly.py").main(client)[:3] == (6, 5, 1)
         run = client.run("check", Query('SELECT "order", amount FROM sales'), "enrich.euros")
-        rows = [one.payload for one in run.outcomes()]
+        rows = [outcome.payload for outcome in run.outcomes()]
     assert rows == [
         b'{"order":%d,"amount":%r}' % row
         for row in {1001: 108.0, 1002: 80.5, 1003: 18.0, 1004: 42.0, 1006: 76.5}.items()
@@ -60,10 +60,10 @@ def test_a_bucket_of_csv_files_is_loaded_into_a_table(monkeypatch: pytest.Monkey
         serve_sales(sim)
         client = sim.client()
         run = client.run("nightly", Files("s3://in/*.csv"), ["parse.row", "enrich.euros"], into=Table("sales"))
-        assert [len(one.results) for one in run.outcomes()] == [1, 1, 1, 1, 0, 1]
+        assert [len(outcome.results) for outcome in run.outcomes()] == [1, 1, 1, 1, 0, 1]
 
 
-def test_the_batch_books_each_row_once_although_it_is_killed(letters: Cluster, tmp_path: Path) -> None:
+def test_the_batch_loads_each_row_once_although_it_is_killed(letters: Cluster, tmp_path: Path) -> None:
     count = 30_000
     for part in range(3):
         rows = (f"{n},c,{n}.00,EUR\n" for n in range(part, count, 3))

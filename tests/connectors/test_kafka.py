@@ -71,8 +71,8 @@ def broker(kafka_servers: str) -> Broker:
 
 @pytest.fixture
 def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
-    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as made:
-        yield made
+    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as new_client:
+        yield new_client
 
 
 def numbers(start: int, stop: int) -> list[bytes | None]:
@@ -91,14 +91,14 @@ def test_a_killed_job_continues_and_repeats_only_under_the_same_ids(
     broker.append(source, 0, [b"2", *[b"0"] * 97])
     wait_until(lambda: client.named_jobs.info(source).ledger.sent == 300, 60, lambda: job.said)
     job.kill()
-    ended = {one.sequence for one in client.named_jobs.outcomes(source)}
+    ended = {outcome.sequence for outcome in client.named_jobs.outcomes(source)}
     assert ended >= set(range(broker.committed(f"palm-{source}", source)))
 
     run = client.run(
         source, Kafka(broker.servers, source, follow=False), "letters.doze", into=Kafka(broker.servers, sink)
     )
     ids = [f"{source}:0:{offset}" for offset in range(300)]
-    assert [one.id for one in run.outcomes()] == ids and run.ledger.delivered == 300
+    assert [outcome.id for outcome in run.outcomes()] == ids and run.ledger.delivered == 300
     assert {dict(record.headers())["palm-id"].decode() for record in broker.records(sink)} == set(ids)
     assert broker.committed(f"palm-{source}", source) == 300
 
@@ -132,7 +132,7 @@ def test_tombstones_and_results_that_kafka_cannot_take_fail_alone(broker: Broker
     source, sink = broker.topic([b'{"user": "ann"}', None, large, b"{}", b'{"user": 7}']), broker.topic([])
     into = Kafka(broker.servers, sink, key="user", config={"message.max.bytes": 2000})
     run = client.run("job", Kafka(broker.servers, source, follow=False), "letters.echo", into=into)
-    assert [type(one.error) for one in run.failures()] == [UnreadableRecord, ResultRejected, ResultRejected]
+    assert [type(outcome.error) for outcome in run.failures()] == [UnreadableRecord, ResultRejected, ResultRejected]
     assert sorted(record.key() for record in broker.records(sink)) == [b"7", b"ann"]
 
 

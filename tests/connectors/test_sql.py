@@ -45,8 +45,8 @@ def db(request: pytest.FixtureRequest, tmp_path: Path) -> Database:
 @pytest.fixture
 def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
     """A client whose journal is not in `db`."""
-    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as made:
-        yield made
+    with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as new_client:
+        yield new_client
 
 
 def write(table: Table, *results: Any, token: str = "token") -> None:

@@ -70,7 +70,7 @@ def test_text_stays_text_and_a_binary_result_fails_alone(sim: Simulation, simula
     payloads = [b'{\n"n": 1\n}', b"\xff", b"plain"]
     run = simulated.run("bytes", payloads, "letters.echo", into=Files(tmp_path / "bytes.jsonl"), window=1)
     assert (tmp_path / "bytes.jsonl").read_text() == '{"n": 1}\n"plain"\n'
-    assert [(one.sequence, type(one.error)) for one in run.failures()] == [(1, ResultRejected)]
+    assert [(outcome.sequence, type(outcome.error)) for outcome in run.failures()] == [(1, ResultRejected)]
 
 
 def test_a_parquet_column_with_mixed_types_becomes_text(simulated: Client, tmp_path: Path) -> None:
@@ -121,7 +121,7 @@ def test_an_id_cannot_leave_the_directory(simulated: Client, tmp_path: Path) -> 
     run = simulated.run("job", Source(), "letters.echo", into=Files(tmp_path / "out/{id}.data"))
     written = {str(path.relative_to(tmp_path)): path.read_text() for path in tmp_path.rglob("*.data")}
     assert written == {"out/%2E./a.data": "1", "out/%2Fb/%2F.data": "2", "out/%252E./a.data": "3"}
-    assert ["too long for a file name" in str(one.error) for one in run.failures()] == [True]
+    assert ["too long for a file name" in str(outcome.error) for outcome in run.failures()] == [True]
 
 
 def test_chunks_keep_a_function_below_the_limit_of_results(sim: Simulation, tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_chunks_keep_a_function_below_the_limit_of_results(sim: Simulation, tmp_
     sim.serve(Flaky, name="flaky")
     (tmp_path / "in.csv").write_text("n;x\n" + "".join(f"{number};\n" for number in range(250)) + "bad\n")
     run = simulated.run("job", Files(tmp_path / "in.csv", chunk=100), "flaky.many", into=Files(tmp_path / "out.txt"))
-    assert [len(one.results) for one in run.outcomes()] == [100, 100, 50, 0]
+    assert [len(outcome.results) for outcome in run.outcomes()] == [100, 100, 50, 0]
     assert sorted(map(int, (tmp_path / "out.txt").read_text().split())) == list(range(250))
 
 

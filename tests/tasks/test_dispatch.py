@@ -159,7 +159,7 @@ def test_draining_runs_no_task_twice() -> None:
         assert len(RUNS) == 7 and not sim.instance("mail[0]").is_up
 
 
-def test_last_instance_gives_back_its_unstarted_tasks_and_leaves(sim: Simulation) -> None:
+def test_last_instance_requeues_its_unstarted_tasks_and_exits(sim: Simulation) -> None:
     tasks = sim.client().enqueue_many("mail.charge", [0.02] * 100)
     sim.run(1)
     sim.drain("mail[0]")
@@ -181,7 +181,7 @@ def test_at_most_once_task_is_not_repeated_after_a_crash(sim: Simulation) -> Non
     assert len(RUNS) == 1
 
 
-def test_task_that_crashes_its_process_is_given_up_and_the_others_finish(sim: Simulation) -> None:
+def test_task_that_crashes_its_process_fails_and_the_others_finish(sim: Simulation) -> None:
     client = sim.client()
     innocent, poison = client.enqueue_many("mail.wait", [30] * 3), client.enqueue("mail.poison", delay=1)
     while poison.state != "failed":

@@ -43,7 +43,7 @@ def test_journal_keeps_the_newest_letters_of_each_namespace(kind: str, folder: s
 
 def test_letter_goes_to_the_file_if_the_journal_cannot_be_written(folder: str, tmp_path: Path) -> None:
     JournalDeadLetterStore(str(tmp_path), folder, "palm").save("me", 1, [letter(b"a")])  # a directory is not a database
-    assert [one.letter.payload for one in DeadLetterStore(folder, "palm").all()] == [b"a"]
+    assert [stored.letter.payload for stored in DeadLetterStore(folder, "palm").all()] == [b"a"]
 
 
 def test_directory_given_to_the_client_takes_precedence(folder: str, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -55,14 +55,16 @@ def test_directory_given_to_the_client_takes_precedence(folder: str, monkeypatch
 def test_dlq_lists_and_replays_letters_from_the_journal_and_an_older_file(folder: str, tmp_path: Path) -> None:
     journal = f"sqlite:///{tmp_path}/journal.db"
     DeadLetterStore(folder, "palm").save("me", 1, [letter(b"old")])
-    with cluster() as made:
+    with cluster() as real_cluster:
         for _ in range(4):
-            made.serve()
-        with Client(made.endpoint, journal=journal) as client, pytest.raises(DeadLettered):
+            real_cluster.serve()
+        with Client(real_cluster.endpoint, journal=journal) as client, pytest.raises(DeadLettered):
             client.call("letters.die", b"new")
         assert len(DeadLetterStore(folder, "palm").all()) == 1
-        listed = json.loads(made.palm("dlq", "replay", str(FILE_ID_OFFSET + 1), "--json", "--journal", journal).stdout)
+        listed = json.loads(
+            real_cluster.palm("dlq", "replay", str(FILE_ID_OFFSET + 1), "--json", "--journal", journal).stdout
+        )
     assert listed["results"] == [{"text": "OLD"}]
-    assert [(one.id, one.letter.payload) for one in JournalDeadLetterStore(journal, folder, "palm").all()] == [
+    assert [(stored.id, stored.letter.payload) for stored in JournalDeadLetterStore(journal, folder, "palm").all()] == [
         (1, b"new")
     ]

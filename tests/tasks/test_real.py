@@ -53,15 +53,15 @@ def site(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactor
     for token in TOKENS:
         (folder / token).write_text(f"{token}-token")
         options += [f"--{token}-token-file", str(folder / token)]
-    with pytest.MonkeyPatch.context() as patch, cluster() as made:
+    with pytest.MonkeyPatch.context() as patch, cluster() as real_cluster:
         patch.setenv("LEDGER", str(folder / "ledger"))
-        made.serve("--journal", journal, script=LEDGER)
-        url = gateway(made, *options).url
+        real_cluster.serve("--journal", journal, script=LEDGER)
+        url = gateway(real_cluster, *options).url
         with (
-            closing(Client(made.endpoint, journal=journal)) as client,
+            closing(Client(real_cluster.endpoint, journal=journal)) as client,
             httpx.Client(base_url=url, headers=TOKENS["call"], timeout=60, trust_env=False) as http,
         ):
-            yield Site(made, journal, client, http)
+            yield Site(real_cluster, journal, client, http)
 
 
 postgres_only = pytest.mark.parametrize("site", ["postgresql"], indirect=True)
@@ -69,12 +69,12 @@ sqlite_only = pytest.mark.parametrize("site", ["sqlite"], indirect=True)
 
 
 def test_tasks_run_in_bulk_after_a_delay_on_a_schedule_and_from_a_function(site: Site) -> None:
-    client, began = site.client, time.time()
+    client, started_at = site.client, time.time()
     schedule = client.every("* * * * * *", "ledger.square", 5, name="each second", timezone="Europe/Madrid")
     delayed, expiring = client.enqueue("ledger.square", 4, delay=0.5), client.enqueue("ledger.header", "x", keep=0)
     assert [task.result(returns=int) for task in client.enqueue_many("ledger.square", range(5))] == [0, 1, 4, 9, 16]
     assert client.task(client.call("ledger.later", 3, returns=str)).result() == b"9"
-    assert delayed.result() == b"16" and (delayed.info().started_at or 0) >= began + 0.5
+    assert delayed.result() == b"16" and (delayed.info().started_at or 0) >= started_at + 0.5
     wait_until(lambda: client.schedules() != [schedule], 30, lambda: "the schedule did not fire")
     assert client.task(schedule.next_task_id).result() == b"25" and client.unschedule("each second")
     with pytest.raises(NoSuchTask):
@@ -87,15 +87,15 @@ def test_failed_task_is_inspected_and_replayed_from_the_shell(site: Site, tmp_pa
     with pytest.raises(HandlerFailed, match="FileNotFoundError"):
         site.client.task("invoice-7").result()
     assert "invoice-7  failed  ledger.read" in site.tasks("ls", "--state", "failed")[1]
-    shown = site.tasks("show", "invoice-7")[1]
-    assert "Traceback" in shown and str(path) in shown
+    output = site.tasks("show", "invoice-7")[1]
+    assert "Traceback" in output and str(path) in output
     path.write_text("paid")
     assert json.loads(site.tasks("replay", "--all", "--server", "ledger", "--json")[1]) == {"replayed": 1}
     assert site.client.task("invoice-7").result() == b"paid"
     assert site.tasks("show", "invoice-7", "--result") == (0, "paid", "")
 
 
-def test_why_the_shell_and_the_metrics_report_a_missing_dispatcher(site: Site) -> None:
+def test_missing_dispatcher_is_reported_by_palm_why_palm_tasks_and_metrics(site: Site) -> None:
     task = site.client.enqueue("nobody.home")
     why = site.cluster.palm("why", "--journal", site.journal).stdout.decode()
     assert "tasks of nobody: 1 waiting" in why and "no dispatcher is running for server 'nobody'" in why
@@ -114,8 +114,8 @@ def test_why_the_shell_and_the_metrics_report_a_missing_dispatcher(site: Site) -
     [(["show", "nothing"], "there is no task 'nothing'"), (["replay"], "either task ids or --all")],
 )
 def test_mistake_in_the_shell_is_one_line(site: Site, arguments: list[str], complaint: str) -> None:
-    code, _, said = site.tasks(*arguments)
-    assert code == 1 and complaint in said and said.count("\n") == 1
+    code, _, text = site.tasks(*arguments)
+    assert code == 1 and complaint in text and text.count("\n") == 1
 
 
 def test_http_accepts_a_task_and_serves_its_status_as_the_openapi_document_says(site: Site) -> None:
@@ -192,7 +192,7 @@ def test_task_commits_and_rolls_back_with_the_applications_transaction(site: Sit
         lost = client.enqueue("ledger.square", 2, connection=connection)
         connection.rollback()
         kept = client.enqueue("ledger.square", 3, id="with order", connection=connection)
-        assert client.enqueue("ledger.square", 4).result() == b"16", "the open transaction holds nothing up"
+        assert client.enqueue("ledger.square", 4).result() == b"16", "the open transaction must not block other tasks"
         with pytest.raises(NoSuchTask):
             kept.info()
     assert kept.result() == b"9"
@@ -268,17 +268,17 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
                 finally:
                     producer.kill()
 
-    with cluster() as made, closing(Client(journal=journal)) as client:
-        servers = [made.serve("--journal", journal, script=LEDGER) for _ in range(2)]
+    with cluster() as real_cluster, closing(Client(journal=journal)) as client:
+        servers = [real_cluster.serve("--journal", journal, script=LEDGER) for _ in range(2)]
         produce_and_kill(20, count)
         for index in 0, 1:
             wait_for_progress()
             servers[index].kill()
-            servers[index] = made.serve("--journal", journal, script=LEDGER)
-        assert made.registry is not None
-        made.registry.kill()
+            servers[index] = real_cluster.serve("--journal", journal, script=LEDGER)
+        assert real_cluster.registry is not None
+        real_cluster.registry.kill()
         wait_for_progress()
-        made.start_registry()
+        real_cluster.start_registry()
         if kind == "postgresql":
             with psycopg.connect(journal) as connection:
                 others = "datname = current_database() AND pid <> pg_backend_pid()"
@@ -286,7 +286,7 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
         wait_for_progress()
         for server in servers:
             server.kill()
-        made.serve("--journal", journal, script=LEDGER)
+        real_cluster.serve("--journal", journal, script=LEDGER)
         assert [client.task(n).result(timeout=120, returns=int) for n in range(count)] == [n * n for n in range(count)]
         assert len(client.tasks(limit=1000)) == count and max(task.attempts for task in client.tasks(limit=1000)) > 1
 

@@ -82,7 +82,7 @@ def test_missed_firings_are_made_up_for_by_one_task() -> None:
         assert [round(run.at) for run in RUNS] == [310, 340]
 
 
-def test_schedule_is_replaced_by_name_and_kept_apart_by_payload(sim: Simulation) -> None:
+def test_schedule_is_replaced_by_name_and_distinguished_by_payload(sim: Simulation) -> None:
     client = sim.client()
     client.every("@yearly", "mail.send", "ann")
     client.every("*/10 * * * * *", "mail.send", "ann")

@@ -208,15 +208,15 @@ class Commit:
             rows = [(self._id, sequence) for sequence in self._retried]
             tx.executemany("DELETE FROM palm_failures WHERE job = ? AND sequence = ?", rows)
         for start, sequences in groups.items():
-            if succeeded := [one for one in sequences if one not in errors] if errors else sequences:
+            if succeeded := [sequence for sequence in sequences if sequence not in errors] if errors else sequences:
                 data = pack((succeeded, list(map(endings.__getitem__, succeeded))))
                 tx.execute("INSERT INTO palm_results VALUES (?, ?, ?, ?)", [self._id, start, self._number, data])
         counts["delivered"] = len(endings) - len(errors)
         self._write_failures(tx, errors, "failed", counts)
         if self._emitted:
             emitted = [
-                (id, pack_error(one), True) if isinstance(one, PalmError) else (id, one, False)
-                for id, one in self._emitted
+                (id, pack_error(result), True) if isinstance(result, PalmError) else (id, result, False)
+                for id, result in self._emitted
             ]
             failures = sum(is_error for _, _, is_error in emitted)
             row = [self._id, self._number, time.time(), failures, pack(emitted)]
@@ -276,16 +276,18 @@ class Commit:
 
     def _results(self) -> list[MessageResults]:
         shared, endings = self._shared, self._endings
-        messages: list[Any] = [(one, shared.retrying[one].id, endings[one]) for one in self._retried]
+        messages: list[Any] = [
+            (sequence, shared.retrying[sequence].id, endings[sequence]) for sequence in self._retried
+        ]
         for start, sequences in self._by_chunk.items():
             ids = shared.open_chunks[start].ids
             if isinstance(ids, NumberedIds):
                 prefix = ids.prefix
-                messages += [(one, f"{prefix}{one}", endings[one]) for one in sequences]
+                messages += [(sequence, f"{prefix}{sequence}", endings[sequence]) for sequence in sequences]
             else:
-                messages += [(one, ids[one - start], endings[one]) for one in sequences]
+                messages += [(sequence, ids[sequence - start], endings[sequence]) for sequence in sequences]
         messages += [(None, id, ending) for id, ending in self._emitted]
-        return [one for one in messages if one[2] != () and not isinstance(one[2], PalmError)]
+        return [message for message in messages if message[2] != () and not isinstance(message[2], PalmError)]
 
 
 def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:
