@@ -8,17 +8,17 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-from palm.cli.output import say, tell
-from palm.cli.output_files import whole_file
+from palm.cli.output import print_notice, print_text
+from palm.cli.output_files import atomic_text_file
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 
-ABOUT = SUBCOMMANDS["calibrate"]
-BAD_FILE = 3
+SUMMARY = SUBCOMMANDS["calibrate"]
+EXIT_INVALID_INPUT = 3
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("calibrate", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("calibrate", help=SUMMARY, description=SUMMARY)
     parser.add_argument(
         "recording",
         nargs="+",
@@ -37,19 +37,19 @@ def run(args: argparse.Namespace) -> int:
     from palm.observe.record import read
 
     try:
-        with ExitStack() as opened:
-            found = calibrate(read({name: opened.enter_context(open(name, "rb")) for name in args.recording}))
+        with ExitStack() as stack:
+            calibration = calibrate(read({name: stack.enter_context(open(name, "rb")) for name in args.recording}))
         if not args.out:
-            sys.stdout.write(as_yaml(found))
+            sys.stdout.write(as_yaml(calibration))
             return 0
-        with whole_file(args.out, args.recording) as out:
-            out.write(as_yaml(found))
+        with atomic_text_file(args.out, args.recording) as out:
+            out.write(as_yaml(calibration))
     except PalmError as error:
-        say("calibrate", error)
-        return BAD_FILE
+        print_notice("calibrate", error)
+        return EXIT_INVALID_INPUT
     except OSError as error:
-        say("calibrate", f"{error.filename}: {error.strerror}")
-        return BAD_FILE
-    tell("\n".join(report(found)))
-    tell(f"written to {args.out}; a scenario in the same directory can use `calibration: {Path(args.out).name}`")
+        print_notice("calibrate", f"{error.filename}: {error.strerror}")
+        return EXIT_INVALID_INPUT
+    print_text("\n".join(report(calibration)))
+    print_text(f"written to {args.out}; a scenario in the same directory can use `calibration: {Path(args.out).name}`")
     return 0

@@ -14,24 +14,24 @@ from palm.cli.cluster import (
     add_wait_option,
     as_json,
     open_client,
+    print_error,
     route,
-    say_error,
     stages,
 )
 from palm.cli.options import seconds
-from palm.cli.output import put
+from palm.cli.output import write_payload
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 
-ABOUT = SUBCOMMANDS["call"]
+SUMMARY = SUBCOMMANDS["call"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("call", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("call", help=SUMMARY, description=SUMMARY)
     parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
     parser.add_argument("text", help="message to send; '-' reads it from stdin")
-    parser.takes_words = True
-    parser.stray = "; put quotes around a message that contains spaces"
+    parser.accepts_free_text = True
+    parser.extra_argument_hint = "; put quotes around a message that contains spaces"
     parser.add_argument(
         "--timeout",
         type=seconds,
@@ -52,14 +52,14 @@ def run(args: argparse.Namespace) -> int:
     try:
         payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
         with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
-            begin = time.monotonic()
+            started_at = time.monotonic()
             result = client.call(stages(args.route), payload) or b""
-            elapsed_s = time.monotonic() - begin
+            elapsed_s = time.monotonic() - started_at
     except PalmError as error:
-        say_error("call", error, debug=args.debug)
+        print_error("call", error, debug=args.debug)
         return 1
     if args.json:
         print(json.dumps({"route": stages(args.route), "result": as_json(result), "seconds": round(elapsed_s, 6)}))
         return 0
-    put(result)
+    write_payload(result)
     return 0

@@ -11,4 +11,4 @@ from palm.cli.loading import run_program
 from palm.process.children import run_as_child
 
 if __name__ == "__main__":
-    sys.exit(run_as_child(lambda program, serve: run_program(program, lambda announced: serve(announced.server))))
+    sys.exit(run_as_child(lambda program, serve: run_program(program, lambda spec: serve(spec.server))))

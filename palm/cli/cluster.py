@@ -7,7 +7,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from palm.cli.options import add_log_options, add_registry_options, endpoints, password, seconds
-from palm.cli.output import say as say
+from palm.cli.output import print_notice as print_notice
 from palm.client.json_results import as_json as as_json
 from palm.core.route import Route, parse_route
 from palm.core.text.printable import printable_lines
@@ -16,7 +16,7 @@ from palm.errors import HandlerFailed, PalmError
 if TYPE_CHECKING:
     from palm.client.client import Client
 
-WAIT_S = 5.0
+DEFAULT_WAIT_S = 5.0
 """The default for `--wait`. The wait is short so that a mistyped server name is reported quickly."""
 
 
@@ -30,7 +30,7 @@ def add_wait_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wait",
         type=seconds,
-        default=WAIT_S,
+        default=DEFAULT_WAIT_S,
         metavar="S",
         help="seconds to wait for servers to register (default: %(default)g)",
     )
@@ -72,8 +72,8 @@ def stages(route: Route) -> list[str]:
     return [str(stage) for stage in route]
 
 
-def say_error(subcommand: str, error: Exception, *, debug: bool) -> None:
+def print_error(subcommand: str, error: Exception, *, debug: bool) -> None:
     """Print the error on one line, followed by the remote traceback if `debug` is set."""
-    say(subcommand, error)
+    print_notice(subcommand, error)
     if debug and isinstance(error, HandlerFailed):
         print(printable_lines(error.remote_traceback), file=sys.stderr)

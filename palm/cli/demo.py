@@ -10,19 +10,19 @@ import sysconfig
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
-from palm.cli.output import say
+from palm.cli.output import print_notice
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 
 if TYPE_CHECKING:
     from palm.demo.run import Report
 
-ABOUT = SUBCOMMANDS["demo"]
-TOP = 8
+SUMMARY = SUBCOMMANDS["demo"]
+TOP_FILES = 8
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("demo", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("demo", help=SUMMARY, description=SUMMARY)
     parser.add_argument("--json", action="store_true", help="print the output as JSON")
     parser.set_defaults(run=run)
 
@@ -35,13 +35,13 @@ def run(args: argparse.Namespace) -> int:
     """
     from palm.demo.run import run_demo
 
-    signal.signal(signal.SIGTERM, _as_interrupt)
+    signal.signal(signal.SIGTERM, _raise_interrupt)
     if not args.json:
-        say("demo", "starting a registry and two servers to analyse the Python standard library")
+        print_notice("demo", "starting a registry and two servers to analyse the Python standard library")
     try:
         report = run_demo(progress=not args.json)
     except (PalmError, OSError) as error:
-        say("demo", error)
+        print_notice("demo", error)
         return 1
     if args.json:
         print(json.dumps(_entry(report)))
@@ -50,7 +50,7 @@ def run(args: argparse.Namespace) -> int:
     return 0 if report.is_correct else 1
 
 
-def _as_interrupt(number: int, frame: FrameType | None) -> None:
+def _raise_interrupt(number: int, frame: FrameType | None) -> None:
     """Treat SIGTERM like Ctrl-C, so that the demo stops its child processes."""
     raise KeyboardInterrupt
 
@@ -70,12 +70,12 @@ def _print(report: Report) -> None:
     from rich.table import Table
 
     totals, root = report.totals, sysconfig.get_path("stdlib")
-    table = Table(title=f"the standard library's {TOP} files with the most branches", header_style="bold")
+    table = Table(title=f"the standard library's {TOP_FILES} files with the most branches", header_style="bold")
     table.add_column("file", overflow="fold")
     table.add_column("functions", justify="right")
     table.add_column("branches", justify="right")
     table.add_column("longest function", overflow="fold")
-    for path, entry in totals.top("branches", TOP):
+    for path, entry in totals.top("branches", TOP_FILES):
         longest = f"{entry['longest']} ({entry['longest_lines']} lines)" if entry["longest"] else ""
         table.add_row(os.path.relpath(path, root), f"{entry['functions']:,}", f"{entry['branches']:,}", longest)
     table.add_section()

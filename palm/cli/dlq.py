@@ -9,10 +9,10 @@ import sys
 import time
 from typing import Any, NamedTuple
 
-from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, say, say_error
+from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, print_error
 from palm.cli.options import add_journal_option, name, seconds
-from palm.cli.output import displayed, put, tell
-from palm.cli.ps import age
+from palm.cli.output import escape_payload, print_notice, print_text, write_payload
+from palm.cli.ps import format_age
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.client import Client
 from palm.client.connection import dead_letters_in
@@ -20,33 +20,33 @@ from palm.client.dead_letters import DeadLetterStore, StoredDeadLetter, default_
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
 
-ABOUT = SUBCOMMANDS["dlq"]
+SUMMARY = SUBCOMMANDS["dlq"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("dlq", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("dlq", help=SUMMARY, description=SUMMARY)
     subcommands = parser.add_subparsers(metavar="ls|show|replay|purge", required=True)
     ls = subcommands.add_parser("ls", help="list dead letters, one per line")
     _add_store_options(ls)
-    ls.set_defaults(run=_safely(_ls))
+    ls.set_defaults(run=_with_error_handling(_ls))
     show = subcommands.add_parser("show", help="show a dead letter's route, cause and payload")
     show.add_argument("id", type=int, help="ID from `palm dlq ls`")
     show.add_argument("--payload", action="store_true", help="print only the raw payload")
     _add_store_options(show)
-    show.set_defaults(run=_safely(_show))
+    show.set_defaults(run=_with_error_handling(_show))
     replay = subcommands.add_parser(
         "replay", help="resend dead letters, print the results and remove those that succeed"
     )
-    _add_choice(replay)
+    _add_selection_arguments(replay)
     replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="seconds to wait for each result")
     add_wait_option(replay)
     add_client_options(replay)
     _add_location_options(replay)
-    replay.set_defaults(run=_safely(_replay))
+    replay.set_defaults(run=_with_error_handling(_replay))
     purge = subcommands.add_parser("purge", help="delete dead letters")
-    _add_choice(purge)
+    _add_selection_arguments(purge)
     _add_store_options(purge)
-    purge.set_defaults(run=_safely(_purge))
+    purge.set_defaults(run=_with_error_handling(_purge))
 
 
 def _add_store_options(parser: argparse.ArgumentParser) -> None:
@@ -61,19 +61,19 @@ def _add_location_options(parser: argparse.ArgumentParser) -> None:
     add_journal_option(parser, "journal to read in addition to the default directory")
 
 
-def _add_choice(parser: argparse.ArgumentParser) -> None:
+def _add_selection_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("ids", type=int, nargs="*", metavar="ID", help="IDs from `palm dlq ls`")
     parser.add_argument("--all", action="store_true", help="select all dead letters in the namespace")
 
 
-def _safely(subcommand: Any) -> Any:
+def _with_error_handling(subcommand: Any) -> Any:
     """Wrap a subcommand so that a PalmError becomes one line on stderr and exit code 1."""
 
     def run(args: argparse.Namespace) -> int:
         try:
             code: int = subcommand(args)
         except PalmError as error:
-            say_error("dlq", error, debug=args.debug)
+            print_error("dlq", error, debug=args.debug)
             return 1
         return code
 
@@ -88,54 +88,58 @@ def _store(args: argparse.Namespace) -> DeadLetterStore:
     return store
 
 
-def _check_choice(args: argparse.Namespace) -> None:
+def _check_selection(args: argparse.Namespace) -> None:
     if bool(args.ids) == args.all:
         raise BadRequest("give either dead-letter IDs or --all (`palm dlq ls` lists them)")
 
 
-def _chosen(args: argparse.Namespace) -> list[StoredDeadLetter]:
-    _check_choice(args)
+def _selected_letters(args: argparse.Namespace) -> list[StoredDeadLetter]:
+    _check_selection(args)
     return _store(args).all() if args.all else _store(args).get(args.ids)
 
 
 def _ls(args: argparse.Namespace) -> int:
     letters = _store(args).all_without_payloads()
     if args.json:
-        print(json.dumps([_entry(one) for one in letters]))
+        print(json.dumps([_entry(stored) for stored in letters]))
         return 0
-    for one in letters:
-        since = age(time.time() - one.at_s)
-        tell(f"{one.id:>6}  {since:>7}  {one.payload_bytes:>9} B  {_route(one)}  {one.letter.evidence}")
+    for stored in letters:
+        age_text = format_age(time.time() - stored.at_s)
+        print_text(
+            f"{stored.id:>6}  {age_text:>7}  {stored.payload_bytes:>9} B  {_route(stored)}  {stored.letter.evidence}"
+        )
     if not letters:
-        say("dlq", f"no dead letters for namespace {args.namespace!r} in {_store(args).location}")
+        print_notice("dlq", f"no dead letters for namespace {args.namespace!r} in {_store(args).location}")
     return 0
 
 
 def _show(args: argparse.Namespace) -> int:
-    [one] = _store(args).get([args.id])
+    [stored] = _store(args).get([args.id])
     if args.payload:
-        put(one.letter.payload)
+        write_payload(stored.letter.payload)
     elif args.json:
-        print(json.dumps(_entry(one) | {"payload": as_json(one.letter.payload)}))
+        print(json.dumps(_entry(stored) | {"payload": as_json(stored.letter.payload)}))
     else:
-        for key, value in _entry(one).items():
-            tell(f"{key:>10}  {value if isinstance(value, str) else json.dumps(value)}")
-        print(f"{'payload':>10}  {one.letter.payload[:200]!r}{' ...' if len(one.letter.payload) > 200 else ''}")
+        for key, value in _entry(stored).items():
+            print_text(f"{key:>10}  {value if isinstance(value, str) else json.dumps(value)}")
+        print(f"{'payload':>10}  {stored.letter.payload[:200]!r}{' ...' if len(stored.letter.payload) > 200 else ''}")
     return 0
 
 
 def _purge(args: argparse.Namespace) -> int:
-    _check_choice(args)
+    _check_selection(args)
     store = _store(args)
-    removed = store.remove([one.id for one in (store.all_without_payloads() if args.all else store.get(args.ids))])
+    removed = store.remove(
+        [stored.id for stored in (store.all_without_payloads() if args.all else store.get(args.ids))]
+    )
     if args.json:
         print(json.dumps({"removed": removed}))
     else:
-        say("dlq", f"{removed} removed")
+        print_notice("dlq", f"{removed} removed")
     return 0
 
 
-class _Replayed(NamedTuple):
+class _ReplayTotals(NamedTuple):
     delivered: list[int]
     dead_again: list[int]
     """The ids of dead letters whose replay was dead-lettered again. Each is replaced by a new entry that records the
@@ -147,72 +151,72 @@ class _Replayed(NamedTuple):
 def _replay(args: argparse.Namespace) -> int:
     """Replay the selected dead letters. Returns exit code 0 if all were delivered, and 1 otherwise."""
     routes: dict[str, list[StoredDeadLetter]] = {}
-    for one in _chosen(args):
-        routes.setdefault(json.dumps(route_as_json(one.letter.route)), []).append(one)
-    total = _Replayed([], [], {})
+    for stored in _selected_letters(args):
+        routes.setdefault(json.dumps(route_as_json(stored.letter.route)), []).append(stored)
+    total = _ReplayTotals([], [], {})
     results: list[dict[str, str]] = []
     with open_client(args, wait=args.wait) as client:
         for letters in routes.values():
             try:
-                _stream(client, letters, args, total, results)
+                _replay_route(client, letters, args, total, results)
             finally:
                 _store(args).remove(total.delivered + total.dead_again)
     if args.json:
         print(json.dumps(total._asdict() | {"results": results}))
     else:
         for number, text in total.failed.items():
-            say("dlq", f"{number}: {text}")
+            print_notice("dlq", f"{number}: {text}")
         delivered, dead, failed = map(len, total)
-        say("dlq", f"{delivered} delivered, {dead} dead-lettered again, {failed} failed and kept")
+        print_notice("dlq", f"{delivered} delivered, {dead} dead-lettered again, {failed} failed and kept")
     return 0 if not (total.dead_again or total.failed) else 1
 
 
-def _stream(
+def _replay_route(
     client: Client,
     letters: list[StoredDeadLetter],
     args: argparse.Namespace,
-    total: _Replayed,
+    total: _ReplayTotals,
     results: list[dict[str, str]],
 ) -> None:
     """Replay the dead letters as one job.
 
     If the whole job fails, all of the dead letters are kept, because it is unknown which of them were delivered.
     """
-    job = client.job([one.letter.payload for one in letters], letters[0].letter.route, errors="yield")
-    bad: dict[int, PalmError] = {}
+    job = client.job([stored.letter.payload for stored in letters], letters[0].letter.route, errors="yield")
+    errors: dict[int, PalmError] = {}
     for result in client.submit(job, timeout=args.timeout):
         if isinstance(result, MessageFailed) and result.sequence is not None:
-            bad[result.sequence] = result
+            errors[result.sequence] = result
         elif isinstance(result, PalmError):
             raise result
         elif args.json:
             results.append(as_json(result))
         else:
-            sys.stdout.buffer.write((displayed(result) if sys.stdout.isatty() else result) + b"\n")
+            sys.stdout.buffer.write((escape_payload(result) if sys.stdout.isatty() else result) + b"\n")
     sys.stdout.buffer.flush()
-    for sequence, one in enumerate(letters):
-        error = bad.get(sequence)
+    for sequence, stored in enumerate(letters):
+        error = errors.get(sequence)
         if error is None:
-            total.delivered.append(one.id)
+            total.delivered.append(stored.id)
         elif isinstance(error, DeadLettered):
-            total.dead_again.append(one.id)
+            total.dead_again.append(stored.id)
         else:
-            total.failed[one.id] = str(error)
+            total.failed[stored.id] = str(error)
 
 
-def _route(one: StoredDeadLetter) -> str:
-    return " -> ".join(map(str, parse_route(one.letter.route)))
+def _route(stored: StoredDeadLetter) -> str:
+    return " -> ".join(map(str, parse_route(stored.letter.route)))
 
 
-def _entry(one: StoredDeadLetter) -> dict[str, Any]:
+def _entry(stored: StoredDeadLetter) -> dict[str, Any]:
     return {
-        "id": one.id,
-        "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(one.at_s)),
-        "namespace": one.namespace,
-        "client": one.client,
-        "job": one.job,
-        "sequence": one.letter.sequence,
-        "route": route_as_json(one.letter.route),
-        "bytes": one.payload_bytes,
-        "evidence": one.letter.evidence,
+        "id": stored.id,
+        "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(stored.at_s)),
+        "namespace": stored.namespace,
+        "client": stored.client,
+        "job": stored.job,
+        "sequence": stored.letter.sequence,
+        "route": route_as_json(stored.letter.route),
+        "bytes": stored.payload_bytes,
+        "evidence": stored.letter.evidence,
     }

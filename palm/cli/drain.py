@@ -6,20 +6,21 @@ import argparse
 import json
 from typing import Any
 
-from palm.cli.cluster import add_client_options, open_client, say, say_error
+from palm.cli.cluster import add_client_options, open_client, print_error
 from palm.cli.options import name, seconds
+from palm.cli.output import print_notice
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 from palm.runtime.client.draining import Departure
 
-ABOUT = SUBCOMMANDS["drain"]
+SUMMARY = SUBCOMMANDS["drain"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser(
         "drain",
-        help=ABOUT,
-        description=f"{ABOUT}. A supervisor (palm run --workers, systemd) starts new ones in their place. "
+        help=SUMMARY,
+        description=f"{SUMMARY}. A supervisor (palm run --workers, systemd) starts new ones in their place. "
         "To upgrade without a gap, use palm restart.",
     )
     parser.add_argument("server", type=name, help="the server's name")
@@ -45,23 +46,29 @@ def run(args: argparse.Namespace) -> int:
         with open_client(args) as client:
             departures = client.drain(args.server, instance=args.instance, timeout=args.wait)
     except PalmError as error:
-        say_error("drain", error, debug=args.debug)
+        print_error("drain", error, debug=args.debug)
         return 1
     if args.json:
-        print(json.dumps([_entry(one) for one in departures]))
+        print(json.dumps([_entry(departure) for departure in departures]))
     else:
-        for one in departures:
-            say("drain", f"{one.instance.server} {one.instance.peer} on {one.instance.host}: {_state(one)}")
-    return 0 if all(one.left for one in departures) else 1
+        for departure in departures:
+            instance = departure.instance
+            print_notice("drain", f"{instance.server} {instance.peer} on {instance.host}: {_state(departure)}")
+    return 0 if all(departure.left for departure in departures) else 1
 
 
-def _entry(one: Departure) -> dict[str, Any]:
-    return {"server": one.instance.server, "instance": one.instance.peer, "heard": one.heard, "left": one.left}
+def _entry(departure: Departure) -> dict[str, Any]:
+    return {
+        "server": departure.instance.server,
+        "instance": departure.instance.peer,
+        "heard": departure.heard,
+        "left": departure.left,
+    }
 
 
-def _state(one: Departure) -> str:
-    if one.left:
+def _state(departure: Departure) -> str:
+    if departure.left:
         return "has left"
-    if one.heard:
+    if departure.heard:
         return "is still draining (check again with `palm ps`)"
     return "has not started to drain: it is unreachable, or is the last instance and waits for its replacement"

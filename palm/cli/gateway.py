@@ -29,16 +29,16 @@ from palm.net.system.allocator import share_one_heap
 from palm.process.stopping import stop_signal_handler, stop_signals
 from palm.process.terminal import announce, flush_output, print_in_background, print_json, say
 
-ABOUT = SUBCOMMANDS["gateway"]
+SUMMARY = SUBCOMMANDS["gateway"]
 
-DEREGISTER_S = 0.5
+DEREGISTER_TIMEOUT_S = 0.5
 """How long the gateway tries to remove its entry from the registry when it exits. If the registry is down, the entry is
 removed later, when its lease expires.
 """
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("gateway", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("gateway", help=SUMMARY, description=SUMMARY)
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
     parser.add_argument(
         "--port", type=port, default=8080, metavar="N", help="HTTP port; 0 picks a free one (default: %(default)s)"
@@ -199,4 +199,4 @@ async def _serve(args: argparse.Namespace) -> None:
         pass  # a second Ctrl-C
     finally:
         with suppress(TimeoutError):
-            await asyncio.wait_for(client.aclose(), DEREGISTER_S)
+            await asyncio.wait_for(client.aclose(), DEREGISTER_TIMEOUT_S)

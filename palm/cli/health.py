@@ -8,14 +8,14 @@ from typing import Any
 from palm.cli.options import name, seconds
 from palm.cli.subcommands import SUBCOMMANDS
 
-ABOUT = SUBCOMMANDS["health"]
+SUMMARY = SUBCOMMANDS["health"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser(
         "health",
-        help=ABOUT,
-        description=f"{ABOUT}. The exit code is 0 if all pass, and 1 otherwise. Without --ready this is a liveness "
+        help=SUMMARY,
+        description=f"{SUMMARY}. The exit code is 0 if all pass, and 1 otherwise. Without --ready this is a liveness "
         "probe: it ignores the server's health checks, and does not need the registry.",
     )
     parser.add_argument("server", nargs="?", type=name, help="name of the server (default: all)")
@@ -32,10 +32,10 @@ def run(args: argparse.Namespace) -> int:
     """
     from palm.process.health import check
 
-    found = check(args.server or "", args.timeout)
-    for health in found:
+    reports = check(args.server or "", args.timeout)
+    for health in reports:
         print(health.text)
-    if not found:
-        what = f"instance of {args.server}" if args.server else "server"
-        print(f"no {what} serves here (of your user, and with your TMPDIR)")
-    return 0 if found and all(health.is_ready if args.ready else health.is_alive for health in found) else 1
+    if not reports:
+        subject = f"instance of {args.server}" if args.server else "server"
+        print(f"no {subject} serves here (of your user, and with your TMPDIR)")
+    return 0 if reports and all(health.is_ready if args.ready else health.is_alive for health in reports) else 1

@@ -16,13 +16,12 @@ from palm.cli.cluster import (
     add_wait_option,
     as_json,
     open_client,
+    print_error,
     route,
-    say,
-    say_error,
     stages,
 )
 from palm.cli.options import seconds
-from palm.cli.output import displayed
+from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.jobs import Job
@@ -31,15 +30,15 @@ from palm.core.text.lines import lines
 from palm.errors import BadRequest, PalmError, PayloadTooLarge
 from palm.observe.ledger import Ledger
 
-ABOUT = SUBCOMMANDS["job"]
+SUMMARY = SUBCOMMANDS["job"]
 READ_BYTES = 1 << 16
-FAILURES_LISTED = 100
+MAX_LISTED_FAILURES = 100
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("job", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("job", help=SUMMARY, description=SUMMARY)
     parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
-    parser.stray = "; to read messages from a file, use --in FILE"
+    parser.extra_argument_hint = "; to read messages from a file, use --in FILE"
     parser.add_argument(
         "--in", dest="source", default="-", metavar="FILE", help="input file, one message per line (default: stdin)"
     )
@@ -77,18 +76,18 @@ def run(args: argparse.Namespace) -> int:
             if not (args.json and args.target == "-"):  # otherwise the results are part of the JSON output
                 target = ResultWriter(args.target)
                 files.callback(target.close)
-                target.check_apart(source)
+                target.check_not_an_input(source)
         except OSError as error:
-            say("job", f"{error.filename}: {error.strerror}")
+            print_notice("job", f"{error.filename}: {error.strerror}")
             return 2
         except BadRequest as error:
-            say("job", error)
+            print_notice("job", error)
             return 2
         return _run(args, source, target)
 
 
 def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | None) -> int:
-    begin = time.monotonic()
+    started_at = time.monotonic()
     collected: list[dict[str, str]] = []
     failures = _Failures(args)
     job: Job | None = None
@@ -100,11 +99,11 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
             try:
                 for result in client.submit(job, timeout=args.timeout, progress=not (args.json or on_terminal)):
                     if isinstance(result, PalmError):
-                        failures.tell(result)
+                        failures.report_failure(result)
                     elif target is None:
                         collected.append(as_json(result))
                     else:
-                        target.write((displayed(result) if on_terminal else result) + b"\n")
+                        target.write((escape_payload(result) if on_terminal else result) + b"\n")
                 if target is not None:
                     target.flush()
             finally:
@@ -113,16 +112,16 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
     except (PalmError, OSError, TypeError) as error:
         if isinstance(error, BrokenPipeError):
             raise
-        say_error("job", error, debug=args.debug)
+        print_error("job", error, debug=args.debug)
         code = 1
     finally:
-        elapsed_s = time.monotonic() - begin
+        elapsed_s = time.monotonic() - started_at
         if job is not None and not args.json:
-            ledger = failures.counted(job.ledger)
-            say("job", f"{ledger}  ({_rate(ledger, elapsed_s):,.0f}/s)")
+            ledger = failures.add_unsent(job.ledger)
+            print_notice("job", f"{ledger}  ({_rate(ledger, elapsed_s):,.0f}/s)")
     if job is None:
         return 1
-    ledger = failures.counted(job.ledger)
+    ledger = failures.add_unsent(job.ledger)
     if args.json:
         _print_json(args, ledger, elapsed_s, failures.listed, collected if target is None else None)
     return 1 if ledger.delivered < ledger.sent else code
@@ -136,7 +135,7 @@ class _Failures:
         self._errors = args.errors
         self._too_long: list[int] = []
 
-    def too_long(self, line: int) -> None:
+    def report_too_long(self, line: int) -> None:
         """Report a line that is too long to send. With `--errors raise`, raise PayloadTooLarge instead."""
         error = PayloadTooLarge(f"line {line} is longer than {MAX_PAYLOAD_BYTES} bytes and was not sent: split it")
         if self._errors == "raise":
@@ -145,25 +144,25 @@ class _Failures:
         if self._errors == "yield":
             self._report(line, error, str(error))
 
-    def tell(self, error: PalmError) -> None:
+    def report_failure(self, error: PalmError) -> None:
         sequence = getattr(error, "sequence", None)
         if sequence is None:
             self._report(None, error, str(error))
             return
         line = sequence + 1
-        for one in self._too_long:  # in ascending order
-            line += one <= line
+        for skipped_line in self._too_long:  # in ascending order
+            line += skipped_line <= line
         self._report(line, error, f"line {line}: {error}")
 
-    def counted(self, ledger: Ledger) -> Ledger:
+    def add_unsent(self, ledger: Ledger) -> Ledger:
         """Return the job's counts, with the lines that were never sent added as failures."""
-        more = len(self._too_long)
-        return ledger._replace(sent=ledger.sent + more, failed=ledger.failed + more)
+        unsent = len(self._too_long)
+        return ledger._replace(sent=ledger.sent + unsent, failed=ledger.failed + unsent)
 
-    def _report(self, line: int | None, error: PalmError, said: str) -> None:
-        if len(self.listed) < FAILURES_LISTED:
+    def _report(self, line: int | None, error: PalmError, text: str) -> None:
+        if len(self.listed) < MAX_LISTED_FAILURES:
             self.listed.append({"line": line, "error": type(error).__name__, "text": str(error)})
-        say("job", said)
+        print_notice("job", text)
 
 
 def _print_json(
@@ -205,4 +204,4 @@ def _messages(source: RawIOBase, failures: _Failures) -> Iterator[bytes]:
         if len(line) <= MAX_PAYLOAD_BYTES:
             yield line
         else:
-            failures.too_long(number)
+            failures.report_too_long(number)

@@ -9,9 +9,9 @@ import time
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
-from palm.cli.cluster import as_json, say
+from palm.cli.cluster import as_json
 from palm.cli.options import name
-from palm.cli.output import tell
+from palm.cli.output import print_notice, print_text
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.route import parse_route
 from palm.core.text.printable import one_line
@@ -21,16 +21,16 @@ if TYPE_CHECKING:
     from palm.client.durable.jobs import JobInfo, NamedJobs
     from palm.client.message_outcomes import Outcome
 
-ABOUT = SUBCOMMANDS["jobs"]
-FAILURES_LISTED = 100
+SUMMARY = SUBCOMMANDS["jobs"]
+MAX_LISTED_FAILURES = 100
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("jobs", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("jobs", help=SUMMARY, description=SUMMARY)
     parser.set_defaults(run=run, action=_list, journal="", namespace="palm", json=False)
     _add_options(parser)
     actions = parser.add_subparsers(metavar="ls|show|failures|outcomes|retry|delete")
-    for word, action, about in (
+    for action_name, action, summary in (
         ("ls", _list, "list the jobs with their states and counts (the default)"),
         ("show", _show, "show a job's source, route, sinks, counts and first failures"),
         ("failures", _failures, "print every failed message with its error, one per line"),
@@ -38,11 +38,13 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         ("retry", _retry, "queue a job's failed messages, which the running job or its next run sends again"),
         ("delete", _delete, "delete a job and its outcomes, so that its name starts over; sinks keep their data"),
     ):
-        one = actions.add_parser(word, help=about, description=about, aliases=["list"] if word == "ls" else [])
-        if word != "ls":
-            one.add_argument("name", help="name of the job")
-        _add_options(one)
-        one.set_defaults(action=action)
+        subparser = actions.add_parser(
+            action_name, help=summary, description=summary, aliases=["list"] if action_name == "ls" else []
+        )
+        if action_name != "ls":
+            subparser.add_argument("name", help="name of the job")
+        _add_options(subparser)
+        subparser.set_defaults(action=action)
 
 
 def add_journal_option(parser: argparse._ActionsContainer, default: str = "") -> None:
@@ -79,7 +81,7 @@ def run(args: argparse.Namespace) -> int:
         args.action(NamedJobs(journal, args.namespace), args)
         journal.close()
     except PalmError as error:
-        say("jobs", error)
+        print_notice("jobs", error)
         return 1
     return 0
 
@@ -90,33 +92,33 @@ def failure_entry(outcome: Outcome) -> dict[str, Any]:
 
 
 def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
-    found = jobs.list()
+    infos = jobs.list()
     if args.json:
-        print(json.dumps(list(map(_entry, found))))
+        print(json.dumps(list(map(_entry, infos))))
         return
-    if not found:
-        say("jobs", f"no named jobs for namespace {args.namespace!r} in {args.journal}")
+    if not infos:
+        print_notice("jobs", f"no named jobs for namespace {args.namespace!r} in {args.journal}")
         return
     rows: list[tuple[str, ...]] = [("NAME", "STATE", "READ", "DELIVERED", "FAILED", "UPDATED", "ROUTE")]
-    for job in found:
+    for job in infos:
         sent, delivered = job.ledger.sent, job.ledger.delivered
         counts = (f"{count:,}" for count in (sent, delivered, sent - delivered - job.ledger.in_flight))
         rows.append((job.name, job.state, *counts, _time(job.updated_at), _route(job)))
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
     for row in rows:
-        tell("  ".join(map(str.ljust, row, widths)).rstrip())
+        print_text("  ".join(map(str.ljust, row, widths)).rstrip())
 
 
 def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
     job = jobs.info(args.name)
-    failures = list(islice(jobs.failures(args.name), FAILURES_LISTED if args.json else 10))
+    failures = list(islice(jobs.failures(args.name), MAX_LISTED_FAILURES if args.json else 10))
     if args.json:
         print(json.dumps(_entry(job) | {"failures": list(map(failure_entry, failures))}))
         return
-    shown = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
-    for key, value in [*shown.items(), *(("failure", _failure_line(outcome)) for outcome in failures)]:
+    fields = _entry(job) | {"route": _route(job), "sinks": ", ".join(job.sinks), "ledger": job.ledger}
+    for key, value in [*fields.items(), *(("failure", _failure_line(outcome)) for outcome in failures)]:
         if value:
-            tell(f"{key:>10}  {one_line(value)}")
+            print_text(f"{key:>10}  {one_line(value)}")
 
 
 def _failures(jobs: NamedJobs, args: argparse.Namespace) -> None:
@@ -134,11 +136,11 @@ def _retry(jobs: NamedJobs, args: argparse.Namespace) -> None:
     if args.json:
         print(json.dumps({"queued": count}))
     elif not count:
-        say("jobs", f"the job {args.name!r} has no failed messages that can be sent again")
+        print_notice("jobs", f"the job {args.name!r} has no failed messages that can be sent again")
     elif jobs.info(args.name).state == "running":
-        say("jobs", f"{count} queued; the running job will send them again")
+        print_notice("jobs", f"{count} queued; the running job will send them again")
     else:
-        say("jobs", f"{count} queued; to send them, repeat the command or program that ran the job")
+        print_notice("jobs", f"{count} queued; to send them, repeat the command or program that ran the job")
 
 
 def _delete(jobs: NamedJobs, args: argparse.Namespace) -> None:
@@ -146,7 +148,7 @@ def _delete(jobs: NamedJobs, args: argparse.Namespace) -> None:
     if args.json:
         print(json.dumps({"deleted": args.name}))
     else:
-        say("jobs", f"deleted {args.name!r}")
+        print_notice("jobs", f"deleted {args.name!r}")
 
 
 def _entry(job: JobInfo) -> dict[str, Any]:
@@ -175,8 +177,8 @@ def _as_bytes(payload: Any) -> bytes:
 
 
 def _failure_line(outcome: Outcome) -> str:
-    where = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
-    return f"{where}: {outcome.error}; payload: {_as_bytes(outcome.payload)[:200].decode(errors='backslashreplace')}"
+    label = outcome.id if outcome.sequence is None else f"message {outcome.sequence}"
+    return f"{label}: {outcome.error}; payload: {_as_bytes(outcome.payload)[:200].decode(errors='backslashreplace')}"
 
 
 def _route(job: JobInfo) -> str:

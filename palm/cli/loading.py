@@ -8,7 +8,7 @@ import sys
 from types import ModuleType
 from typing import Any, Callable
 
-from palm.cli.run_server_arguments import Announced, announced
+from palm.cli.run_server_arguments import ServerSpec, validate_server_spec
 from palm.core.kinds import kind_of
 from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
@@ -25,7 +25,7 @@ from palm.server.servers import RegisteredServer
 
 DEFAULT_NAME = "server"
 
-Serve = Callable[[Announced], int]
+Serve = Callable[[ServerSpec], int]
 """A function that runs a server until shutdown, and returns the exit code."""
 
 
@@ -64,81 +64,85 @@ def run_program(program: Program, serve: Serve) -> int:
     Raises BadRequest, with a one-line reason, if there is no server to run.
     """
     if program.command:
-        there = begun(program.command, {**environment(), PARENT: ""})
-        program.begun.append(there)
-        offers = there.offers
+        external_program = begun(program.command, {**environment(), PARENT: ""})
+        program.begun.append(external_program)
+        offers = external_program.offers
         server = server_class(offers)
-        own = HOOKS.union(kind_of(server).hooks)
-        functions = tuple(one.name for one in offers.functions if one.name not in own)
-        return serve(Announced(server, offers.name or DEFAULT_NAME, functions))
+        hooks = HOOKS.union(kind_of(server).hooks)
+        functions = tuple(function.name for function in offers.functions if function.name not in hooks)
+        return serve(ServerSpec(server, offers.name or DEFAULT_NAME, functions))
     if not program.file and not program.module:
         raise BadRequest("functions with process=True need their server in a file, not in stdin or after -c")
     code: int | None = None
     served = False
 
-    def take(server: Any, name: Any, functions: Any) -> None:
+    def on_run_server(server: Any, name: Any, functions: Any) -> None:
         nonlocal code, served
-        said = announced(server, name, functions)
+        spec = validate_server_spec(server, name, functions)
         served = True
         if program.class_name not in ("", getattr(server, "__name__", "")):
-            said = _pick(sys.modules[program.module if program.is_imported else "__main__"], program)
-        code = serve(said)
+            spec = _choose_server(sys.modules[program.module if program.is_imported else "__main__"], program)
+        code = serve(spec)
         sys.exit(code)
 
     try:
-        with intercept_run_server(take):
+        with intercept_run_server(on_run_server):
             module = program.run()
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         if served:
             raise
-        raise BadRequest(_why(program, error)) from error
-    return serve(_pick(module, program)) if code is None else code
+        raise BadRequest(_describe_load_error(program, error)) from error
+    return serve(_choose_server(module, program)) if code is None else code
 
 
-def _why(program: Program, error: BaseException) -> str:
-    if program.is_imported and isinstance(error, ModuleNotFoundError) and _is_part(error.name, program.module):
+def _describe_load_error(program: Program, error: BaseException) -> str:
+    if (
+        program.is_imported
+        and isinstance(error, ModuleNotFoundError)
+        and _is_module_or_parent(error.name, program.module)
+    ):
         return f"there is no module {program.module!r} (a file is named with its .py, as in palm run server.py)"
-    what = f"module {program.module!r} does not import" if program.is_imported else f"{program.file} does not load"
-    way = ""
+    problem = f"module {program.module!r} does not import" if program.is_imported else f"{program.file} does not load"
+    hint = ""
     if isinstance(error, ImportError) and "attempted relative import" in str(error):
-        way = "; a file of a package is run as a module, as in palm run package.server"
-    return f"{what}: {describe_user_error(error)}{way}"
+        hint = "; a file of a package is run as a module, as in palm run package.server"
+    return f"{problem}: {describe_user_error(error)}{hint}"
 
 
-def _is_part(name: str | None, module: str) -> bool:
+def _is_module_or_parent(name: str | None, module: str) -> bool:
     """Whether `name` is `module` or one of its parent packages."""
     return name is not None and f"{module}.".startswith(f"{name}.")
 
 
-def _pick(module: ModuleType, program: Program) -> Announced:
+def _choose_server(module: ModuleType, program: Program) -> ServerSpec:
     classes = {
         name: value
         for name, value in vars(module).items()
         if inspect.isclass(value) and issubclass(value, RegisteredServer) and not value.__module__.startswith("palm.")
     }
-    wanted = program.class_name
-    if wanted:
-        if wanted not in classes:
+    class_name = program.class_name
+    if class_name:
+        if class_name not in classes:
             raise BadRequest(
-                f"{program} has no server class {wanted!r}{did_you_mean(wanted, classes)}; "
+                f"{program} has no server class {class_name!r}{did_you_mean(class_name, classes)}; "
                 f"it has {', '.join(classes) or 'none'}"
             )
-        return _described(classes[wanted])
-    own = {value for value in classes.values() if value.__module__ == module.__name__} or set(classes.values())
-    if not own:
+        return _default_spec(classes[class_name])
+    candidates = {value for value in classes.values() if value.__module__ == module.__name__} or set(classes.values())
+    if not candidates:
         raise BadRequest(
             f"{program} has no server: no subclass of RegisteredServer, and no call of run_server. "
             "Functions are methods: class Name(RegisteredServer)"
         )
-    if len(own) != 1:
+    if len(candidates) != 1:
         # Suggest run_server only for a file, because an imported module does not run its `__main__` block.
-        way = "" if program.is_imported else ", or end the file with run_server(...)"
+        hint = "" if program.is_imported else ", or end the file with run_server(...)"
         raise BadRequest(
             f"{program} has {len(classes)} server classes ({', '.join(classes)}): "
-            f"name one, as in {program}:{min(classes)}{way}"
+            f"name one, as in {program}:{min(classes)}{hint}"
         )
-    return _described(*own)
+    return _default_spec(*candidates)
 
 
-def _described(server: type[object]) -> Announced:
-    return Announced(server, default_name(server.__name__), ())
+def _default_spec(server: type[object]) -> ServerSpec:
+    return ServerSpec(server, default_name(server.__name__), ())

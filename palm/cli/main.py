@@ -10,12 +10,12 @@ from io import TextIOWrapper
 from typing import Sequence
 
 from palm.cli.parser import CommandParser
-from palm.cli.subcommands import SUBCOMMANDS, VERDICTS
+from palm.cli.subcommands import CHECKING_SUBCOMMANDS, SUBCOMMANDS
 from palm.process.parent import end_with_parent
 
 
-class _VerdictParser(CommandParser):
-    misused = 3
+class _CheckingParser(CommandParser):
+    usage_exit_code = 3
 
 
 class _Version(argparse.Action):
@@ -41,10 +41,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     except KeyboardInterrupt:  # also covers Ctrl-C during imports
         return 130
     except BrokenPipeError:
-        _forget_output()
+        _discard_output()
         return 1
     except OSError as error:  # stdout is on a full disk; subcommands report errors for other files themselves
-        _forget_output()
+        _discard_output()
         print(f"palm: cannot write the output: {error.strerror}", file=sys.stderr)
         return 1
 
@@ -62,7 +62,7 @@ def _open_streams() -> None:
             setattr(sys, name, open(null_fd, "w" if fd else "r", closefd=False))  # noqa: SIM115  # stays open until exit
 
 
-def _forget_output() -> None:
+def _discard_output() -> None:
     """Discard buffered output, so that Python's flush at exit does not fail again."""
     os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
@@ -72,16 +72,16 @@ def _main(arguments: list[str]) -> int:
     if arguments in (["help"], ["version"]):  # accept `palm help` and `palm version`
         arguments = [f"--{arguments[0]}"]
     # Import only the requested subcommand, so that `palm run` does not pay for the imports of `palm simulate`.
-    wanted = arguments[0] if arguments and arguments[0] in SUBCOMMANDS else None
-    make = _VerdictParser if wanted in VERDICTS else CommandParser
-    parser = make(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
+    chosen = arguments[0] if arguments and arguments[0] in SUBCOMMANDS else None
+    parser_class = _CheckingParser if chosen in CHECKING_SUBCOMMANDS else CommandParser
+    parser = parser_class(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
     subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
-    if wanted is None:
+    if chosen is None:
         parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
-        for subcommand, about in SUBCOMMANDS.items():
-            subparsers.add_parser(subcommand, help=about)
+        for subcommand, summary in SUBCOMMANDS.items():
+            subparsers.add_parser(subcommand, help=summary)
     else:
-        import_module(f"palm.cli.{wanted}").add_parser(subparsers)
+        import_module(f"palm.cli.{chosen}").add_parser(subparsers)
     args = parser.parse_args(arguments)  # without a subcommand, prints help or an error and exits
     code: int = args.run(args)
     return code

@@ -11,10 +11,10 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Iterator
 from urllib.parse import urlsplit
 
-from palm.cli.cluster import as_json, open_client, say, say_error, stages
-from palm.cli.jobs import FAILURES_LISTED, add_journal_option, failure_entry
-from palm.cli.output import displayed
-from palm.cli.output_files import ResultWriter, check_apart
+from palm.cli.cluster import as_json, open_client, print_error, stages
+from palm.cli.jobs import MAX_LISTED_FAILURES, add_journal_option, failure_entry
+from palm.cli.output import escape_payload, print_notice
+from palm.cli.output_files import ResultWriter, check_not_an_input
 from palm.client.durable.connector import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
@@ -52,7 +52,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 def is_named(args: argparse.Namespace) -> bool:
     """Return whether the command line contains `--name`, or an option that applies only to named jobs."""
-    return args.name is not None or bool(_given(args, _OPTIONS))
+    return args.name is not None or bool(_options_that_are_set(args, _OPTIONS))
 
 
 def run(args: argparse.Namespace) -> int:
@@ -65,30 +65,29 @@ def run(args: argparse.Namespace) -> int:
         _check(args)
         source, sinks = _source(args), _sinks(args)
     except BadRequest as error:
-        say("job", error)
+        print_notice("job", error)
         return 2
     try:
         with open_client(args, wait=args.wait) as client:
             finished = client.run(args.name, source, stages(args.route), into=sinks)
         _report(args, finished, prints_results=not sinks)
     except KeyboardInterrupt:
-        say("job", "interrupted; repeat the command to continue")
+        print_notice("job", "interrupted; repeat the command to continue")
         raise
     except PalmError as error:
-        say_error("job", error, debug=args.debug)
+        print_error("job", error, debug=args.debug)
         return 1
     return int(finished.ledger.delivered < finished.ledger.sent)
 
 
-def _given(args: argparse.Namespace, options: tuple[str, ...]) -> dict[str, Any]:
+def _options_that_are_set(args: argparse.Namespace, options: tuple[str, ...]) -> dict[str, Any]:
     return {name: value for name in options if (value := getattr(args, name)) not in (None, "")}
 
 
 def _check(args: argparse.Namespace) -> None:
     if args.name is None:
-        raise BadRequest(
-            f"--{next(iter(_given(args, _OPTIONS))).replace('_', '-')} applies only to a named job: add --name NAME"
-        )
+        option = next(iter(_options_that_are_set(args, _OPTIONS))).replace("_", "-")
+        raise BadRequest(f"--{option} applies only to a named job: add --name NAME")
     if args.errors == "raise" or args.timeout is not None:
         raise BadRequest(
             "--errors raise and --timeout do not apply to a named job, which records failures and continues"
@@ -99,9 +98,9 @@ def _check(args: argparse.Namespace) -> None:
         raise BadRequest("--query and --in are both sources: give only one")
     if args.database and not (args.query or args.table):
         raise BadRequest("--database applies only to --query and --table")
-    if not _reads_files(args) and _given(args, _FILE_OPTIONS):
+    if not _reads_files(args) and _options_that_are_set(args, _FILE_OPTIONS):
         raise BadRequest("--format, --chunk, --encoding, --skip-lines and --delimiter need files: add --in FILE")
-    check_apart(args.target, [args.source])
+    check_not_an_input(args.target, [args.source])
 
 
 def _reads_files(args: argparse.Namespace) -> bool:
@@ -119,7 +118,7 @@ def _source(args: argparse.Namespace) -> Any:
     if args.query:
         return Query(args.query, url=args.database)
     if _reads_files(args):
-        return InputFiles(args.source, **_given(args, _FILE_OPTIONS))
+        return InputFiles(args.source, **_options_that_are_set(args, _FILE_OPTIONS))
     return _kafka(args.source) if args.source.startswith("kafka://") else _piped_lines(args.source)
 
 
@@ -154,7 +153,7 @@ def _piped_lines(name: str) -> Iterator[bytes | Unreadable]:
 def _report(args: argparse.Namespace, finished: Run, *, prints_results: bool) -> None:
     """Print the results and failures of all runs of the job, in input order."""
     results = (result for outcome in finished.outcomes() for result in outcome.results) if prints_results else ()
-    listed = [] if args.errors == "skip" else list(islice(finished.failures(), FAILURES_LISTED))
+    listed = [] if args.errors == "skip" else list(islice(finished.failures(), MAX_LISTED_FAILURES))
     if args.json:
         report = {"name": args.name, "route": stages(args.route), "messages": finished.ledger.sent}
         report |= {"ledger": finished.ledger._asdict(), "failures": list(map(failure_entry, listed))}
@@ -163,8 +162,8 @@ def _report(args: argparse.Namespace, finished: Run, *, prints_results: bool) ->
     on_terminal = sys.stdout.isatty()
     with closing(ResultWriter("-")) as output:
         for result in results:
-            output.write((displayed(result) if on_terminal else result) + b"\n")
+            output.write((escape_payload(result) if on_terminal else result) + b"\n")
         output.flush()
     for outcome in listed:
-        say("job", f"message {outcome.sequence}: {outcome.error}")
-    say("job", finished.ledger)
+        print_notice("job", f"message {outcome.sequence}: {outcome.error}")
+    print_notice("job", finished.ledger)

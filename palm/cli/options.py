@@ -65,8 +65,8 @@ def journal(url: str) -> str:
 
 def endpoints(args: argparse.Namespace) -> tuple[str, ...]:
     """Return the etcd endpoints from --etcd or $PALM_ETCD, or an empty tuple if neither is set."""
-    named = args.etcd or os.environ.get("PALM_ETCD", "")
-    return tuple(part.strip() for part in named.split(",") if part.strip())
+    text = args.etcd or os.environ.get("PALM_ETCD", "")
+    return tuple(part.strip() for part in text.split(",") if part.strip())
 
 
 def password() -> str:

@@ -7,31 +7,31 @@ import sys
 from palm.core.text.printable import one_line, printable, printable_lines
 
 
-def say(subcommand: str, text: object) -> None:
+def print_notice(subcommand: str, text: object) -> None:
     """Print a line to stderr."""
     print(f"palm {subcommand}: {one_line(text)}", file=sys.stderr, flush=True)
 
 
-def tell(text: str) -> None:
+def print_text(text: str) -> None:
     """Print human-readable text to stdout. Machine-readable output does not go through this function."""
     print(printable_lines(text), flush=True)
 
 
-def put(payload: bytes) -> None:
+def write_payload(payload: bytes) -> None:
     """Write a payload to stdout as raw bytes. On a terminal, escape control characters and add a final newline."""
     if sys.stdout.isatty():
-        payload = displayed(payload)
+        payload = escape_payload(payload)
         payload += b"\n" * (not payload.endswith(b"\n"))
     sys.stdout.buffer.write(payload)
     sys.stdout.buffer.flush()
 
 
-def displayed(payload: bytes) -> bytes:
+def escape_payload(payload: bytes) -> bytes:
     """Return the payload with control characters and invalid UTF-8 escaped."""
     return printable_lines(payload.decode(errors="backslashreplace")).encode()
 
 
-def shown(text: object) -> str:
+def escape_for_terminal(text: object) -> str:
     """Format text for one line of stdout. Control characters are escaped only on a terminal, so that pipes get the
     exact text.
     """

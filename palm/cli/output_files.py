@@ -15,26 +15,26 @@ from typing import BinaryIO, Iterable, Iterator
 from palm.errors import BadRequest, PalmError
 
 
-def check_apart(target: str, sources: Iterable[str]) -> None:
+def check_not_an_input(target: str, sources: Iterable[str]) -> None:
     """Raise BadRequest if `target` is the same file as one of `sources`, even under another name."""
     for source in sources:
         if os.path.isfile(target) and os.path.exists(source) and os.path.samefile(target, source):
             raise BadRequest(f"{target} is also an input file and would be overwritten: choose another output file")
 
 
-_FULL = (errno.ENOSPC, errno.EDQUOT)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 @contextmanager
-def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
+def atomic_text_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
     """Yield a text buffer whose content replaces the file at `path` if the block succeeds. On error the file is
     unchanged.
 
     Raises BadRequest if the file is one of `sources`, and OSError (with the file name) if it cannot be written. Both
     conditions are checked before the block runs, but the final write can still fail.
     """
-    check_apart(path, sources)
-    was_there = os.path.exists(path)
+    check_not_an_input(path, sources)
+    existed = os.path.exists(path)
     with open(path, "ab"):
         pass
     text = StringIO()
@@ -42,7 +42,7 @@ def whole_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringIO]:
         yield text
         _replace(path, text.getvalue().encode())
     except BaseException:  # re-raised; an interrupt must not leave an empty file behind either
-        if not was_there:
+        if not existed:
             with suppress(OSError):
                 os.unlink(path)
         raise
@@ -52,18 +52,18 @@ def _replace(path: str, data: bytes) -> None:
     """Replace the file atomically by renaming a temporary file. If a temporary file cannot be created, overwrite the
     file in place.
     """
-    place, mode = Path(os.path.realpath(path)), os.stat(path).st_mode
+    real_path, mode = Path(os.path.realpath(path)), os.stat(path).st_mode
     if stat.S_ISREG(mode) and not path.startswith(("/dev/", "/proc/")):
-        beside = place.with_name(f".palm-{os.getpid()}.part")
+        temporary = real_path.with_name(f".palm-{os.getpid()}.part")
         try:
-            beside.write_bytes(data)
-            beside.chmod(stat.S_IMODE(mode))
-            os.replace(beside, place)
+            temporary.write_bytes(data)
+            temporary.chmod(stat.S_IMODE(mode))
+            os.replace(temporary, real_path)
             return
         except OSError as error:
             with suppress(OSError):
-                beside.unlink()
-            if error.errno in _FULL:
+                temporary.unlink()
+            if error.errno in _DISK_FULL_ERRNOS:
                 raise OSError(error.errno, error.strerror, path) from error
     try:
         Path(path).write_bytes(data)
@@ -78,39 +78,39 @@ class ResultWriter:
         """Open the file, or stdout for `-`. Raises OSError if it cannot be written."""
         self._file = _open(name)
         self._name = "standard output" if name == "-" else name
-        self._is_old = name != "-" and stat.S_ISREG(os.fstat(self._file.fileno()).st_mode)
+        self._needs_truncation = name != "-" and stat.S_ISREG(os.fstat(self._file.fileno()).st_mode)
 
-    def check_apart(self, source: RawIOBase) -> None:
+    def check_not_an_input(self, source: RawIOBase) -> None:
         """Raise BadRequest if the output is the same file as `source`, even under another name."""
-        ours, theirs = os.fstat(self._file.fileno()), os.fstat(source.fileno())
-        if stat.S_ISREG(ours.st_mode) and os.path.samestat(ours, theirs):
+        output_stat, input_stat = os.fstat(self._file.fileno()), os.fstat(source.fileno())
+        if stat.S_ISREG(output_stat.st_mode) and os.path.samestat(output_stat, input_stat):
             raise BadRequest(f"{self._name} is also an input file and would be overwritten: choose another output file")
 
     def write(self, line: bytes) -> None:
-        self._begin()
+        self._truncate_once()
         try:
             self._file.write(line)
         except OSError as error:
-            raise self._named(error) from error
+            raise self._write_error(error) from error
 
     def flush(self) -> None:
-        self._begin()
+        self._truncate_once()
         try:
             self._file.flush()
         except OSError as error:
-            raise self._named(error) from error
+            raise self._write_error(error) from error
 
     def close(self) -> None:
         """Close the file. Errors are ignored, because `write` or `flush` has already reported them."""
         with suppress(OSError):
             self._file.close()
 
-    def _begin(self) -> None:
-        if self._is_old:
+    def _truncate_once(self) -> None:
+        if self._needs_truncation:
             self._file.truncate(0)
-            self._is_old = False
+            self._needs_truncation = False
 
-    def _named(self, error: OSError) -> Exception:
+    def _write_error(self, error: OSError) -> Exception:
         if isinstance(error, BrokenPipeError):
             return error
         return PalmError(f"{self._name}: {error.strerror}: the remaining results are lost")

@@ -18,19 +18,19 @@ options, and the short options that the subcommands share.
 class CommandParser(argparse.ArgumentParser):
     """An `ArgumentParser` with one-line errors and spelling suggestions. Subparsers use the same class."""
 
-    misused = 2
+    usage_exit_code = 2
     """Exit code for a usage error."""
-    stray = ""
+    extra_argument_hint = ""
     """Hint that is appended to the error for an extra positional argument."""
-    takes_words = False
+    accepts_free_text = False
     """Whether positional arguments include free text, which may begin with a dash."""
 
     def error(self, message: str) -> NoReturn:
-        if self.takes_words and "required" in message:
+        if self.accepts_free_text and "required" in message:
             message += "; if an argument begins with a dash, write -- before it"
-        takes = [str(one.metavar or one.dest) for one in self._actions if not one.option_strings]
-        usage = f"usage: {' '.join([self.prog, '[options]', *takes])}; see {self.prog} --help"
-        self.exit(self.misused, f"{one_line(f'{self.prog}: {message} ({usage})')}\n")
+        positionals = [str(action.metavar or action.dest) for action in self._actions if not action.option_strings]
+        usage = f"usage: {' '.join([self.prog, '[options]', *positionals])}; see {self.prog} --help"
+        self.exit(self.usage_exit_code, f"{one_line(f'{self.prog}: {message} ({usage})')}\n")
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # argparse's own signature
         """Parse the arguments, and report unknown options in the subcommand's own parser.
@@ -40,8 +40,12 @@ class CommandParser(argparse.ArgumentParser):
         """
         known, unknown = super().parse_known_args(args, namespace)
         if unknown and " " in self.prog:
-            options = [name for one in self._actions for name in one.option_strings]
-            hint = did_you_mean(unknown[0].partition("=")[0], options) if unknown[0].startswith("-") else self.stray
+            options = [name for action in self._actions for name in action.option_strings]
+            hint = (
+                did_you_mean(unknown[0].partition("=")[0], options)
+                if unknown[0].startswith("-")
+                else self.extra_argument_hint
+            )
             self.error(f"unrecognized arguments: {' '.join(unknown)}{hint}")
         return known, unknown
 
@@ -56,6 +60,6 @@ class CommandParser(argparse.ArgumentParser):
 
     def _parse_optional(self, arg_string: str) -> Any:
         """Return None if the argument is positional."""
-        if self.takes_words and _OPTION.fullmatch(arg_string) is None:
+        if self.accepts_free_text and _OPTION.fullmatch(arg_string) is None:
             return None
         return super()._parse_optional(arg_string)

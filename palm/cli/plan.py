@@ -8,8 +8,8 @@ from contextlib import nullcontext
 from io import StringIO
 from typing import TYPE_CHECKING, Any
 
-from palm.cli.output import say
-from palm.cli.output_files import whole_file
+from palm.cli.output import print_notice
+from palm.cli.output_files import atomic_text_file
 from palm.cli.simulate import jobs_option, seeds_option
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError, ScenarioError, did_you_mean
@@ -19,12 +19,12 @@ if TYPE_CHECKING:
     from palm.lab.plan import Plan, PlanPoint
     from palm.scenario.scenario import Scenario
 
-ABOUT = SUBCOMMANDS["plan"]
-BAD_FILE = 3
+SUMMARY = SUBCOMMANDS["plan"]
+EXIT_INVALID_INPUT = 3
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("plan", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("plan", help=SUMMARY, description=SUMMARY)
     parser.add_argument("scenario", help="scenario file (YAML); add `calibration: FILE` to it to model a real machine")
     parser.add_argument(
         "--vary",
@@ -66,7 +66,7 @@ def run(args: argparse.Namespace) -> int:
         seeds = scenario.runs.seeds.pinned[:1] if args.seeds is None else args.seeds
         jobs = min(args.jobs or cores(), len(vary.values) * len(seeds))
         points: list[PlanPoint] = []
-        with whole_file(args.svg, [args.scenario]) if args.svg else nullcontext(StringIO()) as svg:
+        with atomic_text_file(args.svg, [args.scenario]) if args.svg else nullcontext(StringIO()) as svg:
             if not args.json:
                 print(f"{vary.key:>9}  {'messages/s':>11} {'p50 ms':>10} {'p99 ms':>10}", flush=True)
             for point in points_of(args.scenario, vary, seeds, job=args.job, jobs=jobs):
@@ -76,14 +76,14 @@ def run(args: argparse.Namespace) -> int:
             plan = Plan(vary=vary, points=tuple(points))
             svg.write(as_svg(plan, f"{scenario.name}: {vary.owner}.{vary.key}"))
     except PalmError as error:
-        say("plan", error)
-        return BAD_FILE
+        print_notice("plan", error)
+        return EXIT_INVALID_INPUT
     except BrokenPipeError:
         raise  # the reader closed the pipe; `main` handles that
     except OSError as error:
-        say("plan", f"{error.filename}: {error.strerror}")
-        return BAD_FILE
-    print(json.dumps(_as_json(plan)) if args.json else _in_words(plan))
+        print_notice("plan", f"{error.filename}: {error.strerror}")
+        return EXIT_INVALID_INPUT
+    print(json.dumps(_as_json(plan)) if args.json else _describe_knee(plan))
     return 0 if all(point.is_complete for point in points) else 2
 
 
@@ -101,7 +101,7 @@ def _row(point: PlanPoint) -> str:
     return f"{point.value:>9}  {point.throughput:>11.1f} {point.p50 / 1e6:>10.2f} {point.p99 / 1e6:>10.2f}{note}"
 
 
-def _in_words(plan: Plan) -> str:
+def _describe_knee(plan: Plan) -> str:
     if plan.knee is not None:
         return f"knee      {plan.vary.key} {plan.knee}: throughput levels off beyond this value"
     first, last = plan.points[0].throughput, plan.points[-1].throughput

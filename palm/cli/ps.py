@@ -8,7 +8,8 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
-from palm.cli.cluster import add_client_options, open_client, say, say_error
+from palm.cli.cluster import add_client_options, open_client, print_error
+from palm.cli.output import print_notice
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
@@ -20,16 +21,16 @@ from palm.runtime.registry.quota import quota_warning
 if TYPE_CHECKING:
     from rich.table import Table
 
-ABOUT = SUBCOMMANDS["ps"]
+SUMMARY = SUBCOMMANDS["ps"]
 
 PIPE_WIDTH = 200
-_ENDLESS = 10_000
-_NUMBERS = ("pid", "age", "in flight", "rate/s")
-_BELOW = {"server": "instance", "host": "pid", "in flight": "rate/s", "state": "role"}
+_UNLIMITED_WIDTH = 10_000
+_NUMERIC_COLUMNS = ("pid", "age", "in flight", "rate/s")
+_SECOND_LINE_COLUMNS = {"server": "instance", "host": "pid", "in flight": "rate/s", "state": "role"}
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("ps", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("ps", help=SUMMARY, description=SUMMARY)
     add_client_options(parser)
     parser.set_defaults(run=run)
 
@@ -42,10 +43,10 @@ def run(args: argparse.Namespace) -> int:
         with open_client(args) as client:
             statuses, usage = client.survey(), client.operate(registry_usage)
     except PalmError as error:
-        say_error("ps", error, debug=args.debug)
+        print_error("ps", error, debug=args.debug)
         return 1
     if usage is not None and (warning := quota_warning(usage)):
-        say("ps", warning)
+        print_notice("ps", warning)
     entries = [status.as_dict(time.time()) for status in statuses]
     if args.json:
         print(json.dumps(entries))
@@ -53,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
         _print_table(entries, leader_notes(statuses))
     else:
         hint = "start one with `palm run`; a server that is still loading is not listed"
-        say("ps", f"no server is registered in namespace {args.namespace!r} ({hint})")
+        print_notice("ps", f"no server is registered in namespace {args.namespace!r} ({hint})")
     return 0
 
 
@@ -83,7 +84,7 @@ def table(entries: list[dict[str, Any]], width: int) -> Table:
     columns: dict[str, list[str]] = {
         **{name: [escape(one_line(entry[name])) for entry in entries] for name in ("server", "instance", "host")},
         "pid": [str(entry["pid"]) for entry in entries],
-        "age": [age(entry["age_s"]) for entry in entries],
+        "age": [format_age(entry["age_s"]) for entry in entries],
         "in flight": [_number(entry["in_flight"]) for entry in entries],
         "rate/s": [_number(entry["rate_per_s"]) for entry in entries],
         "state": [_colour(entry["state"]) for entry in entries],
@@ -93,26 +94,28 @@ def table(entries: list[dict[str, Any]], width: int) -> Table:
     if not any(columns["role"]):
         del columns["role"]
 
-    def build(shown: list[tuple[str, ...]], folded: tuple[str, ...]) -> Table:
+    def build(column_groups: list[tuple[str, ...]], folded: tuple[str, ...]) -> Table:
         result = Table(box=None, pad_edge=False, header_style="bold")
-        for names in shown:
+        for names in column_groups:
             result.add_column(
                 "\n".join(names),
-                justify="right" if names[0] in _NUMBERS else "left",
+                justify="right" if names[0] in _NUMERIC_COLUMNS else "left",
                 overflow="fold",
                 no_wrap=names[0] not in folded,
             )
         for number in range(len(entries)):
-            result.add_row(*("\n".join(columns[name][number] for name in names) for names in shown))
+            result.add_row(*("\n".join(columns[name][number] for name in names) for names in column_groups))
         return result
 
     wide = build([(name,) for name in columns], ("functions",))
-    if Console(width=_ENDLESS).measure(wide).minimum <= width:
+    if Console(width=_UNLIMITED_WIDTH).measure(wide).minimum <= width:
         return wide
     if "role" in columns:
         columns["role"] = [entry["role"] for entry in entries]
-    pairs = [(name, _BELOW[name]) if _BELOW.get(name) in columns else (name,) for name in columns]
-    return build([names for names in pairs if names[0] not in _BELOW.values()], ("host", "functions"))
+    pairs = [
+        (name, _SECOND_LINE_COLUMNS[name]) if _SECOND_LINE_COLUMNS.get(name) in columns else (name,) for name in columns
+    ]
+    return build([names for names in pairs if names[0] not in _SECOND_LINE_COLUMNS.values()], ("host", "functions"))
 
 
 def leader_notes(statuses: list[InstanceStatus]) -> list[str]:
@@ -133,13 +136,13 @@ def _colour(state: str) -> str:
     return f"[{style}]{state}[/{style}]" if style else state
 
 
-def age(seconds: float) -> str:
+def format_age(seconds: float) -> str:
     """Format a duration in the largest unit that fits: `12s`, `3m20s`, `5h02m`, `2d04h`."""
-    whole = int(seconds)
-    if whole < 60:
-        return f"{whole}s"
-    if whole < 3600:
-        return f"{whole // 60}m{whole % 60:02}s"
-    if whole < 86400:
-        return f"{whole // 3600}h{whole % 3600 // 60:02}m"
-    return f"{whole // 86400}d{whole % 86400 // 3600:02}h"
+    total_s = int(seconds)
+    if total_s < 60:
+        return f"{total_s}s"
+    if total_s < 3600:
+        return f"{total_s // 60}m{total_s % 60:02}s"
+    if total_s < 86400:
+        return f"{total_s // 3600}h{total_s % 3600 // 60:02}m"
+    return f"{total_s // 86400}d{total_s % 86400 // 3600:02}h"

@@ -13,11 +13,11 @@ from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.peers.address import is_loopback
 from palm.process.terminal import announce, flush_output, print_in_background, print_json, say
 
-ABOUT = SUBCOMMANDS["registry"]
+SUMMARY = SUBCOMMANDS["registry"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("registry", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("registry", help=SUMMARY, description=SUMMARY)
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
     parser.add_argument(
         "--port", type=port, default=2379, help="port to listen on; 0 picks a free one (default: %(default)s)"
@@ -45,7 +45,7 @@ async def _serve(host: str, port: int) -> None:
     # Imported late, because loading grpc would slow down every other subcommand.
     from palm.dev_registry.registry import serve
 
-    serving = asyncio.ensure_future(serve(host, port, lambda bound: _say_ready(host, bound)))
+    serving = asyncio.ensure_future(serve(host, port, lambda bound: _announce_ready(host, bound)))
     loop = asyncio.get_running_loop()
     for number in (signal.SIGINT, signal.SIGTERM):
         loop.add_signal_handler(number, serving.cancel)
@@ -55,8 +55,8 @@ async def _serve(host: str, port: int) -> None:
         return
 
 
-def _say_ready(host: str, port: int) -> None:
-    shown = f"[{host}]" if ":" in host else host
-    announce(f"palm registry is ready on {shown}:{port} (in memory only; press Ctrl-C to stop it)")
+def _announce_ready(host: str, port: int) -> None:
+    address = f"[{host}]" if ":" in host else host
+    announce(f"palm registry is ready on {address}:{port} (in memory only; press Ctrl-C to stop it)")
     if not is_loopback(host):
         say("palm: the registry has no authentication: anybody who can reach that port can join its clusters")

@@ -6,20 +6,21 @@ import argparse
 import json
 from typing import Any
 
-from palm.cli.cluster import add_client_options, open_client, say, say_error
+from palm.cli.cluster import add_client_options, open_client, print_error
 from palm.cli.options import name, seconds
+from palm.cli.output import print_notice
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 from palm.runtime.client.restarting import Restart, restart
 
-ABOUT = SUBCOMMANDS["restart"]
+SUMMARY = SUBCOMMANDS["restart"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser(
         "restart",
-        help=ABOUT,
-        description=f"{ABOUT}. Each instance drains only after its replacement serves. "
+        help=SUMMARY,
+        description=f"{SUMMARY}. Each instance drains only after its replacement serves. "
         "If the new code fails to start, the restart stops and the remaining instances keep serving.",
     )
     parser.add_argument("server", type=name, help="name of the server")
@@ -42,23 +43,25 @@ def run(args: argparse.Namespace) -> int:
         with open_client(args) as client:
             restarts = client.operate(lambda engine: restart(engine, args.server, args.instance, timeout_ns, _report))
     except PalmError as error:
-        say_error("restart", error, debug=args.debug)
+        print_error("restart", error, debug=args.debug)
         return 1
     if args.json:
-        print(json.dumps([_entry(one) for one in restarts]))
+        print(json.dumps([_entry(result) for result in restarts]))
     return 1 if restarts[-1].error else 0
 
 
-def _report(one: Restart) -> None:
-    outcome = f"replaced by {one.new.peer}" if one.new is not None else f"not replaced, stopping here: {one.error}"
-    say("restart", f"{one.old.server} {one.old.peer} on {one.old.host}: {outcome}")
+def _report(result: Restart) -> None:
+    outcome = (
+        f"replaced by {result.new.peer}" if result.new is not None else f"not replaced, stopping here: {result.error}"
+    )
+    print_notice("restart", f"{result.old.server} {result.old.peer} on {result.old.host}: {outcome}")
 
 
-def _entry(one: Restart) -> dict[str, Any]:
+def _entry(result: Restart) -> dict[str, Any]:
     return {
-        "server": one.old.server,
-        "instance": one.old.peer,
-        "host": one.old.host,
-        "replacement": None if one.new is None else one.new.peer,
-        "error": one.error,
+        "server": result.old.server,
+        "instance": result.old.peer,
+        "host": result.old.host,
+        "replacement": None if result.new is None else result.new.peer,
+        "error": result.error,
     }

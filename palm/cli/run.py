@@ -23,7 +23,7 @@ from palm.cli.options import (
     seconds,
     workers,
 )
-from palm.cli.run_server_arguments import Announced, left_out
+from palm.cli.run_server_arguments import ServerSpec, unreachable_call_warnings
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.kinds import kind_of, process_count
 from palm.core.text.printable import one_line
@@ -41,11 +41,11 @@ from palm.process.stopping import exit_on_sigterm_as_init
 from palm.process.supervisor import SupervisorSettings, supervise
 from palm.process.terminal import identify, print_json, say
 
-ABOUT = SUBCOMMANDS["run"]
+SUMMARY = SUBCOMMANDS["run"]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("run", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("run", help=SUMMARY, description=SUMMARY)
     parser.add_argument(
         "server",
         nargs="+",
@@ -68,7 +68,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 def make_script_parser(server_name: str) -> argparse.ArgumentParser:
     """Create the argument parser for `python server.py run ...`."""
     parser = argparse.ArgumentParser(description=f"server {server_name!r} of a PALM cluster")
-    parser.add_argument("verb", choices=["run"], help=ABOUT)
+    parser.add_argument("subcommand", choices=["run"], help=SUMMARY)
     _add_serving_options(parser)
     return parser
 
@@ -135,20 +135,20 @@ def run(args: argparse.Namespace) -> int:
     functions = tuple(part.strip() for part in args.functions.split(",") if part.strip())
     dev_registry = DevRegistry(endpoints(args))
 
-    def serve(said: Announced) -> int:
-        announced = Announced(said.server, args.name or said.name, functions or said.functions)
-        return run_announced(announced, args, program, launch, dev_registry)
+    def serve(spec: ServerSpec) -> int:
+        final_spec = ServerSpec(spec.server, args.name or spec.name, functions or spec.functions)
+        return serve_or_supervise(final_spec, args, program, launch, dev_registry)
 
     # Give the program the arguments that `python server.py` would see, which do not include the file name.
-    words = sys.argv[1:]
-    if target in words:
-        words.remove(target)
+    arguments = sys.argv[1:]
+    if target in arguments:
+        arguments.remove(target)
     try:
-        program = program_of(target, tuple(words))
+        program = program_of(target, tuple(arguments))
         with dev_registry:  # start the registry first, because loading the program may be slow
             return run_program(program, serve)
     except PalmError as error:
-        return _refuse(error)
+        return _report_error(error)
 
 
 def _run_several(args: argparse.Namespace, launch: Launch) -> int:
@@ -162,27 +162,27 @@ def _run_several(args: argparse.Namespace, launch: Launch) -> int:
         with DevRegistry(endpoints(args)) as dev_registry:
             return supervise({server: common.with_arguments(server) for server in args.server}, settings, dev_registry)
     except PalmError as error:
-        return _refuse(error)
+        return _report_error(error)
 
 
-def run_announced(
-    announced: Announced, args: argparse.Namespace, program: Program, launch: Launch, dev_registry: DevRegistry
+def serve_or_supervise(
+    spec: ServerSpec, args: argparse.Namespace, program: Program, launch: Launch, dev_registry: DevRegistry
 ) -> int:
     """Serve the class in this process, or supervise worker processes that serve it. Returns the exit code."""
     set_up_logging(args)
     if args.json_logs:
         print_json()
-        identify(announced.name)
-    for line in left_out(program, announced.server):
+        identify(spec.name)
+    for line in unreachable_call_warnings(program, spec.server):
         say(f"palm: {line}")
     supervisor = supervisor_channel()
     is_worker = supervisor is not None and supervisor.role == "worker"
     launch = _with_registry(launch, args).with_arguments("--workers", "1")  # the last --workers option wins
     try:
         options = ServerOptions(
-            name=announced.name,
+            name=spec.name,
             program=program,
-            functions=announced.functions,
+            functions=spec.functions,
             etcd=endpoints(args),
             namespace=args.namespace,
             ip=args.ip,
@@ -206,11 +206,11 @@ def run_announced(
         _check_fixed_port(args, options)
         with dev_registry:
             if is_worker or not _needs_supervisor(args):
-                return serve_process(announced.server, options, dev_registry)
-            for there in program.begun:
-                there.end()  # each worker starts its own copy of the external program
+                return serve_process(spec.server, options, dev_registry)
+            for external_program in program.begun:
+                external_program.end()  # each worker starts its own copy of the external program
             workers = args.workers or 1
-            count = process_count(workers, parallel=kind_of(announced.server).parallel)
+            count = process_count(workers, parallel=kind_of(spec.server).parallel)
             launch = launch.with_defaults(thread_limit_env(workers) if workers > 1 else {})
             settings = SupervisorSettings(
                 drain_s=args.drain,
@@ -220,7 +220,7 @@ def run_announced(
             names = [f"worker {number} of {options.name}" for number in range(1, count + 1)]
             return supervise(dict.fromkeys(names, launch), settings, dev_registry)
     except PalmError as error:
-        return _refuse(error)
+        return _report_error(error)
 
 
 def _needs_supervisor(args: argparse.Namespace) -> bool:
@@ -261,7 +261,7 @@ def _memory_size(text: str) -> int:
     return size
 
 
-def _refuse(error: PalmError) -> int:
+def _report_error(error: PalmError) -> int:
     say(f"palm run: {one_line(error)}", ERROR)
     report_failure(one_line(error))
     return EXIT_USAGE_ERROR

@@ -26,13 +26,13 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
         if __name__ == "__main__":
             run_server(Text, "text", ["upper"])
     """
-    take = current_interceptor()
-    if take is not None:
-        take(server, name, functions)
+    handler = current_interceptor()
+    if handler is not None:
+        handler(server, name, functions)
         return
     from palm.cli.script import run_script
 
-    run_script(server, name, functions, _STARTED_IN)
+    run_script(server, name, functions, _INITIAL_DIRECTORY)
 
 
 def _directory() -> str:
@@ -42,7 +42,7 @@ def _directory() -> str:
         return ""
 
 
-_STARTED_IN = _directory()
+_INITIAL_DIRECTORY = _directory()
 """The initial working directory. Command-line paths are relative to this directory, even if the script changes to
 another.
 """

@@ -15,10 +15,10 @@ from palm.process.program import Program
 from palm.runtime.user_code.signatures import default_name
 from palm.server.servers import RegisteredServer
 
-_AS_IN = "run_server(SomeServer, 'some_server', ['some_function'])"
+_EXAMPLE = "run_server(SomeServer, 'some_server', ['some_function'])"
 
 
-class Announced(NamedTuple):
+class ServerSpec(NamedTuple):
     """The validated arguments of a `run_server` call."""
 
     server: Callable[[], object]
@@ -26,16 +26,16 @@ class Announced(NamedTuple):
     functions: tuple[str, ...]
 
 
-def announced(server: Any, name: Any, functions: Any) -> Announced:
+def validate_server_spec(server: Any, name: Any, functions: Any) -> ServerSpec:
     """Validate the arguments of `run_server`. Raises BadRequest with a suggested fix."""
-    _check_place()
+    _check_calling_context()
     if name is None and isinstance(server, type):
         name = default_name(server.__name__)
     _check_arguments(server, name, functions)
-    return Announced(server, name, (functions,) if isinstance(functions, str) else tuple(functions or ()))
+    return ServerSpec(server, name, (functions,) if isinstance(functions, str) else tuple(functions or ()))
 
 
-def _check_place() -> None:
+def _check_calling_context() -> None:
     """Raise BadRequest if `run_server` is called from a REPL, a thread or a running event loop."""
     if hasattr(sys, "ps1") and sys.argv[1:2] != ["run"]:
         raise BadRequest(
@@ -58,28 +58,31 @@ def _check_place() -> None:
 def _check_arguments(server: object, name: object, functions: object) -> None:
     """Raise BadRequest unless the arguments are a class or factory, a name and a list of names."""
     if not isinstance(name, str) or isinstance(server, str):
-        raise BadRequest(f"run_server takes the class, the server's name and its functions' names: {_AS_IN}")
+        raise BadRequest(f"run_server takes the class, the server's name and its functions' names: {_EXAMPLE}")
     if isinstance(server, RegisteredServer) or not callable(server):
-        what = f"an object of class {type(server).__name__}"
+        description = f"an object of class {type(server).__name__}"
         raise BadRequest(
-            f"run_server creates the server in each of its processes, but is given {what}: "
+            f"run_server creates the server in each of its processes, but is given {description}: "
             "pass the class or a factory, as in run_server(lambda: SomeServer(1), 'some_server')"
         )
-    if inspect.isfunction(server) and _wants(server):
+    if inspect.isfunction(server) and _has_required_parameters(server):
         raise BadRequest(
             f"run_server is given the function {server.__name__!r}: make it a method of a RegisteredServer, and name "
-            f"that class, as in {_AS_IN}"
+            f"that class, as in {_EXAMPLE}"
         )
     if callable(functions) or not all(isinstance(function, str) for function in functions or ()):  # type: ignore[attr-defined]  # a non-iterable raises TypeError
-        raise BadRequest(f"run_server takes functions by their names: {_AS_IN}")
+        raise BadRequest(f"run_server takes functions by their names: {_EXAMPLE}")
 
 
-def _wants(function: object) -> bool:
+def _has_required_parameters(function: object) -> bool:
     parameters = inspect.signature(function).parameters.values()  # type: ignore[arg-type]  # it is a function
-    return any(one.default is one.empty and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD) for one in parameters)
+    return any(
+        parameter.default is parameter.empty and parameter.kind not in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        for parameter in parameters
+    )
 
 
-def left_out(program: Program, server: object) -> Iterator[str]:
+def unreachable_call_warnings(program: Program, server: object) -> Iterator[str]:
     """Yield a warning for each `run_server` call in the file that is unreachable because an earlier call never
     returns.
     """
@@ -89,7 +92,7 @@ def left_out(program: Program, server: object) -> Iterator[str]:
     with open(program.file, "rb") as file:
         tree = ast.parse(file.read())
     for suite in _suites(tree):
-        calls = [call for statement in suite for call in _served_by(statement)]
+        calls = [call for statement in suite for call in _run_server_calls(statement)]
         if calls and calls[0][0] == served:
             for other, name in calls[1:]:
                 yield (
@@ -106,16 +109,16 @@ def _suites(tree: ast.AST) -> Iterator[list[ast.stmt]]:
                 yield suite
 
 
-def _served_by(statement: ast.stmt) -> Iterator[tuple[str, str]]:
+def _run_server_calls(statement: ast.stmt) -> Iterator[tuple[str, str]]:
     match statement:
         case ast.Expr(
             ast.Call(
                 func=ast.Name("run_server") | ast.Attribute(attr="run_server"),
-                args=[ast.Name(made), *rest],
+                args=[ast.Name(class_name), *rest],
             )
         ):
             match rest:
                 case []:
-                    yield made, default_name(made)
+                    yield class_name, default_name(class_name)
                 case [ast.Constant(str(name)), *_]:
-                    yield made, name
+                    yield class_name, name

@@ -6,16 +6,16 @@ import argparse
 import json
 from typing import Any
 
-from palm.cli.output import say, tell
+from palm.cli.output import print_notice, print_text
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import ScenarioError
 
-ABOUT = SUBCOMMANDS["scenario"]
-BAD_FILE = 3
+SUMMARY = SUBCOMMANDS["scenario"]
+EXIT_INVALID_INPUT = 3
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("scenario", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("scenario", help=SUMMARY, description=SUMMARY)
     subcommands = parser.add_subparsers(metavar="ACTION", required=True)
     check = subcommands.add_parser("check", help="validate scenario files and report the first error in each")
     check.add_argument("file", nargs="+", help="scenario file (YAML)")
@@ -33,11 +33,11 @@ def run_check(args: argparse.Namespace) -> int:
         try:
             scenario = load(file)
         except ScenarioError as error:
-            say("scenario", error)
-            code = BAD_FILE
+            print_notice("scenario", error)
+            code = EXIT_INVALID_INPUT
         else:
             jobs, steps = len(scenario.load), len(scenario.script)
-            tell(f"{file}: {scenario.name}, {jobs} job{'s' * (jobs != 1)}, {steps} step{'s' * (steps != 1)}")
+            print_text(f"{file}: {scenario.name}, {jobs} job{'s' * (jobs != 1)}, {steps} step{'s' * (steps != 1)}")
     return code
 
 

@@ -12,8 +12,8 @@ with ignoring_user_folder():
     from multiprocessing import current_process
 
     from palm.cli.options import endpoints
-    from palm.cli.run import make_script_parser, run_announced
-    from palm.cli.run_server_arguments import announced
+    from palm.cli.run import make_script_parser, serve_or_supervise
+    from palm.cli.run_server_arguments import validate_server_spec
     from palm.errors import BadRequest
     from palm.process.channel import supervisor_channel
     from palm.process.dev_registry import DevRegistry
@@ -31,9 +31,9 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
     if getattr(current_process(), "_inheriting", False):
         return  # a child spawned by `multiprocessing` imports the script only for its functions
     try:
-        said = announced(server, name, functions)
+        spec = validate_server_spec(server, name, functions)
         if not sys.argv[1:]:
-            raise BadRequest(f"missing command; to serve {said.name!r}, use: python {_started_as()} run (or --help)")
+            raise BadRequest(f"missing command; to serve {spec.name!r}, use: python {_started_as()} run (or --help)")
     except BadRequest as error:
         if hasattr(sys, "ps1"):
             raise  # do not exit an interactive session
@@ -42,8 +42,8 @@ def run_script(server: Callable[[], object], name: str | None, functions: Sequen
     end_with_parent()
     exit_on_sigterm_as_init()
     supervisor_channel()  # keep child processes from inheriting the supervisor's environment variable
-    args = make_script_parser(said.name).parse_args()
-    sys.exit(run_announced(said, args, running_program(folder), own_launch(folder), DevRegistry(endpoints(args))))
+    args = make_script_parser(spec.name).parse_args()
+    sys.exit(serve_or_supervise(spec, args, running_program(folder), own_launch(folder), DevRegistry(endpoints(args))))
 
 
 def _started_as() -> str:

@@ -11,15 +11,16 @@ from collections import Counter
 from functools import partial
 from typing import Any
 
-from palm.cli.cluster import add_client_options, open_client, say, say_error
+from palm.cli.cluster import add_client_options, open_client, print_error
 from palm.cli.options import endpoints, name, password, seconds
+from palm.cli.output import print_notice
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 from palm.runtime.security.revocation import ADMIN, Revocation, revoke
 from palm.runtime.security.roles import commands, roles
 from palm.runtime.security.secure_mode import Security, open_again, secure, security
 
-ABOUT = SUBCOMMANDS["secure"]
+SUMMARY = SUBCOMMANDS["secure"]
 
 _OPERATIONS = {
     "on": "encrypt all connections and admit only members, without interrupting running jobs",
@@ -37,21 +38,24 @@ _STATES = {
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("secure", help=ABOUT, description=ABOUT)
-    operations = parser.add_subparsers(dest="verb", metavar="OPERATION", required=True)
-    parsers = {verb: operations.add_parser(verb, help=text, description=text) for verb, text in _OPERATIONS.items()}
-    for verb, default, purpose in (
+    parser = subparsers.add_parser("secure", help=SUMMARY, description=SUMMARY)
+    operations = parser.add_subparsers(dest="operation", metavar="OPERATION", required=True)
+    parsers = {
+        operation: operations.add_parser(operation, help=text, description=text)
+        for operation, text in _OPERATIONS.items()
+    }
+    for operation, default, purpose in (
         ("on", 30.0, "all instances to switch"),
         ("off", 30.0, "all instances to switch"),
         ("revoke", 3.0, "the processes of other users to confirm that they still have access"),
     ):
         text = f"seconds to wait for {purpose} (default: %(default)g)"
-        parsers[verb].add_argument("--wait", type=seconds, default=default, metavar="S", help=text)
+        parsers[operation].add_argument("--wait", type=seconds, default=default, metavar="S", help=text)
     parsers["roles"].add_argument("--server", type=name, default="SERVER", help="server name for the `serve` role")
     parsers["roles"].add_argument("--apply", action="store_true", help="run the commands (requires etcdctl)")
     parsers["revoke"].add_argument("revoked", metavar="USER", help="name of the etcd user to revoke")
-    for one in parsers.values():
-        add_client_options(one)
+    for subparser in parsers.values():
+        add_client_options(subparser)
     parser.set_defaults(run=run)
 
 
@@ -61,72 +65,86 @@ def run(args: argparse.Namespace) -> int:
     The exit code is 1 on failure, or if `palm secure status` finds that the cluster or an instance is not secured.
     """
     try:
-        if args.verb == "roles":
+        if args.operation == "roles":
             return _roles(args)
-        if args.verb == "revoke":
+        if args.operation == "revoke":
             return _revoke(args)
         with open_client(args) as client:
-            if args.verb == "status":
+            if args.operation == "status":
                 status = client.operate(security)
             else:
-                change = secure if args.verb == "on" else open_again
+                change = secure if args.operation == "on" else open_again
                 status = client.operate(partial(change, timeout_ns=round(args.wait * 1e9)))
     except PalmError as error:
-        say_error("secure", error, debug=args.debug)
+        print_error("secure", error, debug=args.debug)
         return 1
     _show_status(status, args)
-    return 1 if args.verb == "status" and (status.state != "on" or status.open) else 0
+    return 1 if args.operation == "status" and (status.state != "on" or status.open) else 0
 
 
 def _show_status(status: Security, args: argparse.Namespace) -> None:
     if args.json:
-        open_ones = [{"server": one.server, "instance": one.peer, "host": one.host} for one in status.open]
-        members = [{**one._asdict(), "count": count} for one, count in sorted(status.members.items())]
+        open_instances = [
+            {"server": member.server, "instance": member.peer, "host": member.host} for member in status.open
+        ]
+        members = [{**member._asdict(), "count": count} for member, count in sorted(status.members.items())]
         guarded = len(status.guarded)
-        print(json.dumps({"state": status.state, "guarded": guarded, "open": open_ones, "members": members}))
+        print(json.dumps({"state": status.state, "guarded": guarded, "open": open_instances, "members": members}))
         return
-    say("secure", f"the cluster {args.namespace} {_STATES[status.state]}")
-    for one in status.guarded if status.state == "open" else ():
-        say("secure", f"{one.server} {one.peer} on {one.host} still admits only members (`palm secure off` opens it)")
-    for one in status.open if status.state != "open" else ():
-        say("secure", f"{one.server} {one.peer} on {one.host} does not support encryption, so members do not use it")
+    print_notice("secure", f"the cluster {args.namespace} {_STATES[status.state]}")
+    for member in status.guarded if status.state == "open" else ():
+        print_notice(
+            "secure",
+            f"{member.server} {member.peer} on {member.host} still admits only members (`palm secure off` opens it)",
+        )
+    for member in status.open if status.state != "open" else ():
+        print_notice(
+            "secure",
+            f"{member.server} {member.peer} on {member.host} does not support encryption, so members do not use it",
+        )
     if status.state == "on":
-        say("secure", f"members: {_count_members(status)}")
+        print_notice("secure", f"members: {_count_members(status)}")
         if not (args.user or args.cert):
-            say("secure", "etcd has no users, so anybody who can reach it can join: see `palm secure roles`")
+            print_notice("secure", "etcd has no users, so anybody who can reach it can join: see `palm secure roles`")
 
 
 def _count_members(status: Security) -> str:
-    counts = [(f"instances of {name}", count) for name, count in Counter(one.server for one in status.guarded).items()]
-    counts += [(f"{one.place} {one.name}".strip(), count) for one, count in sorted(status.members.items())]
-    return ", ".join(f"{what}: {count}" for what, count in counts) or "none"
+    counts = [
+        (f"instances of {name}", count) for name, count in Counter(member.server for member in status.guarded).items()
+    ]
+    counts += [(f"{member.place} {member.name}".strip(), count) for member, count in sorted(status.members.items())]
+    return ", ".join(f"{label}: {count}" for label, count in counts) or "none"
 
 
 def _revoke(args: argparse.Namespace) -> int:
     if not (args.user or args.cert):
-        say("secure", f"revoking needs an etcd administrator: give --user {ADMIN}, with its PALM_ETCD_PASSWORD")
+        print_notice(
+            "secure", f"revoking needs an etcd administrator: give --user {ADMIN}, with its PALM_ETCD_PASSWORD"
+        )
         return 2
     if args.revoked in ("", ADMIN, args.user):
-        say("secure", f"cannot revoke {args.revoked!r}: name a user other than {ADMIN} and yourself")
+        print_notice("secure", f"cannot revoke {args.revoked!r}: name a user other than {ADMIN} and yourself")
         return 2
     with open_client(args) as client:
-        done = client.operate(lambda engine: revoke(engine.host, engine.cluster, args.revoked, round(args.wait * 1e9)))
-    _show_revocation(done, args)
-    return 1 if done.roles is None and not done.removed else 0  # the name is probably misspelled
+        revocation = client.operate(
+            lambda engine: revoke(engine.host, engine.cluster, args.revoked, round(args.wait * 1e9))
+        )
+    _show_revocation(revocation, args)
+    return 1 if revocation.roles is None and not revocation.removed else 0  # the name is probably misspelled
 
 
-def _show_revocation(done: Revocation, args: argparse.Namespace) -> None:
-    keys = [record.key for record in done.removed]
+def _show_revocation(revocation: Revocation, args: argparse.Namespace) -> None:
+    keys = [record.key for record in revocation.removed]
     if args.json:
-        print(json.dumps({"user": args.revoked, "roles": done.roles, "removed": keys}))
+        print(json.dumps({"user": args.revoked, "roles": revocation.roles, "removed": keys}))
         return
-    if done.roles is None:
-        say("secure", f"etcd has no user {args.revoked!r}")
+    if revocation.roles is None:
+        print_notice("secure", f"etcd has no user {args.revoked!r}")
     else:
-        say("secure", f"roles removed from {args.revoked}: {', '.join(done.roles) or 'none'}")
-    say("secure", f"processes disconnected: {len(keys)}")
+        print_notice("secure", f"roles removed from {args.revoked}: {', '.join(revocation.roles) or 'none'}")
+    print_notice("secure", f"processes disconnected: {len(keys)}")
     for key in keys:
-        say("secure", f"removed {key}")
+        print_notice("secure", f"removed {key}")
 
 
 def _roles(args: argparse.Namespace) -> int:
@@ -143,10 +161,10 @@ def _roles(args: argparse.Namespace) -> int:
             print(shlex.join(["etcdctl", *command]), flush=True)
             if args.apply:
                 try:
-                    done = subprocess.run(["etcdctl", *command], env=environment, stdout=subprocess.DEVNULL)
+                    completed = subprocess.run(["etcdctl", *command], env=environment, stdout=subprocess.DEVNULL)
                 except OSError as error:
-                    say_error("secure", error, debug=args.debug)
+                    print_error("secure", error, debug=args.debug)
                     return 1
-                if done.returncode and command[1] != "add":  # the role may exist already
+                if completed.returncode and command[1] != "add":  # the role may exist already
                     return 1
     return 0

@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import IO, TYPE_CHECKING, Any, Sequence
 
-from palm.cli.output import say
-from palm.cli.output_files import check_apart
+from palm.cli.output import print_notice
+from palm.cli.output_files import check_not_an_input
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import HarnessError, PalmError, ScenarioError
 from palm.observe.machine import cores
@@ -19,20 +19,22 @@ if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
     from palm.scenario.scenario import Scenario
 
-ABOUT = SUBCOMMANDS["simulate"]
-HARNESS_FAILED = 3
-JOBS_MAX = 256
-SEEDS_MAX = 1_000_000
-SHRINK_S_MAX = 86_400
+SUMMARY = SUBCOMMANDS["simulate"]
+EXIT_RUN_FAILED = 3
+MAX_JOBS = 256
+MAX_SEEDS = 1_000_000
+MAX_SHRINK_S = 86_400
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("simulate", help=ABOUT, description=ABOUT)
-    several = "several files run in turn; '-' reads a test framework's requests from stdin"
-    parser.add_argument("scenario", nargs="+", help=f"the scenario's YAML file; {several}")
-    which = parser.add_mutually_exclusive_group()
-    which.add_argument("--seed", type=_seed, metavar="N", help="the seed (default: the file's first pinned one)")
-    which.add_argument("--seeds", type=seeds_option, metavar="A..B", help="every seed from A up to and including B")
+    parser = subparsers.add_parser("simulate", help=SUMMARY, description=SUMMARY)
+    scenario_help = "several files run in turn; '-' reads a test framework's requests from stdin"
+    parser.add_argument("scenario", nargs="+", help=f"the scenario's YAML file; {scenario_help}")
+    seed_group = parser.add_mutually_exclusive_group()
+    seed_group.add_argument("--seed", type=_seed, metavar="N", help="the seed (default: the file's first pinned one)")
+    seed_group.add_argument(
+        "--seeds", type=seeds_option, metavar="A..B", help="every seed from A up to and including B"
+    )
     parser.add_argument("--base", metavar="COMMIT", help="derive new seeds from this commit id and the given seeds")
     parser.add_argument("--jobs", type=jobs_option, metavar="N", help="parallel processes (default: one per core)")
     parser.add_argument("--keep-going", action="store_true", help="continue after a run fails a check")
@@ -69,17 +71,17 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run the scenarios, and return the exit code for the worst result among them."""
     from palm.cli.simulate_report import write_report
-    from palm.cli.simulate_shrink import SECONDS
-    from palm.cli.simulate_sweep import run_sweep, worst
+    from palm.cli.simulate_shrink import DEFAULT_SHRINK_S
+    from palm.cli.simulate_sweep import run_sweep, worst_exit_code
     from palm.lab.sweep import SweepTask, derived_seeds
     from palm.scenario.scenario import load
 
     if args.scenario == ["-"]:
-        from palm.cli.simulate_stdin import answer_all
+        from palm.cli.simulate_stdin import serve_requests
 
-        return answer_all()
+        return serve_requests()
     try:
-        check_apart(args.trace or "", args.scenario)
+        check_not_an_input(args.trace or "", args.scenario)
         if args.score:
             return _score(args)
         scenarios = {path: load(path) for path in dict.fromkeys(args.scenario)}
@@ -94,9 +96,9 @@ def run(args: argparse.Namespace) -> int:
                 seeds = derived_seeds(args.base, scenario.name, seeds)
             tasks += [SweepTask(path, seed) for seed in seeds]
         if args.world == "real" or args.compare:
-            from palm.cli.simulate_real import run_for_real
+            from palm.cli.simulate_real import run_on_real_processes
 
-            return run_for_real(args, scenarios, tasks)
+            return run_on_real_processes(args, scenarios, tasks)
         if args.etcd != "local":
             raise ScenarioError("--etcd is for --world real and --compare: the simulator has a registry of its own")
         if args.scale != 1:
@@ -104,34 +106,34 @@ def run(args: argparse.Namespace) -> int:
         if args.shrink and (args.guard or args.html is not None):
             raise ScenarioError("--shrink goes with neither --guard nor --html: use them on the file it writes")
         if args.trace and (args.guard or args.html is not None):
-            say("simulate", "no trace is written, because --trace has no effect with --guard or --html")
+            print_notice("simulate", "no trace is written, because --trace has no effect with --guard or --html")
         if args.guard:
-            from palm.cli.simulate_guard import guard_all
+            from palm.cli.simulate_guard import check_determinism
 
-            return guard_all(tasks, as_json=args.json)
+            return check_determinism(tasks, as_json=args.json)
         if args.html is not None:
-            return write_report(args.html, scenarios, tasks, in_json=args.json)
+            return write_report(args.html, scenarios, tasks, json_output=args.json)
         if len(tasks) > 1 and args.trace is None:
             jobs = min(args.jobs or cores(), len(tasks))
             # With --json, readers expect exactly one line per seed, so minimize only if --shrink is given.
-            shrinks = args.shrink or not (args.no_shrink or args.json)
-            seconds = (args.shrink_for or SECONDS) if shrinks else 0
-            return run_sweep(tasks, jobs=jobs, keep_going=args.keep_going, in_json=args.json, shrink_s=seconds)
+            should_shrink = args.shrink or not (args.no_shrink or args.json)
+            seconds = (args.shrink_for or DEFAULT_SHRINK_S) if should_shrink else 0
+            return run_sweep(tasks, jobs=jobs, keep_going=args.keep_going, json_output=args.json, shrink_s=seconds)
         with open(args.trace, "w", encoding="utf-8") if args.trace else nullcontext() as trace:
             codes = [_run_one(args, scenarios[task.path], task, trace) for task in tasks]
     except HarnessError as error:
-        what = "the run on real processes" if args.world == "real" else "the simulator"
-        say("simulate", f"{what} failed: {error}")
-        return HARNESS_FAILED
+        subject = "the run on real processes" if args.world == "real" else "the simulator"
+        print_notice("simulate", f"{subject} failed: {error}")
+        return EXIT_RUN_FAILED
     except PalmError as error:
-        say("simulate", error)
-        return HARNESS_FAILED
+        print_notice("simulate", error)
+        return EXIT_RUN_FAILED
     except BrokenPipeError:
         raise  # the reader has closed the pipe
     except OSError as error:
-        say("simulate", f"{error.filename}: {error.strerror}" if error.filename else error)
-        return HARNESS_FAILED
-    return worst(codes)
+        print_notice("simulate", f"{error.filename}: {error.strerror}" if error.filename else error)
+        return EXIT_RUN_FAILED
+    return worst_exit_code(codes)
 
 
 def _score(args: argparse.Namespace) -> int:
@@ -139,33 +141,33 @@ def _score(args: argparse.Namespace) -> int:
 
     seeds = len(args.seeds) if args.seeds is not None else 3
     jobs = args.jobs or cores()
-    return run_score(Path(args.scenario[0]), seeds=seeds, jobs=jobs, in_json=args.json)
+    return run_score(Path(args.scenario[0]), seeds=seeds, jobs=jobs, json_output=args.json)
 
 
 def _run_one(args: argparse.Namespace, scenario: Scenario, task: SweepTask, trace: IO[str] | None) -> int:
-    from palm.cli.simulate_shrink import SECONDS, keep_plain, shrink_broken
-    from palm.cli.verdict import as_json, show
+    from palm.cli.simulate_shrink import DEFAULT_SHRINK_S, save_random_faults, shrink_failure
+    from palm.cli.verdict import as_json, print_result
     from palm.scenario.checks.verdict import Verdict
     from palm.scenario.run.simulation import RunFailed
     from palm.scenario.run.simulation import run as run_scenario
 
-    jobs, seconds = args.jobs or cores(), args.shrink_for or SECONDS
+    jobs, seconds = args.jobs or cores(), args.shrink_for or DEFAULT_SHRINK_S
     try:
         result = run_scenario(scenario, task.seed, trace=None if trace is None else partial(_write_frame, trace, task))
-    except RunFailed as failed:
+    except RunFailed as failure:
         if not args.shrink:
             raise
-        say("simulate", f"the simulator failed: {failed}")
-        shrink_broken(task.path, failed, jobs=jobs, seconds=seconds, in_json=args.json)
-        return HARNESS_FAILED
+        print_notice("simulate", f"the simulator failed: {failure}")
+        shrink_failure(task.path, failure, jobs=jobs, seconds=seconds, json_output=args.json)
+        return EXIT_RUN_FAILED
     if args.json:
         print(json.dumps(as_json(result)), flush=True)
     else:
-        show(result, task.path)
+        print_result(result, task.path)
     if args.shrink and result.verdict is Verdict.BROKEN:
-        shrink_broken(task.path, result, jobs=jobs, seconds=seconds, in_json=args.json)
+        shrink_failure(task.path, result, jobs=jobs, seconds=seconds, json_output=args.json)
     elif not args.json:
-        keep_plain(task.path, result)
+        save_random_faults(task.path, result)
     return result.verdict.exit_code
 
 
@@ -181,8 +183,8 @@ def _seed(text: str) -> int:
 
 
 def jobs_option(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:5]) <= JOBS_MAX:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number of processes from 1 to {JOBS_MAX}")
+    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:5]) <= MAX_JOBS:
+        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number of processes from 1 to {MAX_JOBS}")
     return int(text)
 
 
@@ -197,8 +199,8 @@ def _scale(text: str) -> float:
 
 
 def _seconds(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:6]) <= SHRINK_S_MAX:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number of seconds from 1 to {SHRINK_S_MAX}")
+    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:6]) <= MAX_SHRINK_S:
+        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number of seconds from 1 to {MAX_SHRINK_S}")
     return int(text)
 
 
@@ -207,8 +209,8 @@ def seeds_option(text: str) -> range:
     if not dots:
         raise argparse.ArgumentTypeError(f"{text!r:.100} is not a range of seeds, such as 1..200")
     seeds = range(_seed(first), _seed(last) + 1)
-    if seeds[SEEDS_MAX:]:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} holds more than {SEEDS_MAX} seeds: sweep them by parts")
+    if seeds[MAX_SEEDS:]:
+        raise argparse.ArgumentTypeError(f"{text!r:.100} holds more than {MAX_SEEDS} seeds: sweep them by parts")
     if not seeds:
         raise argparse.ArgumentTypeError(f"{text!r:.100} holds no seed: the first is after the last")
     return seeds

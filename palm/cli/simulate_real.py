@@ -9,7 +9,7 @@ import json
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Callable, Mapping, Sequence
 
-from palm.cli.output import tell
+from palm.cli.output import print_text
 from palm.errors import ScenarioError
 
 if TYPE_CHECKING:
@@ -22,12 +22,14 @@ if TYPE_CHECKING:
 SIMULATOR_ONLY = ("html", "guard", "shrink")
 
 
-def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask]) -> int:
+def run_on_real_processes(
+    args: argparse.Namespace, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask]
+) -> int:
     """Run the scenarios on real processes, one after another, and return the exit code for the worst result.
 
     Raises ScenarioError if an option is not supported on real processes.
     """
-    from palm.cli.simulate_sweep import worst
+    from palm.cli.simulate_sweep import worst_exit_code
     from palm.real.run import run_real
 
     for option in SIMULATOR_ONLY:
@@ -45,7 +47,7 @@ def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], ta
             codes.append(_compare(args, scenario, task))
         else:
             result = run_real(
-                scenario, task.path, task.seed, scale=args.scale, make_etcd=_maker(args), record=args.trace or ""
+                scenario, task.path, task.seed, scale=args.scale, make_etcd=_etcd_factory(args), record=args.trace or ""
             )
             if args.json:
                 print(json.dumps(_as_json(result)), flush=True)
@@ -54,10 +56,10 @@ def run_for_real(args: argparse.Namespace, scenarios: Mapping[str, Scenario], ta
             codes.append(result.verdict.exit_code)
         if codes[-1] == 1 and not args.keep_going:
             break
-    return worst(codes)
+    return worst_exit_code(codes)
 
 
-def _maker(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:
+def _etcd_factory(args: argparse.Namespace) -> Callable[[Path, int], RealEtcd]:
     from palm.real.containers import etcd_in_containers
     from palm.real.etcd import local_etcd
 
@@ -68,68 +70,70 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     """Run the scenario in the simulator and on real processes, and return the exit code for the worse of the two
     results.
     """
-    from palm.cli.simulate_sweep import worst
+    from palm.cli.simulate_sweep import worst_exit_code
     from palm.real.compare import checks_side_by_side, measurements
     from palm.real.run import run_real
     from palm.real.scale import expand_chaos, scaled
     from palm.scenario.run.simulation import run
 
-    small = scaled(expand_chaos(scenario, task.seed), args.scale)
-    sim = run(small, task.seed)
-    real = run_real(scenario, task.path, task.seed, scale=args.scale, make_etcd=_maker(args))
+    scaled_scenario = scaled(expand_chaos(scenario, task.seed), args.scale)
+    sim = run(scaled_scenario, task.seed)
+    real = run_real(scenario, task.path, task.seed, scale=args.scale, make_etcd=_etcd_factory(args))
     checks = checks_side_by_side(sim.checks, real.checks) if not real.unsupported else []
-    pairs = list(measurements(small, sim.history, real.history)) if not real.unsupported else []
+    pairs = list(measurements(scaled_scenario, sim.history, real.history)) if not real.unsupported else []
     if args.json:
         print(json.dumps(_comparison_as_json(real, sim.verdict.value, checks, pairs)), flush=True)
-        return worst([sim.verdict.exit_code, real.verdict.exit_code])
-    tell(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_words(args.scale)}")
-    tell(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
+        return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
+    print_text(f"palm simulate {task.path} --seed {task.seed} --compare{_scale_option(args.scale)}")
+    print_text(f"{scenario.name}, seed {task.seed}: simulated {sim.verdict.value}, real {real.verdict.value}")
     if real.unsupported:
-        _show_impossible(real)
-        return worst([sim.verdict.exit_code, real.verdict.exit_code])
+        _show_unsupported(real)
+        return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
     width = max(len(check) for check, _, _ in checks)
-    for check, ours, theirs in checks:
-        mark = "same" if ours.verdict is theirs.verdict else "DIFFERS"
-        tell(f"  {mark:>7}  {check:<{width}}  {ours.verdict.value:<12}  {theirs.verdict.value}")
-        for world, result in (("simulated", ours), ("real", theirs)):
-            tell(f"  {'':>7}  {'':<{width}}  {world}: {result.why}")
+    for check, sim_check, real_check in checks:
+        label = "same" if sim_check.verdict is real_check.verdict else "DIFFERS"
+        print_text(f"  {label:>7}  {check:<{width}}  {sim_check.verdict.value:<12}  {real_check.verdict.value}")
+        for world, result in (("simulated", sim_check), ("real", real_check)):
+            print_text(f"  {'':>7}  {'':<{width}}  {world}: {result.why}")
     width = max(len(pair.name) for pair in pairs)
-    tell(f"{'':<{width}}  {'simulated':>12}  {'real':>12}  simulator is off by")
+    print_text(f"{'':<{width}}  {'simulated':>12}  {'real':>12}  simulator is off by")
     for pair in pairs:
-        off = "" if pair.relative_error is None else f"{pair.relative_error:+.0%}"
-        tell(f"{pair.name:<{width}}  {_figure(pair.sim, pair.unit):>12}  {_figure(pair.real, pair.unit):>12}  {off}")
+        relative_error = "" if pair.relative_error is None else f"{pair.relative_error:+.0%}"
+        print_text(
+            f"{pair.name:<{width}}  {_format_measurement(pair.sim, pair.unit):>12}  {_format_measurement(pair.real, pair.unit):>12}  {relative_error}"
+        )
     _show_skipped(real)
-    tell(f"time    simulated in {sim.wall_s:.1f} s, real in {real.wall_s:.1f} s")
-    return worst([sim.verdict.exit_code, real.verdict.exit_code])
+    print_text(f"time    simulated in {sim.wall_s:.1f} s, real in {real.wall_s:.1f} s")
+    return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
 
 
 def _show(result: RealResult, path: str, scale: float) -> None:
-    from palm.cli.verdict import show_checks
+    from palm.cli.verdict import print_checks
 
-    tell(f"palm simulate {path} --seed {result.seed} --world real{_scale_words(scale)}")
-    show_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)
+    print_text(f"palm simulate {path} --seed {result.seed} --world real{_scale_option(scale)}")
+    print_checks(result.verdict, f"{result.scenario} on real processes, seed {result.seed}", result.checks)
     if result.unsupported:
-        _show_impossible(result)
+        _show_unsupported(result)
         return
     _show_skipped(result)
-    tell(f"ledger  {result.ledger}")
-    tell(f"time    {result.history.end_ns / 1e9:.3f} s on real processes, {result.wall_s:.2f} s with their start")
+    print_text(f"ledger  {result.ledger}")
+    print_text(f"time    {result.history.end_ns / 1e9:.3f} s on real processes, {result.wall_s:.2f} s with their start")
 
 
-def _show_impossible(result: RealResult) -> None:
+def _show_unsupported(result: RealResult) -> None:
     """Print the steps of a scenario that real processes cannot perform.
 
     A scenario with such steps is not run at all, because skipping the steps would change what it tests.
     """
-    for what in result.unsupported:
-        tell(f"not on real processes  {what}")
+    for step in result.unsupported:
+        print_text(f"not on real processes  {step}")
 
 
 def _show_skipped(result: RealResult) -> None:
-    for what in result.skipped:
-        tell(f"skipped  {what}")
-    for what in result.refused:
-        tell(f"refused  {what}")
+    for step in result.skipped:
+        print_text(f"skipped  {step}")
+    for step in result.refused:
+        print_text(f"refused  {step}")
 
 
 def _as_json(result: RealResult) -> dict[str, Any]:
@@ -138,7 +142,7 @@ def _as_json(result: RealResult) -> dict[str, Any]:
         "world": "real",
         "seed": result.seed,
         "verdict": result.verdict.value,
-        "checks": [{"check": one.check, "verdict": one.verdict.value, "why": one.why} for one in result.checks],
+        "checks": [{"check": check.check, "verdict": check.verdict.value, "why": check.why} for check in result.checks],
         "impossible": list(result.unsupported),
         "skipped": list(result.skipped),
         "refused": list(result.refused),
@@ -154,21 +158,21 @@ def _comparison_as_json(
         **_as_json(real),
         "simulated": {
             "verdict": sim,
-            "checks": {check: ours.verdict.value for check, ours, _ in checks},
-            "verdicts": [ours.verdict.value for _, ours, _ in checks],
+            "checks": {check: sim_check.verdict.value for check, sim_check, _ in checks},
+            "verdicts": [sim_check.verdict.value for _, sim_check, _ in checks],
         },
         "figures": [
-            {"what": one.name, "unit": one.unit, "sim": one.sim, "real": one.real, "off": one.relative_error}
-            for one in pairs
+            {"what": pair.name, "unit": pair.unit, "sim": pair.sim, "real": pair.real, "off": pair.relative_error}
+            for pair in pairs
         ],
     }
 
 
-def _figure(value: float | None, unit: str) -> str:
+def _format_measurement(value: float | None, unit: str) -> str:
     if value is None:
         return "-"
     return f"{value:.3f} ms" if unit == "ms" else f"{value:.0f} {unit}"
 
 
-def _scale_words(scale: float) -> str:
+def _scale_option(scale: float) -> str:
     return "" if scale == 1 else f" --scale {scale:g}"

@@ -7,7 +7,7 @@ import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Mapping, Sequence
 
-from palm.cli.output_files import whole_file
+from palm.cli.output_files import atomic_text_file
 from palm.errors import ScenarioError
 
 if TYPE_CHECKING:
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from palm.scenario.scenario import Scenario
 
 
-def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask], *, in_json: bool) -> int:
+def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[SweepTask], *, json_output: bool) -> int:
     """Run one scenario, write its HTML report, and return the exit code for its verdict.
 
     Raises ScenarioError if more than one run is requested, and OSError if the file cannot be written.
     """
-    from palm.cli.verdict import as_json, show
+    from palm.cli.verdict import as_json, print_result
     from palm.lab.report import FrameLog, page
     from palm.scenario.run.simulation import run
     from palm.server.traced_calls import record_timeline
@@ -28,13 +28,13 @@ def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[S
     if len(tasks) != 1:
         raise ScenarioError(f"--html shows one run, not {len(tasks)}: name one file, and its seed with --seed N")
     (task,) = tasks
-    with whole_file(file, [task.path]) as out:  # opened first, so that a bad path is reported before the run
+    with atomic_text_file(file, [task.path]) as out:  # opened first, so that a bad path is reported before the run
         scenario, frame_log = scenarios[task.path], FrameLog(record=record_timeline)
         result = run(scenario, task.seed, frame_log=frame_log)
         out.write(page(scenario, result, frame_log, f"palm simulate {shlex.quote(task.path)} --seed {task.seed}"))
-    if in_json:
+    if json_output:
         print(json.dumps(as_json(result)), flush=True)
     else:
-        show(result, task.path)
+        print_result(result, task.path)
         print(f"report  {Path(file)} ({Path(file).stat().st_size / 1_000_000:.1f} MB)")
     return result.verdict.exit_code

@@ -5,51 +5,56 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-HOLDS, BROKEN = 0, 1
+EXIT_ALL_DETECTED, EXIT_INCOMPLETE = 0, 1
 
 
-def run_score(root: Path, *, seeds: int, jobs: int, in_json: bool) -> int:
+def run_score(root: Path, *, seeds: int, jobs: int, json_output: bool) -> int:
     """Return 0 if every planted bug was detected and the control run without a bug passed, and 1 otherwise."""
     from palm.errors import ScenarioError
     from palm.lab.planted import PLANTED
     from palm.lab.score import CONTROL, BugScore, score
 
     if not root.is_dir():
-        what = "--score needs the directory of PALM's own scenarios (scenarios/ in its repository)"
-        raise ScenarioError(f"{root}: {what}")
+        text = "--score needs the directory of PALM's own scenarios (scenarios/ in its repository)"
+        raise ScenarioError(f"{root}: {text}")
     bugs = [bug for bug in PLANTED if bug.caught_by]
     breaks = {bug.name: bug.breaks for bug in bugs}
     width = max(map(len, [CONTROL, *breaks]))
-    found, control_holds = 0, True
+    detected, control_passed = 0, True
 
     def found_by(row: BugScore) -> str:
-        return "; ".join(f"{file}: {said}" for file, said in row.failures_by_file.items())
+        return "; ".join(f"{file}: {failure}" for file, failure in row.failures_by_file.items())
 
     def show(row: BugScore) -> None:
-        if in_json:
-            by = {f"{case.file} --seed {case.seed}": answer.verdict for case, answer in row.outcomes.items()}
+        if json_output:
+            runs = {f"{case.file} --seed {case.seed}": outcome.verdict for case, outcome in row.outcomes.items()}
             print(
                 json.dumps(
-                    {"bug": row.name, "breaks": breaks.get(row.name, ""), "found_by": row.failures_by_file, "runs": by}
+                    {
+                        "bug": row.name,
+                        "breaks": breaks.get(row.name, ""),
+                        "found_by": row.failures_by_file,
+                        "runs": runs,
+                    }
                 )
             )
             return
         count = f"{len(row.detecting_cases)}/{len(row.cases)}"
         if row.name == CONTROL:
-            what = "all hold" if control_holds else found_by(row) or "inconclusive"
-            print(f"{row.name:<{width}}  {'ok' if control_holds else 'BROKEN':>6}  {count:>7}  {what}")
+            text = "all hold" if control_passed else found_by(row) or "inconclusive"
+            print(f"{row.name:<{width}}  {'ok' if control_passed else 'BROKEN':>6}  {count:>7}  {text}")
             return
-        what = found_by(row) or f"NOT FOUND: {breaks[row.name]}"
-        print(f"{row.name:<{width}}  {'found' if row.detecting_cases else 'MISSED':>6}  {count:>7}  {what}", flush=True)
+        text = found_by(row) or f"NOT FOUND: {breaks[row.name]}"
+        print(f"{row.name:<{width}}  {'found' if row.detecting_cases else 'MISSED':>6}  {count:>7}  {text}", flush=True)
 
     for row in score(root, seeds=seeds, jobs=jobs, bugs=bugs):
         if row.name == CONTROL:
-            control_holds = all(answer.verdict == "holds" for answer in row.outcomes.values())
-        found += bool(row.detecting_cases) and row.name != CONTROL
+            control_passed = all(outcome.verdict == "holds" for outcome in row.outcomes.values())
+        detected += bool(row.detecting_cases) and row.name != CONTROL
         show(row)
-    if not in_json:
-        print(f"score: {found} of {len(bugs)} planted bugs are found; the control {_word(control_holds)}")
-    return HOLDS if found == len(bugs) and control_holds else BROKEN
+    if not json_output:
+        print(f"score: {detected} of {len(bugs)} planted bugs are found; the control {_word(control_passed)}")
+    return EXIT_ALL_DETECTED if detected == len(bugs) and control_passed else EXIT_INCOMPLETE
 
 
 def _word(holds: bool) -> str:

@@ -19,20 +19,20 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
 
-def answer_all() -> int:
+def serve_requests() -> int:
     """Run each requested scenario and print its response, until the input ends."""
     sys.stdout.flush()
     with os.fdopen(os.dup(1), "w", encoding="utf-8") as out:
         os.dup2(2, 1)  # send the servers' prints to stderr, so that stdout has only responses
         for line in sys.stdin:
-            for values in _answer(*line.rstrip("\n").partition("\t")):
+            for values in _respond(*line.rstrip("\n").partition("\t")):
                 out.write("\t".join(" ".join(str(value).split()) for value in values) + "\n")
             out.write("over\n")
             out.flush()
     return 0
 
 
-def _answer(seed: str, tab: str, file: str) -> Iterator[tuple[object, ...]]:
+def _respond(seed: str, tab: str, file: str) -> Iterator[tuple[object, ...]]:
     if not tab or not seed.isdecimal():
         yield "refused", "ask with a seed, a tab and a file"
         return
@@ -48,8 +48,8 @@ def _answer(seed: str, tab: str, file: str) -> Iterator[tuple[object, ...]]:
     for line in summarize(scenario, result, frame_log):
         yield "told", line.text
     for job, received in result.history.received.items():
-        for one in received:
-            if one.result is None:
-                yield "failed", job, one.sequence, one.error
+        for message in received:
+            if message.result is None:
+                yield "failed", job, message.sequence, message.error
             else:
-                yield "result", job, one.sequence, b64encode(one.result).decode()
+                yield "result", job, message.sequence, b64encode(message.result).decode()

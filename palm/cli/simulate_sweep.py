@@ -8,9 +8,9 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Iterator, Sequence
 
-from palm.cli.output import tell
-from palm.cli.simulate_shrink import keep_plain, shrink_broken, shrink_failed
-from palm.cli.verdict import as_json, show
+from palm.cli.output import print_text
+from palm.cli.simulate_shrink import save_random_faults, shrink_failure, shrink_simulator_error
+from palm.cli.verdict import as_json, print_result
 from palm.lab.sweep import SweepOutcome, SweepTask, sweep
 from palm.scenario.checks.coverage import Coverage
 
@@ -21,44 +21,46 @@ SEVERITY = (0, 2, 1, 3)
 """The exit codes, from best to worst. A failed check is worse than an inconclusive run. A failure of the simulator
 itself is worst, because the scenario's result is then unknown.
 """
-_WORDS = {0: "hold", 1: "broken", 2: "inconclusive", 3: "failed in the harness"}
-_SAY_EVERY_S = 10.0
+_LABELS = {0: "hold", 1: "broken", 2: "inconclusive", 3: "failed in the harness"}
+_PROGRESS_INTERVAL_S = 10.0
 
 
-def worst(codes: Sequence[int]) -> int:
+def worst_exit_code(codes: Sequence[int]) -> int:
     return max(codes, key=SEVERITY.index, default=0)
 
 
-def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, in_json: bool, shrink_s: int = 0) -> int:
+def run_sweep(tasks: list[SweepTask], *, jobs: int, keep_going: bool, json_output: bool, shrink_s: int = 0) -> int:
     """Run each scenario and seed in `tasks`, and return the worst exit code.
 
     Unless `keep_going` is set, the runs stop when one fails a check or crashes the simulator. The first failing
     scenario is then minimized for at most `shrink_s` seconds, or not at all if `shrink_s` is 0.
     """
     count: Counter[int] = Counter()
-    bad: list[SweepOutcome] = []
-    coverage, simulated_s, begin = Coverage(), 0.0, time.monotonic()
+    failures: list[SweepOutcome] = []
+    coverage, simulated_s, started_at = Coverage(), 0.0, time.monotonic()
     runs = sweep(tasks, jobs)
-    for outcome in _with_progress(runs, len(tasks), count, quiet=in_json):
+    for outcome in _with_progress(runs, len(tasks), count, quiet=json_output):
         count[outcome.exit_code] += 1
         if outcome.result is not None:
             simulated_s += outcome.result.simulated_s
             coverage.add(outcome.task.path, outcome.combinations)
-        if in_json:
+        if json_output:
             print(json.dumps(_json_of(outcome)), flush=True)
         if outcome.exit_code:
-            bad.append(outcome)
+            failures.append(outcome)
             if not keep_going and outcome.exit_code != 2:
                 runs.close()
                 break
-    shrunk = next((one for one in bad if one.exit_code != 2), None) if shrink_s else None
-    if not in_json:
-        _show(tasks, bad, shrunk, count, coverage, simulated_s, time.monotonic() - begin, jobs)
-    if shrunk is not None and shrunk.result is not None:
-        shrink_broken(shrunk.task.path, shrunk.result, jobs=jobs, seconds=shrink_s, in_json=in_json)
-    elif shrunk is not None:
-        shrink_failed(shrunk.task.path, shrunk.task.seed, jobs=jobs, seconds=shrink_s, in_json=in_json)
-    return worst(list(count))
+    to_shrink = next((failure for failure in failures if failure.exit_code != 2), None) if shrink_s else None
+    if not json_output:
+        _show(tasks, failures, to_shrink, count, coverage, simulated_s, time.monotonic() - started_at, jobs)
+    if to_shrink is not None and to_shrink.result is not None:
+        shrink_failure(to_shrink.task.path, to_shrink.result, jobs=jobs, seconds=shrink_s, json_output=json_output)
+    elif to_shrink is not None:
+        shrink_simulator_error(
+            to_shrink.task.path, to_shrink.task.seed, jobs=jobs, seconds=shrink_s, json_output=json_output
+        )
+    return worst_exit_code(list(count))
 
 
 def _json_of(outcome: SweepOutcome) -> dict[str, Any]:
@@ -80,11 +82,11 @@ def _with_progress(
                 yield outcome  # the caller adds the outcome to `count`
                 bar.update(task, advance=1, description=f"{_tally(count)}  {outcome.task.path}")
     else:
-        said_at = time.monotonic()
+        printed_at = time.monotonic()
         for number, outcome in enumerate(runs, 1):
-            if time.monotonic() - said_at >= _SAY_EVERY_S:
-                said_at = time.monotonic()
-                tell(f"{number} of {total} runs, {outcome.task.path} seed {outcome.task.seed}")
+            if time.monotonic() - printed_at >= _PROGRESS_INTERVAL_S:
+                printed_at = time.monotonic()
+                print_text(f"{number} of {total} runs, {outcome.task.path} seed {outcome.task.seed}")
             yield outcome
 
 
@@ -95,12 +97,12 @@ def progress_bar() -> Progress:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
     from rich.table import Column
 
-    words = Column(ratio=1, no_wrap=True, overflow="ellipsis")
+    description_column = Column(ratio=1, no_wrap=True, overflow="ellipsis")
     return Progress(
         BarColumn(12, table_column=Column(min_width=12)),
         MofNCompleteColumn(table_column=Column(min_width=9, no_wrap=True)),
         TimeRemainingColumn(table_column=Column(min_width=7, no_wrap=True)),
-        TextColumn("{task.description}", table_column=words),
+        TextColumn("{task.description}", table_column=description_column),
         transient=True,
         expand=True,
     )
@@ -108,32 +110,32 @@ def progress_bar() -> Progress:
 
 def _show(
     tasks: list[SweepTask],
-    bad: list[SweepOutcome],
-    shrunk: SweepOutcome | None,
+    failures: list[SweepOutcome],
+    to_shrink: SweepOutcome | None,
     count: Counter[int],
     coverage: Coverage,
     simulated_s: float,
     wall_s: float,
     jobs: int,
 ) -> None:
-    for outcome in bad:
+    for outcome in failures:
         if outcome.result is not None:
-            show(outcome.result, outcome.task.path)
-            if outcome is not shrunk:
-                keep_plain(outcome.task.path, outcome.result)
+            print_result(outcome.result, outcome.task.path)
+            if outcome is not to_shrink:
+                save_random_faults(outcome.task.path, outcome.result)
         else:
-            tell(f"palm simulate {outcome.task.path} --seed {outcome.task.seed}\nFAILED  {outcome.error}")
+            print_text(f"palm simulate {outcome.task.path} --seed {outcome.task.seed}\nFAILED  {outcome.error}")
         print()
-    done, files = sum(count.values()), len(dict.fromkeys(task.path for task in tasks))
-    left = f", {len(tasks) - done} not run" if done < len(tasks) else ""
-    tell(f"sweep     {done} runs of {files} scenarios: {_tally(count)}{left}")
+    finished, files = sum(count.values()), len(dict.fromkeys(task.path for task in tasks))
+    not_run = f", {len(tasks) - finished} not run" if finished < len(tasks) else ""
+    print_text(f"sweep     {finished} runs of {files} scenarios: {_tally(count)}{not_run}")
     wall_s = wall_s or 1e-9
-    tell(
-        f"speed     {done / wall_s:.1f} seeds/s, {simulated_s / wall_s:.0f} simulated s per s, "
+    print_text(
+        f"speed     {finished / wall_s:.1f} seeds/s, {simulated_s / wall_s:.0f} simulated s per s, "
         f"{wall_s:.1f} s with {jobs} process{'es' if jobs > 1 else ''}"
     )
-    tell(f"coverage  {coverage}")
+    print_text(f"coverage  {coverage}")
 
 
 def _tally(count: Counter[int]) -> str:
-    return ", ".join(f"{count[code]} {_WORDS[code]}" for code in SEVERITY if count[code]) or "none"
+    return ", ".join(f"{count[code]} {_LABELS[code]}" for code in SEVERITY if count[code]) or "none"

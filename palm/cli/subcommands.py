@@ -35,7 +35,7 @@ SUBCOMMANDS: Final = {
 }
 """Each subcommand is a module in `palm.cli` that defines `add_parser` and `run`."""
 
-VERDICTS: Final = ("simulate", "scenario", "calibrate", "plan")
+CHECKING_SUBCOMMANDS: Final = ("simulate", "scenario", "calibrate", "plan")
 """The subcommands whose exit code reports the result of a check. These subcommands exit with 3 for usage errors,
 because 2 means that the check was inconclusive.
 """

@@ -14,9 +14,9 @@ from contextlib import closing
 from dataclasses import asdict
 from typing import Any, Callable
 
-from palm.cli.cluster import as_json, route, say, stages
+from palm.cli.cluster import as_json, route, stages
 from palm.cli.options import name, seconds
-from palm.cli.output import put, tell
+from palm.cli.output import print_notice, print_text, write_payload
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.tasks.records import TaskInfo
 from palm.client.tasks.requests import NewTask, check_id, request_for
@@ -28,23 +28,23 @@ from palm.errors import BadRequest, HandlerFailed, PalmError, PayloadTooLarge
 from palm.journal.urls import open_journal
 from palm.wire.declared import Form
 
-ABOUT = SUBCOMMANDS["tasks"]
+SUMMARY = SUBCOMMANDS["tasks"]
 PREVIEW_BYTES = 200
 
 Action = Callable[[TaskTable, argparse.Namespace], None]
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("tasks", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("tasks", help=SUMMARY, description=SUMMARY)
     parser.set_defaults(run=run, action=_count, journal="", namespace="palm", json=False)
     _add_options(parser)
     actions = parser.add_subparsers(metavar="count|ls|show|enqueue|cancel|replay|delete|schedules|unschedule")
 
-    def add(word: str, action: Action, about: str) -> argparse.ArgumentParser:
-        one: argparse.ArgumentParser = actions.add_parser(word, help=about, description=about)
-        one.set_defaults(action=action)
-        _add_options(one)
-        return one
+    def add(action_name: str, action: Action, summary: str) -> argparse.ArgumentParser:
+        subparser: argparse.ArgumentParser = actions.add_parser(action_name, help=summary, description=summary)
+        subparser.set_defaults(action=action)
+        _add_options(subparser)
+        return subparser
 
     add("count", _count, "count each server's tasks and dispatchers (the default)")
     ls = add("ls", _list, "list tasks, newest first")
@@ -96,7 +96,7 @@ def run(args: argparse.Namespace) -> int:
                 raise BadRequest(f"the journal {journal.url} does not exist")
             args.action(TaskTable(journal, args.namespace), args)
     except PalmError as error:
-        say("tasks", error)
+        print_notice("tasks", error)
         return 1
     return 0
 
@@ -104,14 +104,14 @@ def run(args: argparse.Namespace) -> int:
 def _count(table: TaskTable, args: argparse.Namespace) -> None:
     backlogs = table.backlogs()
     if args.json:
-        print(json.dumps([one._asdict() for one in backlogs]))
+        print(json.dumps([backlog._asdict() for backlog in backlogs]))
     elif backlogs:
         _print_table([backlogs[0]._fields, *backlogs])
     else:
-        say("tasks", f"no tasks or dispatchers for namespace {args.namespace!r} in {table.journal.url}")
-    for one in backlogs:
-        if one.is_stranded:
-            say("tasks", table.no_dispatcher_message(one.server))
+        print_notice("tasks", f"no tasks or dispatchers for namespace {args.namespace!r} in {table.journal.url}")
+    for backlog in backlogs:
+        if backlog.is_stranded:
+            print_notice("tasks", table.no_dispatcher_message(backlog.server))
 
 
 def _list(table: TaskTable, args: argparse.Namespace) -> None:
@@ -119,23 +119,25 @@ def _list(table: TaskTable, args: argparse.Namespace) -> None:
         raise BadRequest(f"--limit is {args.limit}; it must be a positive number")
     tasks = table.latest(args.state, args.server, args.limit)
     if args.json:
-        print(json.dumps([one.as_dict() for one in tasks]))
+        print(json.dumps([task.as_dict() for task in tasks]))
     elif tasks:
-        rows = [(one.id, one.state, one.route, _time(one.enqueued_at), one_line(one.error or "")) for one in tasks]
+        rows = [
+            (task.id, task.state, task.route, _time(task.enqueued_at), one_line(task.error or "")) for task in tasks
+        ]
         _print_table([("id", "state", "route", "enqueued", "error"), *rows])
     else:
-        say("tasks", f"no such tasks for namespace {args.namespace!r} in {table.journal.url}")
+        print_notice("tasks", f"no such tasks for namespace {args.namespace!r} in {table.journal.url}")
 
 
 def _show(table: TaskTable, args: argparse.Namespace) -> None:
     stored, payload = table.read(check_id(args.id)), table.payload(args.id)
     info = stored.info
     if args.payload:
-        put(payload)
+        write_payload(payload)
     elif args.result:
         if info.state != "done":
             raise info.error or BadRequest(f"task {info.id!r} has no result yet: {table.explain(info)}")
-        put(b"\n".join(stored.results))
+        write_payload(b"\n".join(stored.results))
     elif args.json:
         print(json.dumps(info.as_dict() | {"payload": as_json(payload), "results": list(map(as_json, stored.results))}))
     else:
@@ -149,7 +151,7 @@ def _describe(table: TaskTable, info: TaskInfo, payload: bytes, results: list[by
         if isinstance(value, bytes):
             value = f"{value[:PREVIEW_BYTES]!r}{' ...' if len(value) > PREVIEW_BYTES else ''}"
         if value is not None:
-            tell(f"{key.removesuffix('_at'):>9}  {_time(float(value)) if key.endswith('_at') else value}")
+            print_text(f"{key.removesuffix('_at'):>9}  {_time(float(value)) if key.endswith('_at') else value}")
     if isinstance(info.error, HandlerFailed):
         print(printable_lines(info.error.remote_traceback))
 
@@ -186,10 +188,13 @@ def _schedules(table: TaskTable, args: argparse.Namespace) -> None:
     if args.json:
         print(json.dumps(list(map(asdict, schedules))))
     elif schedules:
-        rows = [(one.name, one.cron, one.timezone, one.route, _time(one.next_at)) for one in schedules]
+        rows = [
+            (schedule.name, schedule.cron, schedule.timezone, schedule.route, _time(schedule.next_at))
+            for schedule in schedules
+        ]
         _print_table([("name", "cron", "time zone", "route", "next"), *rows])
     else:
-        say("tasks", f"no schedules for namespace {args.namespace!r} in {table.journal.url}")
+        print_notice("tasks", f"no schedules for namespace {args.namespace!r} in {table.journal.url}")
 
 
 def _unschedule(table: TaskTable, args: argparse.Namespace) -> None:
@@ -202,13 +207,13 @@ def _report(args: argparse.Namespace, action: str, count: int) -> None:
     if args.json:
         print(json.dumps({action: count}))
     else:
-        say("tasks", f"{count} {action}")
+        print_notice("tasks", f"{count} {action}")
 
 
 def _print_table(rows: list[tuple[Any, ...]]) -> None:
     widths = [max(len(str(cell)) for cell in column) for column in zip(*rows, strict=True)]
     for row in rows:
-        tell("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+        print_text("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
 
 
 def _time(at: float) -> str:

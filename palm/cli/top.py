@@ -8,9 +8,9 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any, Iterator, Sequence
 
-from palm.cli.cluster import open_client, say_error
+from palm.cli.cluster import open_client, print_error
 from palm.cli.options import add_log_options, add_registry_options
-from palm.cli.ps import PIPE_WIDTH, age, leader_notes
+from palm.cli.ps import PIPE_WIDTH, format_age, leader_notes
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
 from palm.errors import PalmError
@@ -23,19 +23,19 @@ if TYPE_CHECKING:
     from rich.console import Group
     from rich.text import Text
 
-ABOUT = SUBCOMMANDS["top"]
+SUMMARY = SUBCOMMANDS["top"]
 
-PROBLEMS_SHOWN = 8
+MAX_PROBLEMS = 8
 """The maximum number of problems that `palm top` shows, so that the table of functions stays on the screen. `palm ps`
 shows all problems.
 """
 
-ERRORS_SHOWN = 5
-JOBS_SHOWN = 5
+MAX_ERRORS = 5
+MAX_JOBS = 5
 
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("top", help=ABOUT, description=ABOUT)
+    parser = subparsers.add_parser("top", help=SUMMARY, description=SUMMARY)
     add_registry_options(parser)
     add_log_options(parser)
     parser.set_defaults(run=run)
@@ -63,7 +63,7 @@ def run(args: argparse.Namespace) -> int:
                 while True:
                     live.update(refresh(), refresh=True)
     except PalmError as error:
-        say_error("top", error, debug=args.debug)
+        print_error("top", error, debug=args.debug)
         return 1
     except KeyboardInterrupt:
         return 0
@@ -81,18 +81,18 @@ def screen(
     table.add_column("function", overflow="fold")
     for name in ("in flight", "messages/s", "errors/s", "queue ms", "p50 ms", "p99 ms"):
         table.add_column(name, justify="right", no_wrap=True)
-    for rate in sorted(rates, key=lambda one: (-(one.rate or 0), -one.in_flight)):
+    for rate in sorted(rates, key=lambda rate: (-(rate.rate or 0), -rate.in_flight)):
         table.add_row(
             escape(one_line(f"{rate.server}.{rate.function or '*'}")),
             f"{rate.in_flight:,}",
             *(_number(value) for value in (rate.rate, rate.errors, rate.queue_ms, rate.p50_ms, rate.p99_ms)),
         )
-    states = Counter(one.state for one in statuses)
+    states = Counter(status.state for status in statuses)
     count = f"{len(statuses)} instance{'s' * (len(statuses) != 1)}"
-    heading = f"{namespace}: {count}" + "".join(f", {states[one]} {one}" for one in sorted(states))
+    heading = f"{namespace}: {count}" + "".join(f", {states[state]} {state}" for state in sorted(states))
     errors = [
-        Text(one_line(f"{age(one.ago_s)} ago, {one.server}.{one.function}: {one.text}"))
-        for one in last_errors(statuses)[:ERRORS_SHOWN]
+        Text(one_line(f"{format_age(error.ago_s)} ago, {error.server}.{error.function}: {error.text}"))
+        for error in last_errors(statuses)[:MAX_ERRORS]
     ]
     return Group(
         Text(one_line(heading)),
@@ -111,21 +111,21 @@ def _section(heading: str, lines: list[Text]) -> list[Text]:
 
 
 def _jobs(jobs: Sequence[RunningJob]) -> Iterator[str]:
-    for one in jobs[:JOBS_SHOWN]:
-        about = f"{one.job.route}, of {one.name} on {one.host}, for {age(one.job.ran_s)}"
-        yield one_line(f"{about}: {one.progress}; {one.explanation}")
-    if len(jobs) > JOBS_SHOWN:
-        yield f"and {len(jobs) - JOBS_SHOWN} more: palm why"
+    for job in jobs[:MAX_JOBS]:
+        summary = f"{job.job.route}, of {job.name} on {job.host}, for {format_age(job.job.ran_s)}"
+        yield one_line(f"{summary}: {job.progress}; {job.explanation}")
+    if len(jobs) > MAX_JOBS:
+        yield f"and {len(jobs) - MAX_JOBS} more: palm why"
 
 
 def _problems(statuses: list[InstanceStatus]) -> Iterator[str]:
     lines = [
         *leader_notes(statuses),
-        *(f"{one.instance.server} {one.instance.peer}: {one.detail}" for one in statuses if one.detail),
+        *(f"{status.instance.server} {status.instance.peer}: {status.detail}" for status in statuses if status.detail),
     ]
-    yield from map(one_line, lines[:PROBLEMS_SHOWN])
-    if len(lines) > PROBLEMS_SHOWN:
-        yield f"and {len(lines) - PROBLEMS_SHOWN} more: palm ps"
+    yield from map(one_line, lines[:MAX_PROBLEMS])
+    if len(lines) > MAX_PROBLEMS:
+        yield f"and {len(lines) - MAX_PROBLEMS} more: palm ps"
 
 
 def _number(value: float | None) -> str:

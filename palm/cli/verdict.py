@@ -5,12 +5,12 @@ from __future__ import annotations
 import sys
 from typing import Any, Sequence
 
-from palm.cli.output import tell
+from palm.cli.output import print_text
 from palm.core.text.printable import printable_lines
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.run.simulation import Result
 
-_MARKS = {"holds": "ok", "broken": "BROKEN", "inconclusive": "unclear"}
+_LABELS = {"holds": "ok", "broken": "BROKEN", "inconclusive": "unclear"}
 _COLOURS = {"holds": "32", "broken": "31;1", "inconclusive": "33"}
 
 
@@ -19,7 +19,7 @@ def as_json(result: Result) -> dict[str, Any]:
         "scenario": result.scenario,
         "seed": result.seed,
         "verdict": result.verdict.value,
-        "checks": [{"check": one.check, "verdict": one.verdict.value, "why": one.why} for one in result.checks],
+        "checks": [{"check": check.check, "verdict": check.verdict.value, "why": check.why} for check in result.checks],
         "trace_hash": result.trace_hash,
         "events": result.events,
         "simulated_s": round(result.simulated_s, 6),
@@ -29,14 +29,14 @@ def as_json(result: Result) -> dict[str, Any]:
     }
 
 
-def show(result: Result, path: str) -> None:
+def print_result(result: Result, path: str) -> None:
     """Print the command that reproduces the run, the verdict, each check with its reason, and the statistics."""
-    tell(f"palm simulate {path} --seed {result.seed}")
-    show_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
+    print_text(f"palm simulate {path} --seed {result.seed}")
+    print_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
     if result.random_faults:
-        tell("\n  ".join(["drawn", *result.random_faults]))
+        print_text("\n  ".join(["drawn", *result.random_faults]))
     for line in result.unfinished:
-        tell(f"waits   {line}")
+        print_text(f"waits   {line}")
     speed = result.simulated_s / result.wall_s if result.wall_s else 0.0
     print(f"ledger  {result.ledger}")
     print(
@@ -45,16 +45,16 @@ def show(result: Result, path: str) -> None:
     )
 
 
-def show_checks(verdict: Verdict, what: str, checks: Sequence[CheckResult]) -> None:
-    """Print a run's overall result with the title `what`, followed by the result and explanation of each check."""
-    print(f"{_painted(verdict.value.upper(), verdict.value)}  {printable_lines(what)}")
-    width = max((len(one.check) for one in checks), default=0)
-    for one in checks:
-        mark = _painted(f"{_MARKS[one.verdict.value]:>7}", one.verdict.value)
-        print(f"  {mark}  {printable_lines(f'{one.check:<{width}}  {one.why}')}")
+def print_checks(verdict: Verdict, title: str, checks: Sequence[CheckResult]) -> None:
+    """Print a run's overall result with the title `title`, followed by the result and explanation of each check."""
+    print(f"{_colored(verdict.value.upper(), verdict.value)}  {printable_lines(title)}")
+    width = max((len(check.check) for check in checks), default=0)
+    for check in checks:
+        label = _colored(f"{_LABELS[check.verdict.value]:>7}", check.verdict.value)
+        print(f"  {label}  {printable_lines(f'{check.check:<{width}}  {check.why}')}")
 
 
-def _painted(text: str, verdict: str) -> str:
+def _colored(text: str, verdict: str) -> str:
     if not sys.stdout.isatty():
         return text
     return f"\033[{_COLOURS[verdict]}m{text}\033[0m"

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from palm import RegisteredServer, run_server
-from palm.cli.run_server_arguments import announced, left_out
+from palm.cli.run_server_arguments import unreachable_call_warnings, validate_server_spec
 from palm.errors import BadRequest
 from palm.process.blame import make_server
 from palm.process.program import Program
@@ -45,7 +45,7 @@ def error_output(capfd: pytest.CaptureFixture[str], *arguments: Any) -> str:
 
 
 @pytest.mark.parametrize(
-    ("arguments", "arguments"),
+    ("arguments", "expected"),
     [
         ((Some(), "some"), "an object of class Some: pass the class"),
         (("some", Some, ["up"]), "the class, the server's name and its functions' names"),
@@ -78,7 +78,7 @@ def test_script_without_a_subcommand_suggests_run(
 def test_unnamed_server_is_named_after_its_class(capfd: pytest.CaptureFixture[str]) -> None:
     """Scripts and `palm run` use the same rule. A factory function needs an explicit name."""
     class_of_two_words = type("HarbourMap", (Some,), {})
-    assert announced(class_of_two_words, None, None).name == "harbour_map"
+    assert validate_server_spec(class_of_two_words, None, None).name == "harbour_map"
     assert "the class, the server's name" in error_output(capfd, lambda: Some())
 
 
@@ -128,8 +128,8 @@ def test_second_run_server_call_in_a_file_is_reported(tmp_path: Path) -> None:
         "if both:\n    run_server(Some, 'some')\n    palm.run_server(Other, 'other')\n"
         "else:\n    run_server(Last)\n    run_server(OneMore)\n"
     )
-    (line,) = left_out(Program(file=str(path)), Some)
+    (line,) = unreachable_call_warnings(Program(file=str(path)), Some)
     assert line.endswith(f"palm run {path}:Other --name other")
-    (line,) = left_out(Program(file=str(path)), type("Last", (Some,), {}))
+    (line,) = unreachable_call_warnings(Program(file=str(path)), type("Last", (Some,), {}))
     assert line.endswith(f"palm run {path}:OneMore --name one_more")
-    assert list(left_out(Program(file=str(path), class_name="Some"), Some)) == []
+    assert list(unreachable_call_warnings(Program(file=str(path), class_name="Some"), Some)) == []

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from palm.cli.main import main
-from palm.cli.output_files import whole_file
+from palm.cli.output_files import atomic_text_file
 
 SCENARIO = """\
 palm: scenario/1
@@ -63,23 +63,23 @@ def test_file_is_replaced_atomically(tmp_path: Path) -> None:
     file.write_text("old")
     file.chmod(0o640)
     link.symlink_to(file)
-    with pytest.raises(KeyError), whole_file(str(link)) as text:
+    with pytest.raises(KeyError), atomic_text_file(str(link)) as text:
         text.write("half")
         raise KeyError
     assert file.read_text() == "old"
-    with whole_file(str(link)) as text:
+    with atomic_text_file(str(link)) as text:
         text.write("new")
     assert (file.read_text(), file.stat().st_mode & 0o777, link.is_symlink()) == ("new", 0o640, True)
     assert sorted(os.listdir(tmp_path)) == ["a", "link"]
 
 
 def test_failed_write_creates_no_file(tmp_path: Path) -> None:
-    with pytest.raises(KeyError), whole_file(str(tmp_path / "a")):
+    with pytest.raises(KeyError), atomic_text_file(str(tmp_path / "a")):
         raise KeyError
     assert os.listdir(tmp_path) == []
 
 
 def test_full_disk_error_names_the_file() -> None:
-    with pytest.raises(OSError) as full, whole_file("/dev/full") as text:
+    with pytest.raises(OSError) as full, atomic_text_file("/dev/full") as text:
         text.write("x")
     assert (full.value.errno, full.value.filename) == (errno.ENOSPC, "/dev/full")

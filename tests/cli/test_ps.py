@@ -13,7 +13,7 @@ import pytest
 from rich.console import Console
 
 from palm.cli.main import main
-from palm.cli.ps import PIPE_WIDTH, age, leader_notes, table
+from palm.cli.ps import PIPE_WIDTH, format_age, leader_notes, table
 from palm.core.message import Instance, Peer, Pong
 from palm.runtime.client.survey import InstanceStatus
 from tests.support.cluster import Cluster, cluster, palm, wait_until
@@ -187,7 +187,13 @@ def test_ps_without_a_registry_is_one_line() -> None:
 
 def test_ages_use_the_largest_unit_that_fits() -> None:
     """An age has at most two units."""
-    assert [age(seconds) for seconds in (0.4, 59, 200, 18_130, 187_300)] == ["0s", "59s", "3m20s", "5h02m", "2d04h"]
+    assert [format_age(seconds) for seconds in (0.4, 59, 200, 18_130, 187_300)] == [
+        "0s",
+        "59s",
+        "3m20s",
+        "5h02m",
+        "2d04h",
+    ]
 
 
 def _state(real_cluster: Cluster, server: str) -> str:

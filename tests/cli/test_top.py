@@ -8,7 +8,7 @@ import re
 import signal
 import subprocess
 
-from palm.cli.top import JOBS_SHOWN, PROBLEMS_SHOWN, screen
+from palm.cli.top import MAX_JOBS, MAX_PROBLEMS, screen
 from palm.core.message import Instance, Peer
 from palm.process.palm_command import command, environment
 from palm.runtime.client.running_jobs import RunningJob
@@ -58,7 +58,7 @@ def test_many_problems_and_jobs_leave_room_for_functions() -> None:
     job = RunningJob(Peer("x"), "nightly", "db7", JobRecord(1, "s.f", 7, "no live instance of s", 90, 3, 4, True))
     lines = [str(part) for part in screen(silent, [], "palm", [job] * 200).renderables]
     assert lines[0] == "palm: 1000 instances, 1000 unreachable"
-    assert len([line for line in lines if "silent for" in line]) == PROBLEMS_SHOWN
-    assert f"and {1000 - PROBLEMS_SHOWN} more: palm ps" in lines
+    assert len([line for line in lines if "silent for" in line]) == MAX_PROBLEMS
+    assert f"and {1000 - MAX_PROBLEMS} more: palm ps" in lines
     text = "s.f, of nightly on db7, for 1m30s: 3 of 4 messages ended, none for 7 s; no live instance of s"
-    assert lines.count(text) == JOBS_SHOWN and lines[-1] == f"and {200 - JOBS_SHOWN} more: palm why"
+    assert lines.count(text) == MAX_JOBS and lines[-1] == f"and {200 - MAX_JOBS} more: palm why"

@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from palm.cli.loading import program_of, run_program
-from palm.cli.run_server_arguments import Announced
+from palm.cli.run_server_arguments import ServerSpec
 from palm.errors import BadRequest
 from palm.process.children import set_db_attribute
 
@@ -38,11 +38,11 @@ def another_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
 
 
-def served(target: str) -> Announced:
+def served(target: str) -> ServerSpec:
     """Return the server that `palm run TARGET` would serve."""
-    found: list[Announced] = []
+    found: list[ServerSpec] = []
 
-    def serve(announced: Announced) -> int:
+    def serve(announced: ServerSpec) -> int:
         found.append(announced)
         return 0
 
@@ -153,7 +153,7 @@ def test_server_runs_inside_the_run_server_call() -> None:
     )
     read = []
 
-    def serve(announced: Announced) -> int:
+    def serve(announced: ServerSpec) -> int:
         read.append(announced.server().f(b""))
         return 3
 
