@@ -21,16 +21,16 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         "drain",
         help=SUMMARY,
         description=f"{SUMMARY}. A supervisor (palm run --workers, systemd) starts new ones in their place. "
-        "To upgrade without a gap, use palm restart.",
+        "To upgrade without downtime, use palm restart.",
     )
-    parser.add_argument("server", type=name, help="the server's name")
+    parser.add_argument("server", type=name, help="name of the server")
     parser.add_argument("--instance", default="", metavar="ID", help="drain only the instance with this id or prefix")
     parser.add_argument(
         "--wait",
         type=seconds,
         default=35.0,
         metavar="S",
-        help="seconds to wait for them to exit (default: %(default)g)",
+        help="seconds to wait for the instances to exit (default: %(default)g)",
     )
     add_client_options(parser)
     parser.set_defaults(run=run)
@@ -68,7 +68,7 @@ def _entry(departure: Departure) -> dict[str, Any]:
 
 def _state(departure: Departure) -> str:
     if departure.left:
-        return "has left"
+        return "has exited"
     if departure.heard:
         return "is still draining (check again with `palm ps`)"
-    return "has not started to drain: it is unreachable, or is the last instance and waits for its replacement"
+    return "has not started to drain: it is unreachable, or is the last instance and is waiting for a replacement"

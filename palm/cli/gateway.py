@@ -50,7 +50,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     )
     parser.add_argument("--call-token-file", metavar="FILE", help="file with a token that can only call functions")
     parser.add_argument(
-        "--operator-token-file", metavar="FILE", help="file with a token that can view and operate, but not call"
+        "--operator-token-file",
+        metavar="FILE",
+        help="file with a token for monitoring and administration, but not calls",
     )
     parser.add_argument(
         "--public-url",
@@ -88,7 +90,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         type=seconds,
         default=30.0,
         metavar="S",
-        help="time from SIGTERM to exit, in which requests may finish (default: %(default)g s)",
+        help="seconds to wait for unfinished requests after SIGTERM (default: %(default)g)",
     )
     add_journal_option(parser, "journal for tasks, dead letters and the dashboard")
     add_wait_option(parser)

@@ -37,5 +37,5 @@ def run(args: argparse.Namespace) -> int:
         print(health.text)
     if not reports:
         subject = f"instance of {args.server}" if args.server else "server"
-        print(f"no {subject} serves here (of your user, and with your TMPDIR)")
+        print(f"no {subject} is running on this machine (only processes with your user and TMPDIR are found)")
     return 0 if reports and all(health.is_ready if args.ready else health.is_alive for health in reports) else 1

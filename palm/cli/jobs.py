@@ -36,7 +36,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         ("failures", _failures, "print every failed message with its error, one per line"),
         ("outcomes", _outcomes, "print the outcome of every message as JSON, one per line"),
         ("retry", _retry, "queue a job's failed messages, which the running job or its next run sends again"),
-        ("delete", _delete, "delete a job and its outcomes, so that its name starts over; sinks keep their data"),
+        ("delete", _delete, "delete a job and its outcomes, so that its name can be reused; sinks keep their data"),
     ):
         subparser = actions.add_parser(
             action_name, help=summary, description=summary, aliases=["list"] if action_name == "ls" else []

@@ -72,7 +72,7 @@ def run_program(program: Program, serve: Serve) -> int:
         functions = tuple(function.name for function in offers.functions if function.name not in hooks)
         return serve(ServerSpec(server, offers.name or DEFAULT_NAME, functions))
     if not program.file and not program.module:
-        raise BadRequest("functions with process=True need their server in a file, not in stdin or after -c")
+        raise BadRequest("functions with process=True need a server that is defined in a file, not on stdin or with -c")
     code: int | None = None
     served = False
 
@@ -101,11 +101,11 @@ def _describe_load_error(program: Program, error: BaseException) -> str:
         and isinstance(error, ModuleNotFoundError)
         and _is_module_or_parent(error.name, program.module)
     ):
-        return f"there is no module {program.module!r} (a file is named with its .py, as in palm run server.py)"
+        return f"there is no module {program.module!r} (to run a file, include its .py suffix: palm run server.py)"
     problem = f"module {program.module!r} does not import" if program.is_imported else f"{program.file} does not load"
     hint = ""
     if isinstance(error, ImportError) and "attempted relative import" in str(error):
-        hint = "; a file of a package is run as a module, as in palm run package.server"
+        hint = "; run a file inside a package as a module, as in palm run package.server"
     return f"{problem}: {describe_user_error(error)}{hint}"
 
 
@@ -131,7 +131,7 @@ def _choose_server(module: ModuleType, program: Program) -> ServerSpec:
     candidates = {value for value in classes.values() if value.__module__ == module.__name__} or set(classes.values())
     if not candidates:
         raise BadRequest(
-            f"{program} has no server: no subclass of RegisteredServer, and no call of run_server. "
+            f"{program} has no server: it has no subclass of RegisteredServer and does not call run_server. "
             "Functions are methods: class Name(RegisteredServer)"
         )
     if len(candidates) != 1:

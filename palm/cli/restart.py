@@ -20,7 +20,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser(
         "restart",
         help=SUMMARY,
-        description=f"{SUMMARY}. Each instance drains only after its replacement serves. "
+        description=f"{SUMMARY}. Each instance drains only after its replacement is ready. "
         "If the new code fails to start, the restart stops and the remaining instances keep serving.",
     )
     parser.add_argument("server", type=name, help="name of the server")
@@ -52,7 +52,9 @@ def run(args: argparse.Namespace) -> int:
 
 def _report(result: Restart) -> None:
     outcome = (
-        f"replaced by {result.new.peer}" if result.new is not None else f"not replaced, stopping here: {result.error}"
+        f"replaced by {result.new.peer}"
+        if result.new is not None
+        else f"not replaced, so the restart stops: {result.error}"
     )
     print_notice("restart", f"{result.old.server} {result.old.peer} on {result.old.host}: {outcome}")
 

@@ -82,7 +82,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         "--advertise",
         default="",
         metavar="HOST[:PORT]",
-        help="address that others should connect to, if it differs, as in a container or behind NAT",
+        help="address that peers connect to, if it is not the listening address (in a container or behind NAT)",
     )
     parser.add_argument(
         "-b",
@@ -92,7 +92,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         help="directory in which to persist the store; also available to the server as self.db",
     )
     add_journal_option(parser, "also dispatch the server's background tasks from this journal")
-    parser.add_argument("--workers", type=workers, metavar="N", help="number of processes, run by a supervisor")
+    parser.add_argument("--workers", type=workers, metavar="N", help="number of worker processes to supervise")
     parser.add_argument(
         "--max-messages",
         type=_message_count,
@@ -113,7 +113,7 @@ def _add_serving_options(parser: argparse.ArgumentParser) -> None:
         type=seconds,
         default=30.0,
         metavar="S",
-        help="seconds to finish messages at a stop (default: 30)",
+        help="seconds to wait for unfinished messages at shutdown (default: 30)",
     )
     parser.add_argument(
         "--record", default="", metavar="FILE", help="append a recording to this file, for `palm calibrate`"
@@ -156,7 +156,7 @@ def _run_several(args: argparse.Namespace, launch: Launch) -> int:
     try:
         for option in ("name", "functions", "port", "advertise"):
             if getattr(args, option):
-                raise BadRequest(f"--{option} is for one server, not for {len(args.server)}: leave it out, or run one")
+                raise BadRequest(f"--{option} needs a single server, but {len(args.server)} were given: omit it")
         common = _with_registry(launch, args).without_arguments(*args.server)
         settings = SupervisorSettings(drain_s=args.drain, role="supervisor" if _needs_supervisor(args) else "worker")
         with DevRegistry(endpoints(args)) as dev_registry:
@@ -237,11 +237,11 @@ def _with_registry(launch: Launch, args: argparse.Namespace) -> Launch:
 
 def _check_fixed_port(args: argparse.Namespace, options: ServerOptions) -> None:
     if (args.workers or 1) > 1 and args.port:
-        raise BadRequest("--port is for one process, and --workers asks for several: leave one of them out")
+        raise BadRequest("--port is for one process, but --workers starts several: omit one of these options")
     if options.has_fixed_port and (args.max_messages or args.max_memory):
         raise BadRequest(
-            "--max-messages and --max-memory start the new worker beside the old one, which is not possible on a "
-            "fixed port: leave out the port, or the limit"
+            "--max-messages and --max-memory start the new worker before the old one exits, which is not possible on "
+            "a fixed port: omit the port or the limit"
         )
 
 

@@ -39,18 +39,18 @@ def _check_calling_context() -> None:
     """Raise BadRequest if `run_server` is called from a REPL, a thread or a running event loop."""
     if hasattr(sys, "ps1") and sys.argv[1:2] != ["run"]:
         raise BadRequest(
-            "run_server blocks until it is stopped, so it is for files: put the class in a file that ends with "
+            "run_server blocks until it is stopped, so it needs a script: put the class in a file that ends with "
             "this call (in a notebook, use %%writefile server.py), and start it with `palm run server.py`; "
             "to try the class here, use `palm.testing.simulate`"
         )
     if threading.current_thread() is not threading.main_thread():
         raise BadRequest(
-            "run_server is called in a thread, but only the main thread receives stop signals: "
-            "call it there, or start `palm run` as a separate process"
+            "run_server was called in a thread, but only the main thread receives stop signals: "
+            "call it in the main thread, or start `palm run` as a separate process"
         )
     if asyncio._get_running_loop() is not None:
         raise BadRequest(
-            "run_server is called in a running event loop, but it starts its own: "
+            "run_server was called in a running event loop, but it must start its own loop: "
             "call it outside of asyncio.run(...), as the last line of the file"
         )
 
@@ -62,12 +62,12 @@ def _check_arguments(server: object, name: object, functions: object) -> None:
     if isinstance(server, RegisteredServer) or not callable(server):
         description = f"an object of class {type(server).__name__}"
         raise BadRequest(
-            f"run_server creates the server in each of its processes, but is given {description}: "
+            f"run_server creates the server in each of its processes, but was given {description}: "
             "pass the class or a factory, as in run_server(lambda: SomeServer(1), 'some_server')"
         )
     if inspect.isfunction(server) and _has_required_parameters(server):
         raise BadRequest(
-            f"run_server is given the function {server.__name__!r}: make it a method of a RegisteredServer, and name "
+            f"run_server was given the function {server.__name__!r}: make it a method of a RegisteredServer, and name "
             f"that class, as in {_EXAMPLE}"
         )
     if callable(functions) or not all(isinstance(function, str) for function in functions or ()):  # type: ignore[attr-defined]  # a non-iterable raises TypeError

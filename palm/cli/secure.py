@@ -25,7 +25,7 @@ SUMMARY = SUBCOMMANDS["secure"]
 _OPERATIONS = {
     "on": "encrypt all connections and admit only members, without interrupting running jobs",
     "off": "go back to unencrypted connections that anybody can open",
-    "status": "show whether the cluster is secure; exit with 1 if it is not, or if any instance is open",
+    "status": "show whether the cluster is secure; exit with 1 if it is not, or if any instance is unencrypted",
     "roles": "print the etcdctl commands that create the roles for callers, servers and operators",
     "revoke": "remove an etcd user's roles for this cluster and disconnect all of that user's processes",
 }

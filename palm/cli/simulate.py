@@ -28,15 +28,17 @@ MAX_SHRINK_S = 86_400
 
 def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("simulate", help=SUMMARY, description=SUMMARY)
-    scenario_help = "several files run in turn; '-' reads a test framework's requests from stdin"
-    parser.add_argument("scenario", nargs="+", help=f"the scenario's YAML file; {scenario_help}")
+    scenario_help = "several files are run one after another; '-' reads a test framework's requests from stdin"
+    parser.add_argument("scenario", nargs="+", help=f"scenario file (YAML); {scenario_help}")
     seed_group = parser.add_mutually_exclusive_group()
-    seed_group.add_argument("--seed", type=_seed, metavar="N", help="the seed (default: the file's first pinned one)")
     seed_group.add_argument(
-        "--seeds", type=seeds_option, metavar="A..B", help="every seed from A up to and including B"
+        "--seed", type=_seed, metavar="N", help="random seed (default: the first seed that the file pins)"
     )
+    seed_group.add_argument("--seeds", type=seeds_option, metavar="A..B", help="run every seed from A to B, inclusive")
     parser.add_argument("--base", metavar="COMMIT", help="derive new seeds from this commit id and the given seeds")
-    parser.add_argument("--jobs", type=jobs_option, metavar="N", help="parallel processes (default: one per core)")
+    parser.add_argument(
+        "--jobs", type=jobs_option, metavar="N", help="number of parallel processes (default: one per core)"
+    )
     parser.add_argument("--keep-going", action="store_true", help="continue after a run fails a check")
     parser.add_argument(
         "--score", action="store_true", help="report which of PALM's planted bugs the scenarios in a directory detect"
@@ -50,7 +52,12 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     )
     parser.add_argument("--html", metavar="FILE", help="write an HTML report of one run")
     parser.add_argument("--guard", action="store_true", help="run each seed twice to check for determinism")
-    parser.add_argument("--world", choices=["sim", "real"], default="sim", help="run simulated or on real processes")
+    parser.add_argument(
+        "--world",
+        choices=["sim", "real"],
+        default="sim",
+        help="run in the simulator or on real processes (default: sim)",
+    )
     parser.add_argument(
         "--etcd",
         choices=["local", "containers"],
@@ -59,12 +66,14 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     )
     parser.add_argument("--compare", action="store_true", help="compare a simulated run with a real one")
     parser.add_argument(
-        "--scale", type=_scale, default=1.0, metavar="F", help="scale a real run's message counts and script by F"
+        "--scale", type=_scale, default=1.0, metavar="F", help="multiply a real run's message counts and times by F"
     )
     shrinking = parser.add_mutually_exclusive_group()
     shrinking.add_argument("--shrink", action="store_true", help="minimize a failing scenario")
     shrinking.add_argument("--no-shrink", action="store_true", help="do not minimize failures after a seed sweep")
-    parser.add_argument("--shrink-for", type=_seconds, metavar="SECONDS", help="time limit to minimize (default: 60)")
+    parser.add_argument(
+        "--shrink-for", type=_seconds, metavar="SECONDS", help="time limit for minimizing (default: 60)"
+    )
     parser.set_defaults(run=run)
 
 
@@ -100,11 +109,11 @@ def run(args: argparse.Namespace) -> int:
 
             return run_on_real_processes(args, scenarios, tasks)
         if args.etcd != "local":
-            raise ScenarioError("--etcd is for --world real and --compare: the simulator has a registry of its own")
+            raise ScenarioError("--etcd needs --world real or --compare, because the simulator has its own registry")
         if args.scale != 1:
-            raise ScenarioError("--scale is for --world real and --compare: the simulator needs no less")
+            raise ScenarioError("--scale needs --world real or --compare, because simulated runs are never scaled")
         if args.shrink and (args.guard or args.html is not None):
-            raise ScenarioError("--shrink goes with neither --guard nor --html: use them on the file it writes")
+            raise ScenarioError("--shrink cannot be combined with --guard or --html: use them on the shrunk file")
         if args.trace and (args.guard or args.html is not None):
             print_notice("simulate", "no trace is written, because --trace has no effect with --guard or --html")
         if args.guard:
@@ -178,7 +187,7 @@ def _write_frame(trace: IO[str], task: SweepTask, line: str) -> None:
 
 def _seed(text: str) -> int:
     if not text.isascii() or not text.isdecimal() or len(text) > 19:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a seed (a whole number from 0)")
+        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a seed (a non-negative integer)")
     return int(text)
 
 
@@ -210,7 +219,7 @@ def seeds_option(text: str) -> range:
         raise argparse.ArgumentTypeError(f"{text!r:.100} is not a range of seeds, such as 1..200")
     seeds = range(_seed(first), _seed(last) + 1)
     if seeds[MAX_SEEDS:]:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} holds more than {MAX_SEEDS} seeds: sweep them by parts")
+        raise argparse.ArgumentTypeError(f"{text!r:.100} has more than {MAX_SEEDS} seeds: split the range")
     if not seeds:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} holds no seed: the first is after the last")
+        raise argparse.ArgumentTypeError(f"{text!r:.100} is an empty range: the first seed is greater than the last")
     return seeds

@@ -37,11 +37,10 @@ def _is_nondeterministic(guard: DeterminismChecker, task: SweepTask, *, as_json:
     else:
         print_text(f"palm simulate {path} --seed {seed} --guard")
         if comparison.difference is None:
-            print(
-                f"SAME     seed {seed}: {comparison.events} events, trace {comparison.trace_hashes[0]} in both processes"
-            )
+            trace_hash = comparison.trace_hashes[0]
+            print(f"SAME     seed {seed}: {comparison.events} events, trace {trace_hash} in both processes")
         else:
-            print(f"DIFFERS  two runs of seed {seed} went apart")
-            print("  small  it is not shrunk: two runs that differ tell nothing of a smaller one")
+            print(f"DIFFERS  two runs of seed {seed} diverged")
+            print("  note   the scenario is not shrunk, because shrinking needs reproducible runs")
             print_text("\n".join(comparison.difference.lines()))
     return comparison.difference is not None

@@ -34,9 +34,9 @@ def run_on_real_processes(
 
     for option in SIMULATOR_ONLY:
         if getattr(args, option):
-            raise ScenarioError(f"--{option} shows what only the simulator sees: leave it out, or run --world sim")
+            raise ScenarioError(f"--{option} works only in the simulator: omit it, or use --world sim")
     if args.trace and (args.compare or len(tasks) > 1):
-        raise ScenarioError("--trace records one real run: leave out --compare, and name one file and one seed")
+        raise ScenarioError("--trace can record only one real run: give one file and one seed, without --compare")
     if args.trace:
         with open(args.trace, "wb"):
             pass  # truncate the file, because the processes of the run append to it
@@ -99,9 +99,8 @@ def _compare(args: argparse.Namespace, scenario: Scenario, task: SweepTask) -> i
     print_text(f"{'':<{width}}  {'simulated':>12}  {'real':>12}  simulator is off by")
     for pair in pairs:
         relative_error = "" if pair.relative_error is None else f"{pair.relative_error:+.0%}"
-        print_text(
-            f"{pair.name:<{width}}  {_format_measurement(pair.sim, pair.unit):>12}  {_format_measurement(pair.real, pair.unit):>12}  {relative_error}"
-        )
+        simulated, measured = _format_measurement(pair.sim, pair.unit), _format_measurement(pair.real, pair.unit)
+        print_text(f"{pair.name:<{width}}  {simulated:>12}  {measured:>12}  {relative_error}")
     _show_skipped(real)
     print_text(f"time    simulated in {sim.wall_s:.1f} s, real in {real.wall_s:.1f} s")
     return worst_exit_code([sim.verdict.exit_code, real.verdict.exit_code])
@@ -117,7 +116,9 @@ def _show(result: RealResult, path: str, scale: float) -> None:
         return
     _show_skipped(result)
     print_text(f"ledger  {result.ledger}")
-    print_text(f"time    {result.history.end_ns / 1e9:.3f} s on real processes, {result.wall_s:.2f} s with their start")
+    print_text(
+        f"time    {result.history.end_ns / 1e9:.3f} s on real processes, {result.wall_s:.2f} s including startup"
+    )
 
 
 def _show_unsupported(result: RealResult) -> None:
@@ -126,7 +127,7 @@ def _show_unsupported(result: RealResult) -> None:
     A scenario with such steps is not run at all, because skipping the steps would change what it tests.
     """
     for step in result.unsupported:
-        print_text(f"not on real processes  {step}")
+        print_text(f"not supported on real processes  {step}")
 
 
 def _show_skipped(result: RealResult) -> None:

@@ -26,7 +26,7 @@ def write_report(file: str, scenarios: Mapping[str, Scenario], tasks: Sequence[S
     from palm.server.traced_calls import record_timeline
 
     if len(tasks) != 1:
-        raise ScenarioError(f"--html shows one run, not {len(tasks)}: name one file, and its seed with --seed N")
+        raise ScenarioError(f"--html reports on one run, but {len(tasks)} were requested: give one file and --seed N")
     (task,) = tasks
     with atomic_text_file(file, [task.path]) as out:  # opened first, so that a bad path is reported before the run
         scenario, frame_log = scenarios[task.path], FrameLog(record=record_timeline)

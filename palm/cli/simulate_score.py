@@ -41,7 +41,7 @@ def run_score(root: Path, *, seeds: int, jobs: int, json_output: bool) -> int:
             return
         count = f"{len(row.detecting_cases)}/{len(row.cases)}"
         if row.name == CONTROL:
-            text = "all hold" if control_passed else found_by(row) or "inconclusive"
+            text = "all checks hold" if control_passed else found_by(row) or "inconclusive"
             print(f"{row.name:<{width}}  {'ok' if control_passed else 'BROKEN':>6}  {count:>7}  {text}")
             return
         text = found_by(row) or f"NOT FOUND: {breaks[row.name]}"
@@ -53,9 +53,6 @@ def run_score(root: Path, *, seeds: int, jobs: int, json_output: bool) -> int:
         detected += bool(row.detecting_cases) and row.name != CONTROL
         show(row)
     if not json_output:
-        print(f"score: {detected} of {len(bugs)} planted bugs are found; the control {_word(control_passed)}")
+        control = "passed" if control_passed else "failed"
+        print(f"score: {detected} of {len(bugs)} planted bugs were found; the control runs without a bug {control}")
     return EXIT_ALL_DETECTED if detected == len(bugs) and control_passed else EXIT_INCOMPLETE
-
-
-def _word(holds: bool) -> str:
-    return "holds" if holds else "does not hold"

@@ -35,12 +35,12 @@ def shrink_simulator_error(path: str, seed: int, *, jobs: int, seconds: int, jso
     try:
         result = try_run(load(path), seed)
     except ScenarioError as error:
-        print(printable_lines(f"\nnot shrunk: there is no run to make smaller: {error}"), file=sys.stderr)
+        print(printable_lines(f"\nnot shrunk: the scenario could not be run: {error}"), file=sys.stderr)
         return
     if isinstance(result, RunFailed):
         shrink_failure(path, result, jobs=jobs, seconds=seconds, json_output=json_output)
     else:
-        print("\nnot shrunk: it does not fail again; `palm simulate --guard` finds out why", file=sys.stderr)
+        print("\nnot shrunk: the failure did not recur; use `palm simulate --guard` to find the cause", file=sys.stderr)
 
 
 def save_random_faults(path: str, result: Result) -> None:
@@ -49,10 +49,8 @@ def save_random_faults(path: str, result: Result) -> None:
     from palm.scenario.checks.verdict import Verdict
 
     if result.random_faults and result.verdict is Verdict.BROKEN:
-        print_text(
-            f"script  {_display_path(write_random_faults(Path(path), result.seed, result.random_faults))} "
-            "holds it as a plain scenario"
-        )
+        file = write_random_faults(Path(path), result.seed, result.random_faults)
+        print_text(f"script  the generated faults were saved as a scenario in {_display_path(file)}")
 
 
 def shrink_failure(path: str, result: Result | RunFailed, *, jobs: int, seconds: int, json_output: bool) -> None:
@@ -65,7 +63,7 @@ def shrink_failure(path: str, result: Result | RunFailed, *, jobs: int, seconds:
         finding = find(Path(path), result, jobs=jobs, seconds=seconds)
         print(json.dumps(_as_json(finding)), flush=True)
     else:
-        print_text(f"\nshrinking {path}, seed {result.seed} (at most {seconds} s; --no-shrink leaves it out)")
+        print_text(f"\nshrinking {path}, seed {result.seed} (at most {seconds} s; skip this with --no-shrink)")
         finding = find(Path(path), result, jobs=jobs, seconds=seconds, on_progress=lambda line: print_text(f"  {line}"))
         _show(finding)
 
@@ -101,27 +99,26 @@ def _show(finding: Finding) -> None:
 
     shrunk, result, nearest = finding.shrunk, finding.result, finding.nearest
     before, after = shrunk.before, shrunk.after
-    timeout_note = "; its time was over: --shrink-for SECONDS gives it more" if shrunk.is_exhausted else ""
+    timeout_note = "; the time limit was reached (raise it with --shrink-for)" if shrunk.is_exhausted else ""
     print_text(
         f"shrunk  {before.faults} faults to {after.faults}, {before.messages} messages to {after.messages}, "
-        f"{before.processes} processes to {after.processes}, in {shrunk.runs} runs and {shrunk.wall_s:.1f} s{timeout_note}"
+        f"{before.processes} processes to {after.processes}, "
+        f"in {shrunk.runs} runs and {shrunk.wall_s:.1f} s{timeout_note}"
     )
     print_text(
         f"{'FAILED' if finding.target.check == HARNESS else 'BROKEN'}  {finding.target}: {shrunk.result.explanation}"
     )
     print_text(f"run     seed {result.seed}, {result.events} events, trace {result.trace_hash}")
     script = shrunk.script
-    print_text("\n  ".join(["script" + ("" if script else "  none: it breaks without any fault"), *script]))
+    print_text("\n  ".join(["script" + ("" if script else "  none: the scenario fails without any fault"), *script]))
     if nearest is None:
-        print_text("nearest none that passes: whatever is left out, it breaks")
+        print_text("nearest passing run: none; every smaller variant of the scenario fails too")
     else:
-        print_text(
-            f"nearest passing run: {nearest.change}; {nearest.common_events} events are the same in both, then comes"
-        )
-        print_text(f"  where it breaks  {nearest.failing}")
-        print_text(f"  where it passes  {nearest.passing}")
+        print_text(f"nearest passing run: {nearest.change}; the runs diverge after {nearest.common_events} events:")
+        print_text(f"  failing run  {nearest.failing}")
+        print_text(f"  passing run  {nearest.passing}")
     print_text(f"file    {_display_path(finding.file)}")
-    print_text(f"replay  palm simulate {shlex.quote(_display_path(finding.file))}   (--html run.html: a picture of it)")
+    print_text(f"replay  palm simulate {shlex.quote(_display_path(finding.file))}   (add --html run.html for a report)")
 
 
 def _display_path(file: Path) -> str:

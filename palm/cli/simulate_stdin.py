@@ -34,7 +34,7 @@ def serve_requests() -> int:
 
 def _respond(seed: str, tab: str, file: str) -> Iterator[tuple[object, ...]]:
     if not tab or not seed.isdecimal():
-        yield "refused", "ask with a seed, a tab and a file"
+        yield "refused", "a request must be a seed, a tab and a file name"
         return
     frame_log = FrameLog(max_frames=0)
     try:

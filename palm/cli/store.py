@@ -59,7 +59,9 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
             elif argument == "prefix?":
                 subparser.add_argument("prefix", nargs="?", default="", help="key prefix (default: all keys)")
             else:
-                subparser.add_argument("at", metavar="KEY")  # the name `key` is taken by the --key option
+                subparser.add_argument(
+                    "at", metavar="KEY", help="key in the store"
+                )  # --key already uses the name `key`
         subparser.add_argument(
             "--session",
             type=name,

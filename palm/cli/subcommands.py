@@ -17,7 +17,7 @@ SUBCOMMANDS: Final = {
     "store": "read, write and watch keys in a server's store",
     "ps": "list live instances with their functions, host, uptime, messages in flight and rate",
     "top": "show live throughput, errors and latency for all functions and jobs (prints once if piped)",
-    "why": "show the progress of jobs older than five seconds, and what they and tasks are waiting for",
+    "why": "show what background tasks and jobs older than five seconds are waiting for, and their progress",
     "cancel": "cancel a job of any client, by the id that `palm why` shows",
     "health": "check that the instances on this machine respond and accept messages",
     "drain": "shut down a server's instances gracefully, like SIGTERM: they finish their messages and exit",

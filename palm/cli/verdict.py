@@ -34,7 +34,7 @@ def print_result(result: Result, path: str) -> None:
     print_text(f"palm simulate {path} --seed {result.seed}")
     print_checks(result.verdict, f"{result.scenario}, seed {result.seed}", result.checks)
     if result.random_faults:
-        print_text("\n  ".join(["drawn", *result.random_faults]))
+        print_text("\n  ".join(["generated faults", *result.random_faults]))
     for line in result.unfinished:
         print_text(f"waits   {line}")
     speed = result.simulated_s / result.wall_s if result.wall_s else 0.0

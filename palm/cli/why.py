@@ -28,7 +28,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument(
         "job", nargs="?", default="", help="job id (CLIENT/NUMBER) or a prefix of it (default: all jobs)"
     )
-    add_journal_option(parser, "journal whose tasks to explain")
+    add_journal_option(parser, "journal that holds the background tasks")
     add_client_options(parser)
     parser.set_defaults(run=run)
 
@@ -54,7 +54,7 @@ def run(args: argparse.Namespace) -> int:
         print(one_line(f"{summary}: {job.progress}"))
         print(f"    {one_line(job.explanation)}")
     if not jobs and not tasks:
-        print_notice("why", "no job of a connected client has run for five seconds")
+        print_notice("why", "no connected client has a job that has been running for five seconds or more")
     return 0
 
 

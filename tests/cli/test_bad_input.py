@@ -187,10 +187,10 @@ def test_misspelled_file_name_suggests_the_closest_in_its_folder(
 @pytest.mark.parametrize(
     ("arguments", "expected"),
     [
-        (["simulate", "x", "--seeds", "5..1"], "'5..1' holds no seed: the first is after the last"),
-        (["simulate", "x", "--seeds", "1..9999999999999"], "holds more than 1000000 seeds: sweep them by parts"),
+        (["simulate", "x", "--seeds", "5..1"], "'5..1' is an empty range: the first seed is greater than the last"),
+        (["simulate", "x", "--seeds", "1..9999999999999"], "has more than 1000000 seeds: split the range"),
         (["simulate", "x", "--seeds", "5"], "'5' is not a range of seeds, such as 1..200"),
-        (["simulate", "x", "--seed", "-1"], "'-1' is not a seed (a whole number from 0)"),
+        (["simulate", "x", "--seed", "-1"], "'-1' is not a seed (a non-negative integer)"),
         (["simulate", "x", "--seed", "1", "--seeds", "1..2"], "not allowed with"),
         (["simulate", "x", "--jobs", "0"], "'0' is not a number of processes from 1 to 256"),
         (["simulate", "x", "--shrink-for", "soon"], "'soon' is not a number of seconds from 1 to"),

@@ -61,7 +61,7 @@ def test_unknown_file_or_module_is_reported(name: str) -> None:
     completed = palm("run", name, "--etcd", "127.0.0.1:1")
     output = completed.stderr.decode()
     assert (completed.returncode, output.count("\n")) == (2, 1)
-    assert f"there is no module '{name}' (a file is named with its .py" in output
+    assert f"there is no module '{name}' (to run a file, include its .py suffix" in output
 
 
 def test_script_and_palm_run_start_the_same_server() -> None:
@@ -299,7 +299,10 @@ def test_one_command_runs_several_servers(tmp_path: Path) -> None:
         all_of_them.interrupt()
         assert all_of_them.wait() == 0
         wrong = real_cluster.palm("run", f"{path}:First", f"{path}:Second", "--name", "one")
-        assert (wrong.returncode, wrong.stderr.count(b"\n")) == (2, 1) and b"--name is for one server" in wrong.stderr
+        assert (wrong.returncode, wrong.stderr.count(b"\n")) == (
+            2,
+            1,
+        ) and b"--name needs a single server" in wrong.stderr
 
 
 def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:

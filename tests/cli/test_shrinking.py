@@ -87,13 +87,15 @@ def test_run_that_cannot_start_is_not_shrunk(small: Path, capsys: pytest.Capture
     server.write_text(server.read_text() + "\n1 / 0\n")
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
     output = capsys.readouterr()
-    assert "does not load: ZeroDivisionError" in output.out and "not shrunk: there is no run" in output.err
+    assert (
+        "does not load: ZeroDivisionError" in output.out and "not shrunk: the scenario could not be run" in output.err
+    )
 
 
 def test_shrunk_chaos_run_keeps_only_the_smallest_file(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5", "--shrink", *PATIENTLY]) == 1
-    assert "holds it as a plain scenario" not in capsys.readouterr().out
+    assert "faults were saved as a scenario" not in capsys.readouterr().out
     [found] = found_files(small)
     assert found.name.startswith("never-crashed-") and "chaos:" not in found.read_text()
 
@@ -102,7 +104,7 @@ def test_unshrunk_chaos_run_is_saved_as_a_plain_scenario(small: Path, capsys: py
     """The saved scenario fails in the same way."""
     small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5"]) == 1
-    assert "holds it as a plain scenario" in capsys.readouterr().out
+    assert "faults were saved as a scenario" in capsys.readouterr().out
     [found] = found_files(small)
     assert found.name == "small-5.yaml" and main(["simulate", str(found), "--seed", "5"]) == 1
 

@@ -176,9 +176,9 @@ def test_compare_runs_a_scenario_in_both_worlds(small: Path, capsys: pytest.Capt
 def test_simulator_only_options_are_rejected_for_real_runs(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Only the simulator can report frames, and a real recording covers only one run."""
     assert main(["simulate", str(small), "--world", "real", "--html", str(small) + ".html"]) == 3
-    assert "--html shows what only the simulator sees" in capsys.readouterr().err
+    assert "--html works only in the simulator" in capsys.readouterr().err
     assert main(["simulate", str(small), "--world", "real", "--trace", "t", "--seeds", "1..2"]) == 3
-    assert "--trace records one real run" in capsys.readouterr().err
+    assert "--trace can record only one real run" in capsys.readouterr().err
 
 
 def test_scale_requires_the_real_world(small: Path, capsys: pytest.CaptureFixture[str]) -> None:

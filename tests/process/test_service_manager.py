@@ -133,11 +133,11 @@ def test_health_reports_whether_local_instances_accept_messages(
 
     with tempfile.TemporaryDirectory() as folder, Client(made.endpoint) as client:
         monkeypatch.setenv("TMPDIR", folder)
-        nothing = (1, "no server serves here (of your user, and with your TMPDIR)\n")
+        nothing = (1, "no server is running on this machine (only processes with your user and TMPDIR are found)\n")
         assert health() == nothing
         unit = made.serve(script=script)
         assert health("unit")[0] == 0 and health()[1].endswith("takes messages\n")
-        assert health("other")[1].startswith("no instance of other serves here")
+        assert health("other")[1].startswith("no instance of other is running")
         unit.process.send_signal(signal.SIGSTOP)
         assert "does not answer within 0.2 s" in health("--timeout", "0.2")[1]
         unit.process.send_signal(signal.SIGCONT)
