@@ -46,31 +46,31 @@ class Login:
 
 def test_middleware_surrounds_calls_streams_and_jobs() -> None:
     login, own_headers = Login(), {"tenant": "x"}
-    with simulate(Identity, name="who", seed=1) as sim:
+    with simulate(Identity, name="identity", seed=1) as sim:
         client = sim.client(middleware=[login])
         assert client.remote(Identity.user, headers=own_headers)("") == "x,ann"
         assert list(client.stream(Identity.user, "")) == ["ann"]
         results = client.map(["", ""], [Identity.user, Identity.user], headers=own_headers)
-        assert next(results) == "x,ann" and login.events[-1] == "who.user who.user"
+        assert next(results) == "x,ann" and login.events[-1] == "identity.user identity.user"
         del results
-        client.store("who").put("key", b"store operations are not calls")
-    assert login.events == ["who.user", "done", "who.user", "done", "who.user who.user", "done"]
+        client.store("identity").put("key", b"store operations are not calls")
+    assert login.events == ["identity.user", "done", "identity.user", "done", "identity.user identity.user", "done"]
     assert own_headers == {"tenant": "x"}
 
 
 def test_middleware_can_reject_a_call_and_replace_its_error() -> None:
-    with simulate(Identity, name="who", seed=1) as sim:
+    with simulate(Identity, name="identity", seed=1) as sim:
         client = sim.client(middleware=[Login()])
         for send in (client.call, lambda *arguments, **options: list(client.stream(*arguments, **options))):
             with pytest.raises(LookupError, match="KeyError"):
-                send("who.user", "fail")
+                send("identity.user", "fail")
             with pytest.raises(PermissionError):
-                send("who.user", "", headers={"banned": ""})
+                send("identity.user", "", headers={"banned": ""})
 
 
 def test_async_client_runs_plain_and_async_middleware() -> None:
     login = Login()
-    with simulate(Identity, name="who", seed=1) as sim:
+    with simulate(Identity, name="identity", seed=1) as sim:
         client = sim.async_client(middleware=[login.slowly, login])
 
         async def main() -> None:
@@ -84,18 +84,18 @@ def test_async_client_runs_plain_and_async_middleware() -> None:
                 await anext(client.stream(Identity.user, "", headers={"banned": ""}))
 
         sim.complete(main())
-    assert login.events == ["who.user", "done", "awaited"] * 3
+    assert login.events == ["identity.user", "done", "awaited"] * 3
 
 
 def test_middleware_surrounds_a_named_job() -> None:
     login = Login()
-    with simulate(Identity, name="who", seed=1) as sim:
+    with simulate(Identity, name="identity", seed=1) as sim:
         sim.client(middleware=[login]).run("nightly", ["", ""], Identity.user)
-    assert login.events == ["who.user", "done"]
+    assert login.events == ["identity.user", "done"]
 
 
 def test_unusable_middleware_is_refused() -> None:
-    with simulate(Identity, name="who", seed=1) as sim:
+    with simulate(Identity, name="identity", seed=1) as sim:
         with pytest.raises(BadRequest, match="must be a list of functions"):
             sim.client(middleware=Login())  # type: ignore[arg-type]  # the mistake under test
         with pytest.raises(BadRequest, match="'slowly' is async"):

@@ -220,7 +220,7 @@ def test_restart_repeats_no_slow_message_that_had_finished_behind_a_slower_one(s
 
 def test_one_slow_message_does_not_stop_the_others(sim: Simulation, monkeypatch) -> None:
     """An ordinary job runs only `MAX_WINDOWS_AHEAD` windows ahead of its oldest message."""
-    monkeypatch.setattr("palm.core.client.node.MAX_WINDOWS_AHEAD", 1)
+    monkeypatch.setattr("palm.core.client.lifecycle.MAX_WINDOWS_AHEAD", 1)
     monkeypatch.setattr(sender, "ROTATE_AFTER_MESSAGES", 512)
     monkeypatch.setattr("palm.client.durable.commit.CHUNK_MESSAGES", 256)
     client, seen = sim.client(), []

@@ -126,9 +126,9 @@ async def one() -> AsyncIterator[bytes]:
 @pytest.mark.parametrize(
     ("payloads", "expected"),
     [
-        (None, r"are None: pass an iterable, as \[payload\], and then the route"),
-        ("text", "are 'text': an iterable"),
-        (b"bytes", "are b'bytes': an iterable"),
+        (None, r"are None: pass an iterable such as \[payload\] first, and then the route"),
+        ("text", "are 'text': pass an iterable"),
+        (b"bytes", "are b'bytes': pass an iterable"),
         (one(), "use AsyncClient"),
     ],
 )
