@@ -370,6 +370,7 @@ class ServerInstance:
             await self._shutdown.run_request(self.registration.aclose())
         if self._process_context is not None:
             await self._process_context.aclose(self.host)
+        self._lifecycle.close()
         await self._invoker.aclose(0.0)
         self.driver.close()
         await self.host.transport.aclose(linger_s)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Iterator
 
@@ -10,12 +11,15 @@ import pytest
 from palm import ReduceServer, ScatterGatherServer
 from palm.core.kinds import ScatterPolicy, traits_of
 from palm.errors import BadRequest
+from palm.net.threads.executor import ThreadExecutor
 from palm.observe.log_ring import LogRing
+from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.hooks import Lifecycle, lifecycle_of, run_hook
 from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext, bind_marks
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
+from tests.core.cast import batch_of
 
 
 class Words(ScatterGatherServer):
@@ -171,3 +175,28 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
         began = host.now()
         world.kernel.complete(context.aclose(host))
         assert duration_ns <= host.now() - began < duration_ns + CLOSE_TIMEOUT_NS // 10
+
+
+async def test_hook_does_not_see_the_last_message_of_its_thread() -> None:
+    """Otherwise `self.call` in `on_stop` would inherit that message's deadline. This needs a real thread, because the
+    simulator resets context variables between calls.
+    """
+    executor, seen, ended = ThreadExecutor(asyncio.get_running_loop(), "one"), list[object](), asyncio.Event()
+    executor.mark_blocking("f")
+    executor.execute("f", CURRENT.set, [Work(batch_of(0), 1, lambda: 2)], lambda outcomes: None)
+    run_hook(executor, lambda: seen.append(CURRENT.get()), (), lambda error: ended.set())
+    await ended.wait()
+    assert await executor.aclose(30) and seen == [None]
+
+
+def test_async_hook_that_raises_cancelled_error_is_reported() -> None:
+    """Awaiting a cancelled task raises it. Without a report, startup would wait for the hook forever."""
+    world, errors = World(7), list[str]()
+
+    async def on_start() -> None:
+        raise asyncio.CancelledError
+
+    with sandbox.installed():
+        run_hook(world.host("me").executor("one"), on_start, (), errors.append)
+        world.kernel.run(world.kernel.now + 1_000_000_000)
+    assert len(errors) == 1 and "CancelledError" in errors[0]

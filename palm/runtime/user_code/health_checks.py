@@ -8,14 +8,13 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar, overload
 
 from palm.errors import BadRequest
-from palm.observe.log_ring import RING, LogRing
+from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor, Host, Timer
 from palm.runtime.health import InstanceHealth
-from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.method_calls import call_method
 from palm.runtime.user_code.options import nanoseconds
 
 _ATTRIBUTE = "_palm_health_check"
-_LABEL = "_health_check"
 
 POLL_INTERVAL_NS = 1_000_000
 
@@ -176,15 +175,20 @@ class _Runner:
         """The timer for the current run's timeout, or for the start of the next run."""
         self._is_overdue = False
         self._is_stopped = False
-        executor.mark_blocking(_LABEL)
 
     def start(self) -> None:
         self._is_overdue = False
-        if inspect.iscoroutinefunction(self._check.method):
-            cancel = self._executor.execute_async(self._call_async, [None], lambda _, reason: self._on_end(reason))
-            self._start_timeout(self._run, cancel)
-        else:
-            self._executor.execute(_LABEL, self._call, [self._run], lambda reasons: self._on_end(reasons[0]))
+        run, method = self._run, self._check.method
+        is_async = inspect.iscoroutinefunction(method)
+
+        def on_begin() -> None:
+            # A `def` check's timeout starts only now, so that waiting behind a long function does not fail it.
+            if not is_async:
+                self._host.submit(lambda: self._start_timeout(run))
+
+        cancel = call_method(self._executor, method, (), self._ring, self._failure_reason, self._on_end, on_begin)
+        if is_async:
+            self._start_timeout(run, cancel)
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -201,40 +205,19 @@ class _Runner:
         if run == self._run and not self._is_stopped:
             self._timer = self._host.call_at(self._host.now() + self._check.timeout_ns, on_timeout)
 
-    def _on_end(self, reason: str | None) -> None:
+    def _on_end(self, reason: str) -> None:
         self._run += 1
         if self._timer is not None:
             self._timer.cancel()
         if self._is_stopped:
             return
         if not self._is_overdue:
-            self._on_result(reason or "")
+            self._on_result(reason)
         self._timer = self._host.call_at(self._host.now() + self._check.interval_ns, self.start)
 
-    # -- where user code runs -----------------------------------------------------------------------------------------
-
-    def _call(self, run: int) -> str:
-        # Start the timeout only now, because time spent queued behind a long function must not fail the check.
-        self._host.submit(lambda: self._start_timeout(run))
-        self._set_context()
-        try:
-            return self._failure_reason(self._check.method())
-        except (Exception, SystemExit) as error:  # any error of the check is its result
-            return self._failure_reason(error)
-
-    async def _call_async(self, _: None) -> str:
-        self._set_context()
-        try:
-            return self._failure_reason(await self._check.method())
-        except BaseException as error:  # as above; also CancelledError after the timeout
-            return self._failure_reason(error)
-
-    def _set_context(self) -> None:
-        CURRENT.set(None)  # otherwise the check's calls would inherit the deadline of the last message
-        RING.set(self._ring)
-
-    def _failure_reason(self, result: object) -> str:
+    def _failure_reason(self, result: object, error: BaseException | None) -> str:
         name = self._check.name
+        result = result if error is None else error
         if isinstance(result, BaseException):
             return f"health check {name} raised {type(result).__name__}: {result}".removesuffix(": ")
         if isinstance(result, str) and result:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import inspect
-import sys
 import traceback
 from typing import Any, Callable, NamedTuple
 
 from palm.errors import location_in
-from palm.observe.log_ring import RING, LogRing, restore_logging
+from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor
 from palm.runtime.user_code.decorated import keep_async
 from palm.runtime.user_code.health_checks import HealthCheck, health_checks_of
+from palm.runtime.user_code.method_calls import call_method
 
 Hook = Callable[..., Any]
 
@@ -50,39 +49,17 @@ def run_hook(
     """Run a lifecycle hook on the executor, after the calls that are already queued there. The `done` callback receives
     the traceback if the hook raised an exception, and "" otherwise.
     """
-
-    def run(_: object) -> str:
-        RING.set(ring)
-        try:
-            hook(*arguments)
-        except (Exception, SystemExit):  # reported through `done`
-            return _last_traceback()
-        restore_logging()
-        return ""
-
-    async def run_async(_: object) -> str:
-        RING.set(ring)
-        try:
-            await hook(*arguments)
-        except (Exception, SystemExit):  # reported through `done`
-            return _last_traceback()
-        restore_logging()
-        return ""
-
-    if inspect.iscoroutinefunction(hook):
-        executor.execute_async(run_async, [None], lambda index, raised: done(raised))
-    else:
-        executor.mark_blocking("_hook")
-        executor.execute("_hook", run, [None], lambda outcomes: done(outcomes[0]))
+    call_method(executor, hook, arguments, ring, _format_error, done)
 
 
-def _last_traceback() -> str:
-    """Format the traceback of the current exception, leaving out PALM's own frame. The source location is appended to
-    the last line, because some error messages show only that line.
+def _format_error(result: object, error: BaseException | None) -> str:
+    """Format a hook's traceback without PALM's own frame, or return "" if the hook succeeded. The source location is
+    appended to the last line, because some error messages show only that line.
     """
-    error = sys.exception()
-    assert error is not None and error.__traceback__ is not None, "only while one is handled"
-    text = "".join(traceback.format_exception(type(error), error, error.__traceback__.tb_next)).rstrip()
+    if error is None:
+        return ""
+    frames = error.__traceback__ and error.__traceback__.tb_next
+    text = "".join(traceback.format_exception(type(error), error, frames)).rstrip()
     location = location_in(text)
     return f"{text} ({location})" if location else text
 

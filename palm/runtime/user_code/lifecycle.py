@@ -35,6 +35,7 @@ class LifecycleRunner:
         self._invoker = invoker
         self._log = log
         self._warn = warn
+        self._is_closed = False
 
     async def run_on_start(self) -> None:
         """Run `on_start` and wait for it. Raises StartFailed if the hook raises an exception."""
@@ -56,11 +57,15 @@ class LifecycleRunner:
         """Start `on_term` without waiting for it. A failure is only logged."""
 
         def on_end(error: str) -> None:
-            if error:
+            if error and not self._is_closed:
                 self._warn(f"on_term raised: {error}")
 
         if self._hooks.on_term is not None:
             self._invoker.run_on_term(self._hooks.on_term, term, on_end)
+
+    def close(self) -> None:
+        """Stop logging failures. An async `on_term` that is still running is about to be cancelled."""
+        self._is_closed = True
 
     async def _run(self, hook: Hook, until: int | None) -> str | None:
         """Run a hook, waiting for it until the time `until` at most. Returns "" if the hook succeeded, the text of its
