@@ -20,6 +20,7 @@ from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessCont
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 from tests.core.cast import batch_of
+from tests.support.aio import in_loop
 
 
 class Words(ScatterGatherServer):
@@ -177,6 +178,7 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
         assert duration_ns <= host.now() - began < duration_ns + CLOSE_TIMEOUT_NS // 10
 
 
+@in_loop
 async def test_hook_does_not_see_the_last_message_of_its_thread() -> None:
     """Otherwise `self.call` in `on_stop` would inherit that message's deadline. This needs a real thread, because the
     simulator resets context variables between calls.
