@@ -12,7 +12,7 @@ from palm.cli.run_server_arguments import ServerSpec, validate_server_spec
 from palm.core.kinds import kind_of
 from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
-from palm.net.children.external import begun
+from palm.net.children.external import start_worker
 from palm.process.blame import describe_user_error
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
@@ -64,7 +64,7 @@ def run_program(program: Program, serve: Serve) -> int:
     Raises BadRequest, with a one-line reason, if there is no server to run.
     """
     if program.command:
-        external_program = begun(program.command, {**environment(), PARENT: ""})
+        external_program = start_worker(program.command, {**environment(), PARENT: ""})
         program.begun.append(external_program)
         offers = external_program.offers
         server = server_class(offers)

@@ -13,10 +13,10 @@ from types import FrameType
 from typing import Callable
 
 from palm.errors import PalmError
-from palm.net.children.child_main import ChildLife, ChildPipes
+from palm.net.children.child_main import ChildMain, ChildPipes
 from palm.net.children.external import ExternalAdapter
 from palm.net.children.process import ChildProcess
-from palm.net.children.python import Python
+from palm.net.children.python import PythonAdapter
 from palm.net.client_world import NetWorld
 from palm.observe.machine import thread_limit_env
 from palm.ports.child import Child, ChildConfig, Parent
@@ -73,7 +73,7 @@ def start_child(
         adapter = ExternalAdapter(duty, partial(execute_request, server), options.db, begun)
         return ChildProcess(options.program.command, variables, adapter, parent)
     init = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.pinned_to_release())
-    return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], variables, Python(init), parent)
+    return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], variables, PythonAdapter(init), parent)
 
 
 def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]], int]) -> int:
@@ -82,7 +82,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
     """
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)
-    child = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
+    child = ChildMain(ChildPipes(*map(int, sys.argv[1:])))
     options: ServerOptions = child.settings
 
     def make(server_class: Callable[[], object]) -> object:
@@ -90,7 +90,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
         set_db_attribute(server, options.db)
         context = process_context(options)
         context.server = options.name
-        context.marks = bind_marks(partial(child.voice.say, "marked"))
+        context.marks = bind_marks(partial(child.channel.send_event, "marked"))
         bind(server, context)
         return server
 

@@ -17,7 +17,7 @@ import subprocess
 import sys
 from typing import TYPE_CHECKING, Self
 
-from palm.net.children.fork_server import importable
+from palm.net.children.fork_server import environment_with_palm
 from palm.net.etcd.settings import EtcdSettings
 from palm.process.endpoints import DEFAULT_ENDPOINT, is_listening, split, wait_for_disconnect
 from palm.process.terminal import say
@@ -90,7 +90,7 @@ class DevRegistry:
         host, port = split(DEFAULT_ENDPOINT)
         self._child = subprocess.Popen(
             [sys.executable, "-P", "-m", "palm.dev_registry", host, str(port), str(os.getpid())],
-            env=importable(),
+            env=environment_with_palm(),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             start_new_session=True,  # keeps Ctrl-C from stopping the registry before we have drained

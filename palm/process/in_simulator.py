@@ -39,8 +39,8 @@ from palm.wire.worker import (
     RequestKind,
     Threw,
     Yielded,
-    answer,
-    refusal,
+    encode_answer,
+    encode_refusal,
 )
 
 STALL_BACKOFF = Backoff(first_ns=1_000_000, max_ns=100_000_000)
@@ -232,7 +232,7 @@ def _answer_request(server: RegisteredServer, request: FunctionRequest) -> bytes
     try:
         if request.op == RequestKind.CALL:
             result = server.call(request.key, request.value, timeout=request.timeout_s, headers=request.headers)
-            return answer(request.number, call_result(result))
-        return answer(request.number, execute_blocking(server.store, request))
+            return encode_answer(request.number, call_result(result))
+        return encode_answer(request.number, execute_blocking(server.store, request))
     except PalmError as error:
-        return refusal(request.number, error)
+        return encode_refusal(request.number, error)

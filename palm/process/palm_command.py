@@ -12,7 +12,7 @@ import subprocess
 import sys
 from typing import IO
 
-from palm.net.children.fork_server import importable
+from palm.net.children.fork_server import environment_with_palm
 from palm.process.parent import PARENT
 
 STOP_TIMEOUT_S = 10.0
@@ -28,7 +28,7 @@ def command(*arguments: str) -> list[str]:
 
 def environment() -> dict[str, str]:
     """Return the environment for a child process, which passes on this process's PALM import path and its PID."""
-    return {**importable(), PARENT: str(os.getpid())}
+    return {**environment_with_palm(), PARENT: str(os.getpid())}
 
 
 def start(*arguments: str, stdout: int | IO[bytes] | None = None, stderr: int | IO[bytes] | None = None) -> Child:

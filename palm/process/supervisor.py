@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 
-from palm.net.children.process import cause
+from palm.net.children.process import describe_exit
 from palm.net.threads import green_threads
 from palm.process import notify
 from palm.process.channel import Ready, Replace, Replaced, supervisor_channel
@@ -148,7 +148,9 @@ class _Supervisor:
             uptime_s = asyncio.get_running_loop().time() - worker.started_at
             if uptime_s >= STABLE_UPTIME_S:
                 slot.deaths = 0
-            if not await self._back_off(slot, f"(pid {worker.pid}) {cause(code)} after {uptime_s:.1f} s", reloads):
+            if not await self._back_off(
+                slot, f"(pid {worker.pid}) {describe_exit(code)} after {uptime_s:.1f} s", reloads
+            ):
                 return 0
 
     def _needs_attention(self, worker: Worker) -> bool:

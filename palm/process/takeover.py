@@ -19,7 +19,7 @@ from typing import NoReturn
 
 import msgspec
 
-from palm.net.children.fork_server import importable
+from palm.net.children.fork_server import environment_with_palm
 from palm.net.system import forks
 from palm.process.channel import Channel, Replace
 from palm.process.dev_registry import DevRegistry
@@ -146,7 +146,7 @@ class Takeover:
             signal.pthread_kill(threading.get_ident(), signal.SIGTERM)
         environment = {
             **launch.environment,
-            "PYTHONPATH": importable()["PYTHONPATH"],
+            "PYTHONPATH": environment_with_palm()["PYTHONPATH"],
             VARIABLE: msgspec.json.encode(state).decode(),
         }
         os.execve(sys.executable, [sys.executable, "-P", "-m", "palm.process.takeover", options.name], environment)

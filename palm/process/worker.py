@@ -13,7 +13,7 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 
-from palm.net.children.process import cause
+from palm.net.children.process import describe_exit
 from palm.process import notify
 from palm.process.channel import VARIABLE, Channel, Failed, Healthy, Message, Ready, Replace, channel_pair
 from palm.process.launch import Launch
@@ -123,7 +123,7 @@ class Worker:
             lambda: self.is_healthy if request.is_strict else self.is_ready, request.timeout_s
         )
         if self.exit_code is not None:
-            return f"the new worker {cause(self.exit_code)}" + (f": {self._error}" if self._error else "")
+            return f"the new worker {describe_exit(self.exit_code)}" + (f": {self._error}" if self._error else "")
         if not is_in_time:
             action = "pass its health checks" if self.is_ready else "start"
             error = f"the new worker did not {action} within {request.timeout_s:g} s"

@@ -13,9 +13,9 @@ from typing import Callable, NamedTuple
 
 from palm.core.message import Header
 from palm.errors import ScenarioError
-from palm.net.children.child_main import ChildLife, ChildPipes
+from palm.net.children.child_main import ChildMain, ChildPipes
 from palm.net.children.process import ChildProcess
-from palm.net.children.python import Python
+from palm.net.children.python import PythonAdapter
 from palm.net.client_world import NetWorld
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.child import ChildConfig, Parent
@@ -48,7 +48,7 @@ class Settings(NamedTuple):
 
 def start_child(settings: Settings, config: ChildConfig, parent: Parent) -> ChildProcess:
     command = [sys.executable, "-m", "palm.real.child"]
-    adapter = Python((config, logging.WARNING, settings), [fd for fd, _ in settings.mark_faults])
+    adapter = PythonAdapter((config, logging.WARNING, settings), [fd for fd, _ in settings.mark_faults])
     return ChildProcess(command, os.environ, adapter, parent)
 
 
@@ -77,7 +77,7 @@ def class_of(file: str, class_name: str) -> Callable[[], object]:
 
 
 def _main() -> int:
-    child = ChildLife(ChildPipes(*map(int, sys.argv[1:])))
+    child = ChildMain(ChildPipes(*map(int, sys.argv[1:])))
     settings: Settings = child.settings
     service = CallPadding(settings.service, settings.cpu_time, DrawKey(settings.seed, settings.label))
 
@@ -86,7 +86,7 @@ def _main() -> int:
     )
 
     def marked(name: str, header: Header | None, sequence: int) -> None:
-        child.voice.say("marked", name, header, sequence)
+        child.channel.send_event("marked", name, header, sequence)
         mark_faults.on_entry(Entry(0, EntryKind.MARK, server=settings.server, detail=name))
 
     def make() -> object:

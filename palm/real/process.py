@@ -17,7 +17,7 @@ import socket
 import sys
 
 from palm.errors import PalmError
-from palm.net.children.fork_server import forked
+from palm.net.children.fork_server import run_fork_server
 from palm.net.system import forks
 from palm.net.system.parent_death import end_with
 from palm.net.threads.main_thread import MainThread
@@ -36,7 +36,7 @@ def main(text: str, requests: str) -> None:
     start = RunSettings(**json.loads(text))
     end_with(start.parent, signal.SIGKILL)
     scenario = load_scaled(start.file, start.scale, start.seed)
-    channel, log = forked(int(requests))
+    channel, log = run_fork_server(int(requests))
     os.dup2(log, 1)
     os.dup2(log, 2)
     os.close(log)

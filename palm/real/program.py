@@ -15,7 +15,7 @@ from logging import LogRecord
 from typing import Any, NamedTuple
 
 from palm.core.message import Header
-from palm.net.children.external import ExternalAdapter, StartedWorker, begun
+from palm.net.children.external import ExternalAdapter, StartedWorker, start_worker
 from palm.net.children.process import ChildProcess
 from palm.ports.child import CallEnded, CancelCall, Child, ChildConfig, ChildMessages, Parent
 from palm.real.host import CallPadding
@@ -31,7 +31,7 @@ class Program:
 
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
-        self._started: list[StartedWorker] = [begun(command, os.environ)]
+        self._started: list[StartedWorker] = [start_worker(command, os.environ)]
         """The process that was started to list the server's functions. The already running process is reused as the
         server's first worker."""
         self.make = server_class(self._started[0].offers)

@@ -14,7 +14,7 @@ from palm.core.store_data.protocol import parse_counter
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import nested
-from palm.wire.worker import Found, FunctionRequest, RequestKind, answer, refusal
+from palm.wire.worker import RequestResult, FunctionRequest, RequestKind, encode_answer, encode_refusal
 
 log = logging.getLogger("palm.server")
 
@@ -26,22 +26,22 @@ async def execute_request(server: object, request: FunctionRequest) -> bytes:
             raise DeadlineExpired(f"{request.key} was not requested: the deadline of the current message has passed")
         if request.op == RequestKind.CALL:
             result = await nested.acall(server, request.key, request.value, None, request.timeout_s, request.headers)
-            return answer(request.number, call_result(result))
+            return encode_answer(request.number, call_result(result))
         store = nested.astore(server)
         store._operations.timeout = min(filter(None, (request.timeout_s, store._operations.timeout)), default=None)
-        return answer(request.number, await _execute(store, request))
+        return encode_answer(request.number, await _execute(store, request))
     except PalmError as error:
-        return refusal(request.number, error)
+        return encode_refusal(request.number, error)
     except Exception as error:  # always reply, or the requesting function would wait forever
         log.exception("%s failed for a function", request.op.name)
-        return refusal(request.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
+        return encode_refusal(request.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
 
 
-def call_result(result: bytes | None) -> Found:
-    return Found([result or b""], total=int(result is None))
+def call_result(result: bytes | None) -> RequestResult:
+    return RequestResult([result or b""], total=int(result is None))
 
 
-def execute_blocking(store: Store, request: FunctionRequest) -> Found:
+def execute_blocking(store: Store, request: FunctionRequest) -> RequestResult:
     """Execute a store request with a blocking store, for the simulator."""
 
     async def perform(steps: Callable[[Wake], Steps[object]]) -> object:
@@ -50,39 +50,39 @@ def execute_blocking(store: Store, request: FunctionRequest) -> Found:
     try:
         _execute(AsyncStore(store._operations, perform), request).send(None)
     except StopIteration as done:
-        found: Found = done.value
+        found: RequestResult = done.value
         return found
     raise AssertionError("the coroutine never suspends, because its store blocks instead")
 
 
-async def _execute(store: AsyncStore, request: FunctionRequest) -> Found:
+async def _execute(store: AsyncStore, request: FunctionRequest) -> RequestResult:
     if request.session:
         store = store.session(request.session, ttl=request.session_ttl_s)
     match request.op:
         case RequestKind.GET:
             value = await store.get(request.key)
-            return Found([] if value is None else [value])
+            return RequestResult([] if value is None else [value])
         case RequestKind.SET:
-            return Found([(await store.set(request.value, request.key or None, ttl=request.ttl_s)).encode()])
+            return RequestResult([(await store.set(request.value, request.key or None, ttl=request.ttl_s)).encode()])
         case RequestKind.COMPARE_AND_SET:
-            return Found(
+            return RequestResult(
                 total=int(await store.compare_and_set(request.key, request.expected, request.value, ttl=request.ttl_s))
             )
         case RequestKind.INCREMENT:
             if (amount := parse_counter(request.value)) is None:
                 raise StoreRefused(f"the amount to add to {request.key!r:.200} is not a signed 64-bit integer")
-            return Found([b"%d" % await store.increment(request.key, amount, ttl=request.ttl_s)])
+            return RequestResult([b"%d" % await store.increment(request.key, amount, ttl=request.ttl_s)])
         case RequestKind.APPEND:
-            return Found(total=await store.append(request.value, request.key))
+            return RequestResult(total=await store.append(request.value, request.key))
         case RequestKind.DELETE:
-            return Found(total=int(await store.delete(request.key)))
+            return RequestResult(total=int(await store.delete(request.key)))
         case RequestKind.LIST:
-            return Found([key.encode() for key in await store.list(request.key)])
+            return RequestResult([key.encode() for key in await store.list(request.key)])
         case RequestKind.NOW:
-            return Found(version=await store.now())
+            return RequestResult(version=await store.now())
         case RequestKind.CHANGES:
             changes, version = await changes_in(store, request.key, Version(*request.after))
-            return Found(changes=changes, version=version)
+            return RequestResult(changes=changes, version=version)
     if not isinstance(store, AsyncStoreSession):
         raise BadRequest("only the keys of a session can be dropped together")
-    return Found(total=await store.drop())
+    return RequestResult(total=await store.drop())

@@ -12,12 +12,12 @@ from palm.errors import BadRequest
 from palm.runtime.user_code.options import function, options_of, set_options
 from palm.server import servers
 from palm.server.servers import RegisteredServer
-from palm.wire.worker import Function, Offers
+from palm.wire.worker import FunctionDescription, ServerDescription
 
 CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for name in KINDS if hasattr(servers, name)}
 
 
-def server_class(offers: Offers) -> type[RegisteredServer]:
+def server_class(offers: ServerDescription) -> type[RegisteredServer]:
     """Build a server class from the functions that a program declares. Raises `BadRequest` if the declaration is
     invalid.
     """
@@ -33,7 +33,7 @@ def server_class(offers: Offers) -> type[RegisteredServer]:
     return type(offers.name or "Server", (CLASSES[offers.kind],), members)
 
 
-def _function(declared: Function, *, reduces: bool) -> Any:
+def _function(declared: FunctionDescription, *, reduces: bool) -> Any:
     def remote_function(self: object, payload: bytes) -> bytes:
         raise AssertionError("it runs in a worker process")
 

@@ -23,7 +23,7 @@ REVISION = 1
 """The revision of the worker protocol, which tells a worker process which optional additions to the protocol it may
 use.
 """
-PREFIX = 4
+PREFIX_BYTES = 4
 """The size in bytes of a frame's length prefix."""
 
 GO = b"\1"
@@ -33,7 +33,7 @@ the current batch of calls.
 """
 
 
-class Function(NamedTuple):
+class FunctionDescription(NamedTuple):
     name: str
     retries: int
     backoff_s: float | None
@@ -46,12 +46,12 @@ class Function(NamedTuple):
     optional_result: bool = False
 
 
-class Offers(NamedTuple):
+class ServerDescription(NamedTuple):
     """A worker program's description of the server that it implements: its kind, name, functions and attributes."""
 
     kind: str
     name: str
-    functions: tuple[Function, ...]
+    functions: tuple[FunctionDescription, ...]
     attributes: Mapping[str, object] = {}
     """The settings of the worker's server, as the class attributes that an equivalent Python server would have.
     Settings that the worker did not specify are omitted.
@@ -59,30 +59,30 @@ class Offers(NamedTuple):
 
 
 class WorkerReady(NamedTuple):
-    """A worker process's announcement that it is ready for work. `shares` is true if the worker communicates through
-    shared memory instead of named pipes.
+    """A worker process's announcement that it is ready for work. `uses_shared_memory` is true if the worker
+    communicates through shared memory instead of named pipes.
     """
 
-    shares: bool = False
+    uses_shared_memory: bool = False
     is_cancellable: bool = False
 
 
-class Ring(NamedTuple):
+class OutcomesReady(NamedTuple):
     """A worker process's notification that it has written results, which the instance can now read and decode with
-    `ended()`.
+    `decode_outcomes()`.
 
-    `over` is true if the worker has finished all the work that it was given. `took_ns` is the time that the worker has
-    spent in function calls since its last notification. `more` is true if the instance must keep reading results until
-    the next notification.
+    `is_done` is true if the worker has finished all the work that it was given. `took_ns` is the time that the worker
+    has spent in function calls since its last notification. `keep_reading` is true if the instance must keep reading
+    results until the next notification.
     """
 
-    over: bool
+    is_done: bool
     took_ns: int
-    more: bool
+    keep_reading: bool
 
 
-class Failed(NamedTuple):
-    why: str
+class StartFailure(NamedTuple):
+    reason: str
 
 
 class Native(NamedTuple):
@@ -110,8 +110,8 @@ class RequestKind(IntEnum):
 
 
 class MessageRef(NamedTuple):
-    """Identifies a message that was sent to a worker process, by the number of its batch (`work`) and its position in
-    that batch. If `work` is 0, the reference does not point to any message.
+    """Identifies a message that was sent to a worker process, by the number of its batch (`work`) and its
+    position in that batch. If `work` is 0, the reference does not point to any message.
     """
 
     work: int
@@ -140,12 +140,12 @@ class FunctionRequest(NamedTuple):
 
 
 class Yielded(NamedTuple):
-    """A result that a function has yielded while it is still running. `place` is the index of this result among all the
-    results for the same message.
+    """A result that a function has yielded while it is still running. `result_index` is the index of this result among
+    all the results for the same message.
     """
 
     message: MessageRef
-    place: int
+    result_index: int
     result: bytes
 
 
@@ -170,7 +170,7 @@ class StoreChange(Protocol):
     def version(self) -> tuple[int, int]: ...
 
 
-class Found(NamedTuple):
+class RequestResult(NamedTuple):
     """The result of a `FunctionRequest`."""
 
     values: Sequence[bytes] = ()
@@ -194,10 +194,10 @@ class Logged(NamedTuple):
     mark: str
 
 
-Own = Native | FunctionRequest | Logged | Yielded
+AdapterMessage = Native | FunctionRequest | Logged | Yielded
 """The types of message that only some worker implementations send, depending on their programming language."""
 
-Said = Offers | WorkerReady | Ring | Failed | Finished | Own
+WorkerMessage = ServerDescription | WorkerReady | OutcomesReady | StartFailure | Finished | AdapterMessage
 
 
 class CallResults(NamedTuple):
@@ -257,12 +257,12 @@ class Asked(Protocol):
 def encode_init(
     server: str, instance: Peer, max_payload_bytes: int, native: bytes = b"", db: str = "", max_results_bytes: int = 0
 ) -> bytes:
-    word = pb.Birth(server=server, instance=instance, max_payload_bytes=max_payload_bytes, native=native, db=db)
-    word.revision, word.max_results, word.max_results_bytes = REVISION, MAX_PARTS, max_results_bytes
-    return _framed(pb.ToWorker(birth=word))
+    message = pb.Birth(server=server, instance=instance, max_payload_bytes=max_payload_bytes, native=native, db=db)
+    message.revision, message.max_results, message.max_results_bytes = REVISION, MAX_PARTS, max_results_bytes
+    return _framed(pb.ToWorker(birth=message))
 
 
-def work(
+def encode_work(
     function: str, messages: Sequence[Asked], sizes: Sequence[int] | None, number: int = 0, concurrent: bool = False
 ) -> bytes:
     """Encode a batch of messages for a worker process to run `function` on.
@@ -270,44 +270,46 @@ def work(
     `sizes` gives the number of messages to pass to each call of the function, or is None for one message per call.
     """
     joined = not isinstance(messages[0].payloads[0], bytes)
-    word = pb.Work(function=function, joined=joined, size=sizes, number=number, concurrent=concurrent)
+    message = pb.Work(function=function, joined=joined, size=sizes, number=number, concurrent=concurrent)
     sequences = messages[0].sequences
     # Write a single packed field, because the Java library reads only the last of several.
     consecutive = packed_field(_SEQUENCE, sequences) if len(messages) == 1 and isinstance(sequences, range) else b""
-    has_left = any(one.remaining_ns is not None for one in messages)
-    has_attempts = any(one.attempts is not None for one in messages)
-    has_tries = any(one.tries != 1 for one in messages)
-    has_places = any(one.header.parts for one in messages)
-    for one in messages:
-        header, count = one.header, len(one.sequences)
-        payloads: Any = one.payloads
-        word.payload.extend(map(_joined, payloads) if joined else payloads)
-        batch = Batch(header, 0, one.sequences, [], metadata=one.metadata)
-        for index in range(count if one.metadata else 1):  # a message with its own metadata is a job to the worker
-            word.job.append(_job(header, metadata_of(batch, index)))
-            word.job_count.append(1 if one.metadata else count)
+    has_deadlines = any(group.remaining_ns is not None for group in messages)
+    has_attempts = any(group.attempts is not None for group in messages)
+    has_tries = any(group.tries != 1 for group in messages)
+    has_parts = any(group.header.parts for group in messages)
+    for group in messages:
+        header, count = group.header, len(group.sequences)
+        payloads: Any = group.payloads
+        message.payload.extend(map(_encode_joined, payloads) if joined else payloads)
+        batch = Batch(header, 0, group.sequences, [], metadata=group.metadata)
+        for index in range(count if group.metadata else 1):  # a message with its own metadata is a job to the worker
+            message.job.append(_job_message(header, metadata_of(batch, index)))
+            message.job_count.append(1 if group.metadata else count)
         if not consecutive:
-            word.sequence.extend(one.sequences)
-        if has_left:
-            word.left_us.extend([0 if one.remaining_ns is None else max(one.remaining_ns, 0) // 1000 + 1] * count)
+            message.sequence.extend(group.sequences)
+        if has_deadlines:
+            message.left_us.extend(
+                [0 if group.remaining_ns is None else max(group.remaining_ns, 0) // 1000 + 1] * count
+            )
         if has_attempts:
-            word.attempt.extend(one.attempts or [1] * count)
+            message.attempt.extend(group.attempts or [1] * count)
         if has_tries:
-            word.tries.extend([one.tries] * count)
-        if has_places:
-            word.place.extend(pb.Place(part=[step.position for step in path_of(one)]) for one in one.sequences)
+            message.tries.extend([group.tries] * count)
+        if has_parts:
+            message.place.extend(pb.Place(part=[step.position for step in path_of(item)]) for item in group.sequences)
     # Add the ToWorker tag by hand, because nesting the message would copy every payload.
-    body = word.SerializeToString()
+    body = message.SerializeToString()
     size = len(body) + len(consecutive)
-    before = _WORK + varint(size)
-    return b"".join(((len(before) + size).to_bytes(PREFIX, "big"), before, body, consecutive))
+    tag = _WORK + varint(size)
+    return b"".join(((len(tag) + size).to_bytes(PREFIX_BYTES, "big"), tag, body, consecutive))
 
 
 _SEQUENCE = pb.Work.SEQUENCE_FIELD_NUMBER
 _WORK = varint(pb.ToWorker.WORK_FIELD_NUMBER << 3 | 2)
 
 
-def _job(header: Header, metadata: Metadata) -> pb.Job:
+def _job_message(header: Header, metadata: Metadata) -> pb.Job:
     return pb.Job(
         client=header.job.client,
         number=header.job.number,
@@ -322,38 +324,39 @@ def _job(header: Header, metadata: Metadata) -> pb.Job:
     )
 
 
-def _joined(results: Joined) -> bytes:
-    return pb.Joined(part=map(_part, results)).SerializeToString()
+def _encode_joined(results: Joined) -> bytes:
+    return pb.Joined(part=map(_part_message, results)).SerializeToString()
 
 
-def _part(one: bytes | None | PartFailed) -> pb.Part:
-    if isinstance(one, PartFailed):
-        return pb.Part(failed=pb.PartFailed(part=one.part, reason=one.reason, kind=one.kind, text=one.text))
-    return pb.Part(result=one)
+def _part_message(part: bytes | None | PartFailed) -> pb.Part:
+    if isinstance(part, PartFailed):
+        return pb.Part(failed=pb.PartFailed(part=part.part, reason=part.reason, kind=part.kind, text=part.text))
+    return pb.Part(result=part)
 
 
-def native_work(function: str, payloads: Sequence[bytes], native: bytes) -> bytes:
+def encode_native_work(function: str, payloads: Sequence[bytes], native: bytes) -> bytes:
     return _framed(pb.ToWorker(work=pb.Work(function=function, payload=payloads, native=native)))
 
 
-def end() -> bytes:
+def encode_end() -> bytes:
     return _framed(pb.ToWorker(end=pb.End()))
 
 
-def cancel(work: int, *, interrupt: bool) -> bytes:
+def encode_cancel(work: int, *, interrupt: bool) -> bytes:
     return _framed(pb.ToWorker(cancel=pb.Cancel(work=work, interrupt=interrupt)))
 
 
-def answer(number: int, found: Found) -> bytes:
+def encode_answer(number: int, result: RequestResult) -> bytes:
     changes = [
-        pb.Change(kind=one.kind, key=one.key, value=one.value, version=_version(one.version)) for one in found.changes
+        pb.Change(kind=change.kind, key=change.key, value=change.value, version=_version(change.version))
+        for change in result.changes
     ]
-    version = None if found.version is None else _version(found.version)
-    word = pb.Answer(number=number, value=found.values, count=found.total, version=version, change=changes)
-    return _framed(pb.ToWorker(answer=word))
+    version = None if result.version is None else _version(result.version)
+    message = pb.Answer(number=number, value=result.values, count=result.total, version=version, change=changes)
+    return _framed(pb.ToWorker(answer=message))
 
 
-def refusal(number: int, error: PalmError) -> bytes:
+def encode_refusal(number: int, error: PalmError) -> bytes:
     """Encode the error response to a worker's request for a nested call or a store operation."""
     return _framed(pb.ToWorker(answer=pb.Answer(number=number, error=encode_error(error))))
 
@@ -365,82 +368,84 @@ def _version(version: tuple[int, int]) -> pb.Version:
 # -- decoding by the instance -----------------------------------------------------------------------------------------
 
 
-def decode_messages(read: bytearray) -> list[Said]:
-    """Remove the complete frames from the start of the buffer `read`, and return the decoded messages. Raises
+def decode_messages(buffer: bytearray) -> list[WorkerMessage]:
+    """Remove the complete frames from the start of the buffer `buffer`, and return the decoded messages. Raises
     `BadFrame` if a frame is invalid.
     """
-    return [_decoded(body) for body in _bodies(read)]
+    return [_decode_message(body) for body in _pop_frames(buffer)]
 
 
-def ended(read: bytearray, shared: bytes = b"") -> list[Outcome]:
-    """Remove the complete result frames (`Ended` messages) from the start of the buffer `read`, and return the outcomes
-    that they contain.
+def decode_outcomes(buffer: bytearray, shared: bytes = b"") -> list[Outcome]:
+    """Remove the complete result frames (`Ended` messages) from the start of the buffer `buffer`, and return the
+    outcomes that they contain.
 
     `shared` holds any earlier results that the worker wrote to shared memory, as concatenated `Ended` messages without
     length prefixes.
     """
     try:
         # When protobuf parses concatenated messages, it concatenates their repeated fields.
-        word = pb.Ended.FromString(shared + b"".join(_bodies(read)))
+        message = pb.Ended.FromString(shared + b"".join(_pop_frames(buffer)))
     except DecodeError as error:
         raise BadFrame("a worker process wrote an invalid outcome") from error
     # Slicing builds a list in one step, whereas `list(...)` goes item by item.
-    outcomes: list[Outcome] = word.payload[:]  # type: ignore[assignment]  # a fresh list
-    kinds = word.outcome[:]
+    outcomes: list[Outcome] = message.payload[:]  # type: ignore[assignment]  # a fresh list
+    kinds = message.outcome[:]
     if len(outcomes) != len(kinds):
         raise BadFrame(f"a worker process wrote {len(outcomes)} payloads and {len(kinds)} outcomes")
     if any(kinds):
-        return [_outcome(*one) for one in zip(kinds, word.payload, strict=True)]
+        return [_decode_outcome(*pair) for pair in zip(kinds, message.payload, strict=True)]
     return outcomes
 
 
-def _bodies(read: bytearray) -> list[bytes]:
+def _pop_frames(buffer: bytearray) -> list[bytes]:
     bodies: list[bytes] = []
-    data, begin = bytes(read), PREFIX
+    data, begin = bytes(buffer), PREFIX_BYTES
     while begin <= len(data):
-        end = begin + _length(data, begin - PREFIX)[0]
+        end = begin + _length(data, begin - PREFIX_BYTES)[0]
         if end > len(data):
             break
         bodies.append(data[begin:end])
-        begin = end + PREFIX
-    del read[: begin - PREFIX]
+        begin = end + PREFIX_BYTES
+    del buffer[: begin - PREFIX_BYTES]
     return bodies
 
 
 _length = Struct(">I").unpack_from
 
 
-def _decoded(body: bytes) -> Said:
+def _decode_message(body: bytes) -> WorkerMessage:
     try:
-        word = pb.FromWorker.FromString(body)
+        message = pb.FromWorker.FromString(body)
     except DecodeError as error:
         raise BadFrame("a worker process sent an invalid message") from error
-    match word.WhichOneof("word"):
+    match message.WhichOneof("word"):
         case "ring":
-            return Ring(word.ring.over, word.ring.took_ns, word.ring.more)
+            return OutcomesReady(message.ring.over, message.ring.took_ns, message.ring.more)
         case "native":
-            return Native(word.native)
+            return Native(message.native)
         case "ready":
-            return WorkerReady(word.ready.shares, word.ready.cancellable)
+            return WorkerReady(message.ready.shares, message.ready.cancellable)
         case "offers":
-            return _offers(word.offers)
+            return _decode_description(message.offers)
         case "failed":
-            return Failed(word.failed.why)
+            return StartFailure(message.failed.why)
         case "logged":
-            line = word.logged
+            line = message.logged
             job = f"{line.client}/{line.job}" if line.client else ""
             return Logged(line.level, line.text, job, line.sequence, line.trace.hex(), line.mark)
         case "ask":
-            return _ask(word.ask)
+            return _decode_request(message.ask)
         case "yielded":
-            one = word.yielded
-            return Yielded(MessageRef(one.message.work, one.message.index), one.index, one.result)
+            yielded = message.yielded
+            return Yielded(MessageRef(yielded.message.work, yielded.message.index), yielded.index, yielded.result)
         case "finished":
-            return Finished(word.finished.work, ended(bytearray(), word.finished.ended), word.finished.took_ns)
+            return Finished(
+                message.finished.work, decode_outcomes(bytearray(), message.finished.ended), message.finished.took_ns
+            )
     raise BadFrame("a worker process sent a message that this release does not know")
 
 
-def _ask(ask: pb.Ask) -> FunctionRequest:
+def _decode_request(ask: pb.Ask) -> FunctionRequest:
     try:
         op = RequestKind(ask.op)
     except ValueError as error:
@@ -461,7 +466,7 @@ def _ask(ask: pb.Ask) -> FunctionRequest:
     )
 
 
-def _outcome(kind: int, payload: bytes) -> Outcome:
+def _decode_outcome(kind: int, payload: bytes) -> Outcome:
     match kind:
         case pb.RESULT:
             return payload
@@ -473,8 +478,8 @@ def _outcome(kind: int, payload: bytes) -> Outcome:
             return Native(payload)
     try:
         if kind == pb.SEVERAL:
-            many = pb.Results.FromString(payload)
-            named = list(zip(many.output, many.result, strict=True)) if many.output else list(many.result)
+            results = pb.Results.FromString(payload)
+            named = list(zip(results.output, results.result, strict=True)) if results.output else list(results.result)
             return CallResults(named)
         failure = pb.Failure.FromString(payload)
     except (DecodeError, ValueError) as error:
@@ -482,50 +487,50 @@ def _outcome(kind: int, payload: bytes) -> Outcome:
     return Threw(failure.kind, failure.text, failure.traceback, failure.may_retry)
 
 
-def _offers(word: pb.Offers) -> Offers:
-    if word.version != VERSION:
-        raise BadFrame(f"the worker process uses protocol version {word.version}, but this release uses {VERSION}")
+def _decode_description(message: pb.Offers) -> ServerDescription:
+    if message.version != VERSION:
+        raise BadFrame(f"the worker process uses protocol version {message.version}, but this release uses {VERSION}")
     functions = tuple(
-        Function(
-            one.name,
-            one.retries,
-            one.backoff_us / 1e6 or None,
-            one.timeout_us / 1e6 or None,
-            one.at_most_once,
-            one.concurrency or None,
-            one.batch or None,
-            tuple(one.callers.name) if one.HasField("callers") else None,
-            one.shares_process,
-            one.optional_result,
+        FunctionDescription(
+            function.name,
+            function.retries,
+            function.backoff_us / 1e6 or None,
+            function.timeout_us / 1e6 or None,
+            function.at_most_once,
+            function.concurrency or None,
+            function.batch or None,
+            tuple(function.callers.name) if function.HasField("callers") else None,
+            function.shares_process,
+            function.optional_result,
         )
-        for one in word.function
+        for function in message.function
     )
     attributes: dict[str, object] = {
-        "partial": word.partial,
-        "part_deadline": word.part_deadline_us / 1e6,
-        "join": word.join,
-        "consume": word.consume,
-        "every": word.every,
-        "outputs": {one.function: tuple(one.name) for one in word.outputs},
-        "max_payload_bytes": word.max_payload_bytes,
+        "partial": message.partial,
+        "part_deadline": message.part_deadline_us / 1e6,
+        "join": message.join,
+        "consume": message.consume,
+        "every": message.every,
+        "outputs": {outputs.function: tuple(outputs.name) for outputs in message.outputs},
+        "max_payload_bytes": message.max_payload_bytes,
     }
-    said = {name: value for name, value in attributes.items() if value}
-    return Offers(word.kind or "RegisteredServer", word.name, functions, said)
+    given = {name: value for name, value in attributes.items() if value}
+    return ServerDescription(message.kind or "RegisteredServer", message.name, functions, given)
 
 
 # -- the Python worker's side -----------------------------------------------------------------------------------------
 
 
-def said(word: Offers | WorkerReady | Ring | Failed | Native) -> bytes:
-    match word:
-        case Offers():
+def encode_message(message: ServerDescription | WorkerReady | OutcomesReady | StartFailure | Native) -> bytes:
+    match message:
+        case ServerDescription():
             return _framed(pb.FromWorker(offers=pb.Offers(version=VERSION)))
         case WorkerReady():
             return _framed(pb.FromWorker(ready=pb.Ready()))
-        case Ring(over, took_ns, more):
-            return _framed(pb.FromWorker(ring=pb.Ring(over=over, took_ns=took_ns, more=more)))
-        case Failed(why):
-            return _framed(pb.FromWorker(failed=pb.Failed(why=why)))
+        case OutcomesReady(is_done, took_ns, keep_reading):
+            return _framed(pb.FromWorker(ring=pb.Ring(over=is_done, took_ns=took_ns, more=keep_reading)))
+        case StartFailure(reason):
+            return _framed(pb.FromWorker(failed=pb.Failed(why=reason)))
         case Native(data):
             return _framed(pb.FromWorker(native=data))
 
@@ -534,9 +539,11 @@ def encode_outcomes(outcomes: Sequence[bytes | None | Native]) -> bytes:
     """Encode the outcomes of one call, which may cover several messages."""
     [*_, last] = outcomes
     if type(last) is bytes and len(outcomes) == 1:
-        return _before(len(last)) + last + _RESULT
-    kinds = [pb.RESULT if type(one) is bytes else pb.NONE if one is None else pb.NATIVE for one in outcomes]
-    payloads = [one if isinstance(one, bytes) else b"" if one is None else one.data for one in outcomes]
+        return _result_prefix(len(last)) + last + _RESULT
+    kinds = [pb.RESULT if type(outcome) is bytes else pb.NONE if outcome is None else pb.NATIVE for outcome in outcomes]
+    payloads = [
+        outcome if isinstance(outcome, bytes) else b"" if outcome is None else outcome.data for outcome in outcomes
+    ]
     return _framed(pb.Ended(payload=payloads, outcome=kinds))
 
 
@@ -544,33 +551,33 @@ _RESULT = pb.Ended(outcome=[pb.RESULT]).SerializeToString()
 
 
 @lru_cache
-def _before(size: int) -> bytes:
+def _result_prefix(size: int) -> bytes:
     """Return the length prefix and protobuf field header that precede a single result of `size` bytes.
 
     The return value is cached, because looking it up is faster than building it.
     """
     field = b"\x0a" + varint(size)
-    return (len(field) + size + len(_RESULT)).to_bytes(PREFIX, "big") + field
+    return (len(field) + size + len(_RESULT)).to_bytes(PREFIX_BYTES, "big") + field
 
 
-def orders(read: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
+def decode_commands(buffer: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
     """In a Python worker process, decode the messages from the parent instance.
 
     Yields a `(function, payloads, data)` tuple for each message, where `data` is opaque data for Python workers, and
     yields None when the worker is told to exit. The first tuple carries only the initialization data that was passed to
     `encode_init()`.
     """
-    for body in read:
-        word = pb.ToWorker.FromString(body)
-        match word.WhichOneof("word"):
+    for body in buffer:
+        message = pb.ToWorker.FromString(body)
+        match message.WhichOneof("word"):
             case "birth":
-                yield "", [], word.birth.native
+                yield "", [], message.birth.native
             case "work":
-                yield word.work.function, list(word.work.payload), word.work.native
+                yield message.work.function, list(message.work.payload), message.work.native
             case _:
                 yield None
 
 
-def _framed(word: pb.ToWorker | pb.FromWorker | pb.Ended) -> bytes:
-    body = word.SerializeToString()
-    return len(body).to_bytes(PREFIX, "big") + body
+def _framed(message: pb.ToWorker | pb.FromWorker | pb.Ended) -> bytes:
+    body = message.SerializeToString()
+    return len(body).to_bytes(PREFIX_BYTES, "big") + body

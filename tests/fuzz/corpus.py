@@ -22,7 +22,7 @@ from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack
 from palm.wire.record import encode_instance, instance_key
-from palm.wire.worker import PREFIX
+from palm.wire.worker import PREFIX_BYTES
 from tests.core.cast import BOTH, JOB, batch_of, instance_of, peer_of
 from tests.fuzz.readers import SCENARIOS
 
@@ -126,7 +126,7 @@ def first(name: str) -> list[bytes]:
             return [*calls, watches[0] + b"".join(calls[:20])]
         case "workers":
             bodies = _said(worker_pb2.FromWorker, worker_pb2.Ended)
-            return [len(body).to_bytes(PREFIX, "big") + body for body in bodies]
+            return [len(body).to_bytes(PREFIX_BYTES, "big") + body for body in bodies]
         case "gateway":
             return _said(gateway_pb2.Up, gateway_pb2.Message)
     return _said(

@@ -108,7 +108,7 @@ def development_registry(data: bytes) -> None:
 
 
 def worker_frames(data: bytes) -> None:
-    for read in (worker.decode_messages, worker.ended):
+    for read in (worker.decode_messages, worker.decode_outcomes):
         _try(read, bytearray(data))
 
 

@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
-from palm.net.children.fork_server import Forked
+from palm.net.children.fork_server import ForkedProcess
 from tests.support.cluster import Place, palm, start_palm
 
 PREFIX = "palm-hosts"
@@ -28,7 +28,7 @@ add chain inet cut out {{ type filter hook output priority 0 ; }}
 {rules}
 """
 
-Process = subprocess.Popen[bytes] | Forked
+Process = subprocess.Popen[bytes] | ForkedProcess
 
 
 def missing() -> str:
@@ -64,7 +64,7 @@ class Host:
         self._started.append(process)
         return process
 
-    def start_palm(self, *arguments: str, log: IO[bytes]) -> Forked:
+    def start_palm(self, *arguments: str, log: IO[bytes]) -> ForkedProcess:
         """Start `palm ARGUMENTS` through the fork server, which is five times faster than a new interpreter."""
         process = start_palm(arguments, None, log, log, self.place)
         self._started.append(process)

@@ -8,7 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from palm.net.children.fork_server import Forked
+from palm.net.children.fork_server import ForkedProcess
 from tests.hosts.network import Host, network
 from tests.support.cluster import LETTERS, START_S, wait_until
 
@@ -50,7 +50,7 @@ def start(host: Host, log: Path, *words: str) -> subprocess.Popen[bytes]:
         return host.start(sys.executable, *words, log=file)
 
 
-def run(host: Host, log: Path, program: str) -> Forked:
+def run(host: Host, log: Path, program: str) -> ForkedProcess:
     with open(log, "wb") as file:
         return host.start_palm("run", program, "--info", log=file)
 

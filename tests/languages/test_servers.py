@@ -23,8 +23,8 @@ from palm import Client, DeadLettered, FateUnknown, HandlerFailed
 from palm.core.message import Header, JobId, Peer
 from palm.core.route import Stage
 from palm.net.children.connection import LanguageAdapter, Process
-from palm.net.children.external import START_S, ExternalAdapter, begun
-from palm.net.children.python import Python
+from palm.net.children.external import START_TIMEOUT_S, ExternalAdapter, start_worker
+from palm.net.children.python import PythonAdapter
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 from tests.conformance.test_stores_real import copies
@@ -346,13 +346,13 @@ def test_slow_starting_process_eventually_gets_its_work() -> None:
 PYTHON = """
 import sys
 from palm import RegisteredServer
-from palm.net.children.child_main import ChildLife, ChildPipes
+from palm.net.children.child_main import ChildMain, ChildPipes
 
 class Odd(RegisteredServer):
     def echo(self, message):
         return message
 
-ChildLife(ChildPipes(*map(int, sys.argv[1:]))).serve(Odd)
+ChildMain(ChildPipes(*map(int, sys.argv[1:]))).serve(Odd)
 """
 
 
@@ -361,47 +361,50 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
     duty = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
     adapter: LanguageAdapter
     if language.process == "python":
-        adapter = Python((duty, logging.WARNING, None))
-        connection = adapter.join()
+        adapter = PythonAdapter((duty, logging.WARNING, None))
+        connection = adapter.connect()
         process: Process = subprocess.Popen(
-            [sys.executable, "-c", PYTHON, *connection.arguments], pass_fds=connection.passed
+            [sys.executable, "-c", PYTHON, *connection.arguments], pass_fds=connection.pass_fds
         )
     else:
         command = language.odd.removeprefix("exec: ").split()
-        there = begun(command if len(command) > 1 else ["node", *command], os.environ)
+        there = start_worker(command if len(command) > 1 else ["node", *command], os.environ)
         adapter, process = ExternalAdapter(duty, _answers_nothing, "", there), there.process
-        connection = adapter.join()
+        connection = adapter.connect()
     payloads = [*[b"x" * 20_000] * 60, b"x" * 40_000, *[b"x" * 20_000] * 60]
     header = Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0)
     given = ChildMessages(1, header, list(range(len(payloads))), payloads, None, 1, None)
-    with connection.open, connection.theirs:
-        assert connection.words is not None
-        connection.words.setblocking(True)
-        connection.words.sendall(adapter.init_message())
+    with connection.resources, connection.startup_resources:
+        assert connection.control_socket is not None
+        connection.control_socket.setblocking(True)
+        connection.control_socket.sendall(adapter.init_message())
         read, outcomes, rings = bytearray(), bytearray(), []
         while not rings or not rings[-1].over:
             is_writing = bool(rings) and rings[-1].more
-            if connection.words in select.select([connection.words, *[connection.ended] * is_writing], [], [])[0]:
-                read += connection.words.recv(1 << 16)
+            if (
+                connection.control_socket
+                in select.select([connection.control_socket, *[connection.outcomes_reader] * is_writing], [], [])[0]
+            ):
+                read += connection.control_socket.recv(1 << 16)
             for word in worker.decode_messages(read):
                 if isinstance(word, worker.WorkerReady):
-                    assert word.shares == (language.process == "java")
-                    memory = connection.memory if word.shares else None
+                    assert word.uses_shared_memory == (language.process == "java")
+                    memory = connection.memory if word.uses_shared_memory else None
                     if memory is None:
-                        os.write(connection.put, worker.GO * len(payloads) + worker.NO_MORE)
+                        os.write(connection.permits_writer, worker.GO * len(payloads) + worker.NO_MORE)
                     else:
                         memory.allow(len(payloads))
-                    connection.words.sendall(adapter.work("echo", [given], None, 1))
-                if isinstance(word, worker.Ring):
+                    connection.control_socket.sendall(adapter.encode_work("echo", [given], None, 1))
+                if isinstance(word, worker.OutcomesReady):
                     rings.append(word)
             if rings:
                 with suppress(BlockingIOError):
-                    while data := os.read(connection.ended, 1 << 20):
+                    while data := os.read(connection.outcomes_reader, 1 << 20):
                         outcomes += data
         process.kill()
         process.wait()
-        shared = b"" if memory is None else memory.ended()
-    assert worker.ended(outcomes, shared) == payloads
+        shared = b"" if memory is None else memory.read_outcomes()
+    assert worker.decode_outcomes(outcomes, shared) == payloads
     assert [ring.more for ring in rings].count(True) == 1
 
 
@@ -423,4 +426,4 @@ def test_program_that_serves_nothing_is_rejected_with_the_reason(command: str, s
     ended = palm("run", command, "--etcd", "127.0.0.1:1")
     took_s = time.monotonic() - begin
     assert ended.returncode == 2 and says in ended.stderr.decode()
-    assert took_s < START_S, "the exit of the program went unnoticed"
+    assert took_s < START_TIMEOUT_S, "the exit of the program went unnoticed"

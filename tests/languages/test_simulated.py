@@ -22,7 +22,7 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.server.other_languages import server_class
 from palm.testing import simulate
-from palm.wire.worker import Function, Offers
+from palm.wire.worker import FunctionDescription, ServerDescription
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
 
@@ -106,11 +106,11 @@ def test_program_can_declare_every_option_of_a_python_class(programs: dict[str, 
     """The options are validated by the same rules as in Python."""
     process = BlockingWorker(programs["options"], environment())
     process.kill()
-    assert process.offers == Offers(
+    assert process.offers == ServerDescription(
         kind="SinkServer",
         name="options",
         functions=(
-            Function(
+            FunctionDescription(
                 "all",
                 retries=2,
                 backoff_s=0.25,

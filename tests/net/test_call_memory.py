@@ -60,10 +60,10 @@ def test_impossible_byte_count_is_rejected(memory: CallMemory, path: Path, writt
     process = Process(path)
     memory.allow(2)
     process.tell(0, b"one")
-    assert memory.ended() == b"one"
+    assert memory.read_outcomes() == b"one"
     process.write(WRITTEN, written)
     with pytest.raises(BadFrame, match=f"written {written} bytes of outcomes, after 3"):
-        memory.ended()
+        memory.read_outcomes()
     process.write(BEGUN, -1)
     assert memory.withdraw_unstarted() == 2
 
@@ -92,9 +92,9 @@ def test_outcomes_are_read_once_and_reset_for_each_batch(memory: CallMemory, pat
     process = Process(path)
     memory.allow(2)
     process.tell(0, b"one")
-    assert memory.ended() == b"one"
+    assert memory.read_outcomes() == b"one"
     process.tell(3, b"two")
-    assert (memory.ended(), memory.ended()) == (b"two", b"")
+    assert (memory.read_outcomes(), memory.read_outcomes()) == (b"two", b"")
     memory.allow(1)
     process.tell(0, b"three")
-    assert memory.ended() == b"three"
+    assert memory.read_outcomes() == b"three"

@@ -21,7 +21,7 @@ from palm.net.children import driver
 from palm.net.children import external as other_languages
 from palm.net.children import process as children
 from palm.net.children.connection import Process
-from palm.net.children.external import SOCKET, ExternalAdapter, begun, start_process
+from palm.net.children.external import SOCKET_VARIABLE, ExternalAdapter, start_process, start_worker
 from palm.net.children.process import ChildProcess
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
@@ -72,14 +72,14 @@ def start(*command: str) -> tuple[ChildProcess, asyncio.Queue[str]]:
 
 def test_program_that_connects_but_stays_silent_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens if the program is stopped right after it connects."""
-    monkeypatch.setattr(other_languages, "START_S", 0.1)
+    monkeypatch.setattr(other_languages, "START_TIMEOUT_S", 0.1)
 
     def start(command: Sequence[str], environment: Mapping[str, str]) -> Process:
-        silent.connect(environment[SOCKET])
+        silent.connect(environment[SOCKET_VARIABLE])
         return start_process(command, environment)
 
     with socket.socket(socket.AF_UNIX) as silent, pytest.raises(BadRequest, match="sleep did not list its functions"):
-        begun(["sleep", "60"], os.environ, start)
+        start_worker(["sleep", "60"], os.environ, start)
 
 
 @pytest.mark.parametrize(

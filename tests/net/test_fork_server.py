@@ -11,13 +11,13 @@ from collections.abc import Iterator
 import psutil
 import pytest
 
-from palm.net.children.fork_server import Forked, ForkServer, importable
+from palm.net.children.fork_server import ForkedProcess, ForkServer, environment_with_palm
 from tests.support.cluster import wait_gone
 
 DOES_AS_TOLD = """
 import os, sys, time
-from palm.net.children.fork_server import forked
-told, says = forked(int(sys.argv[1]))
+from palm.net.children.fork_server import run_fork_server
+told, says = run_fork_server(int(sys.argv[1]))
 word = os.read(told, 9)
 os.write(says, word)
 if word == b"stay":
@@ -33,7 +33,7 @@ def server() -> Iterator[ForkServer]:
     made.close()
 
 
-def told(server: ForkServer, word: bytes) -> Forked:
+def told(server: ForkServer, word: bytes) -> ForkedProcess:
     """Start a child and wait until it has echoed `word`."""
     (told, tells), (hears, says) = os.pipe(), os.pipe()
     child = server.start([told, says])
@@ -85,5 +85,5 @@ def test_another_thread_may_change_the_environment_while_a_child_starts(monkeypa
             return iter(names)
 
     monkeypatch.setattr(os, "environ", Changing(os.environ, KEPT="1", GONE="1"))
-    given = importable()
+    given = environment_with_palm()
     assert given["KEPT"] == "1" and "GONE" not in given

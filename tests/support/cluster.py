@@ -20,7 +20,7 @@ from typing import IO, Literal
 
 import psutil
 
-from palm.net.children.fork_server import Forked, ForkServer
+from palm.net.children.fork_server import ForkedProcess, ForkServer
 from palm.process.palm_command import command, environment
 from tests.support.etcd import Flavour, etcd
 
@@ -32,7 +32,7 @@ START_S = 30.0
 class Running:
     """One process of the cluster, whose stdout and stderr are captured."""
 
-    def __init__(self, start: Callable[[IO[bytes]], Forked | subprocess.Popen[bytes]], log: Path) -> None:
+    def __init__(self, start: Callable[[IO[bytes]], ForkedProcess | subprocess.Popen[bytes]], log: Path) -> None:
         self._log = log
         with open(log, "wb") as file:
             self.process = start(file)
@@ -88,7 +88,7 @@ class Cluster:
         """Start `palm ARGUMENTS`, or `python SCRIPT ARGUMENTS`, against this cluster's registry."""
         words = [*arguments, *(["--etcd", self.endpoint] if self.endpoint else [])]
 
-        def start(log: IO[bytes]) -> Forked | subprocess.Popen[bytes]:
+        def start(log: IO[bytes]) -> ForkedProcess | subprocess.Popen[bytes]:
             if not script:
                 return start_palm(words, None, log, log)
             program = [sys.executable, script, *words]
@@ -150,7 +150,7 @@ def fork_server() -> ForkServer:
 
 def start_palm(
     arguments: Sequence[str], stdin: IO[bytes] | None, out: IO[bytes], errors: IO[bytes], host: Place | None = None
-) -> Forked:
+) -> ForkedProcess:
     """Start `palm ARGUMENTS` in the current directory and environment."""
     with tempfile.TemporaryFile("w+") as asked, open(os.devnull) as nothing:
         json.dump([arguments, os.getcwd(), environment(), host], asked)

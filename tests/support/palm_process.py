@@ -15,7 +15,7 @@ from importlib import import_module
 
 from palm.cli.main import main
 from palm.cli.subcommands import SUBCOMMANDS
-from palm.net.children.fork_server import forked
+from palm.net.children.fork_server import run_fork_server
 from palm.net.system.forks import leave
 from palm.process.palm_command import command
 from palm.process.parent import PARENT
@@ -40,7 +40,7 @@ def move_to(namespace: str, name: str) -> None:
 if __name__ == "__main__":
     for name in (*(f"palm.cli.{verb}" for verb in OFTEN), *LATER):
         import_module(name)
-    asked, *streams = forked(int(sys.argv[1]))
+    asked, *streams = run_fork_server(int(sys.argv[1]))
     for number, fd in enumerate(streams):
         os.dup2(fd, number)
         os.close(fd)

@@ -21,9 +21,9 @@ HEADER = Header(JobId(Peer("client"), 1, 7), (Stage("odd", "echo"),), 0)
 def test_work_packs_all_sequences_into_one_field(groups: list[Sequence[int]]) -> None:
     """If the field were repeated, the Java library would keep only the last occurrence."""
     messages = [ChildMessages(1, HEADER, some, [b"%d" % one for one in some], None, 1, None) for some in groups]
-    word = worker.work("echo", messages, None)
-    assert int.from_bytes(word[: worker.PREFIX], "big") == len(word) - worker.PREFIX
-    work = worker_pb2.ToWorker.FromString(word[worker.PREFIX :]).work
+    word = worker.encode_work("echo", messages, None)
+    assert int.from_bytes(word[: worker.PREFIX_BYTES], "big") == len(word) - worker.PREFIX_BYTES
+    work = worker_pb2.ToWorker.FromString(word[worker.PREFIX_BYTES :]).work
     sequences = [one for some in groups for one in some]
     assert (work.function, work.sequence, work.job_count) == ("echo", sequences, list(map(len, groups)))
     assert work.payload == [b"%d" % one for one in sequences]

@@ -16,15 +16,15 @@ from palm.core.message import Peer
 from palm.errors import StartFailed
 from palm.net.children.connection import Process
 from palm.net.children.driver import WorkerDriver
-from palm.net.children.external import SOCKET, begun, connect, start_process
-from palm.net.children.given_work import GivenWork
-from palm.net.children.process import cause
+from palm.net.children.external import SOCKET_VARIABLE, create_connection, start_process, start_worker
+from palm.net.children.process import describe_exit
+from palm.net.children.submitted_work import SubmittedWork
 from palm.ports.child import ChildMessages
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results import MAX_RESULTS_BYTES
 from palm.wire import worker
 
-END_S = 10.0
+EXIT_TIMEOUT_S = 10.0
 """How many seconds a worker process may take to clean up and exit."""
 
 FIRST_STALL_S = 1.0
@@ -37,19 +37,19 @@ real time.
 
 Event = worker.FunctionRequest | worker.Logged | worker.Yielded | list[worker.Outcome]
 
-HOST = "PALM_PROGRAM_HOST"
+PROGRAM_HOST_VARIABLE = "PALM_PROGRAM_HOST"
 """The name of the environment variable that holds a test runner's socket path. A test runner sets this variable if it
 can run server programs inside its own process, where its debugger can reach them.
 """
 
 
-class Guest:
+class HostedProgram:
     """A handle on a server program that runs inside the test runner's process. The program ends when its socket to the
     test runner is closed. `ProgramHost.java` implements the test runner's side.
     """
 
-    def __init__(self, words: socket.socket) -> None:
-        self._words = words
+    def __init__(self, control_socket: socket.socket) -> None:
+        self._control_socket = control_socket
         self.pid = 0
         self.returncode: int | None = None
 
@@ -61,9 +61,9 @@ class Guest:
 
     def wait(self, timeout: float | None = None) -> int:
         if self.returncode is None:
-            self._words.settimeout(timeout)
+            self._control_socket.settimeout(timeout)
             try:
-                self._words.recv(1)
+                self._control_socket.recv(1)
             except (TimeoutError, BlockingIOError):
                 raise subprocess.TimeoutExpired("the program", timeout or 0) from None
             except OSError:
@@ -73,21 +73,21 @@ class Guest:
 
     def kill(self) -> None:
         self.returncode = 0
-        self._words.close()
+        self._control_socket.close()
 
 
-def started(command: Sequence[str], environment: Mapping[str, str]) -> Process:
+def start_program(command: Sequence[str], environment: Mapping[str, str]) -> Process:
     """Start a server program, normally as a subprocess. If a test runner such as JUnit offers to run the program inside
     the runner's own process for debugging, the program runs there instead.
     """
-    if host := environment.get(HOST):
-        words = socket.socket(socket.AF_UNIX)
-        words.connect(host)
-        wanted = "\0".join((environment[SOCKET], *command)).encode()
-        words.sendall(len(wanted).to_bytes(4, "big") + wanted)
-        if words.recv(1) == b"\1":
-            return Guest(words)
-        words.close()
+    if host := environment.get(PROGRAM_HOST_VARIABLE):
+        control_socket = socket.socket(socket.AF_UNIX)
+        control_socket.connect(host)
+        request = "\0".join((environment[SOCKET_VARIABLE], *command)).encode()
+        control_socket.sendall(len(request).to_bytes(4, "big") + request)
+        if control_socket.recv(1) == b"\1":
+            return HostedProgram(control_socket)
+        control_socket.close()
     return start_process(command, environment)
 
 
@@ -139,25 +139,25 @@ class BlockingWorker:
     """
 
     def __init__(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
-        there = begun(command, environment, started)
-        self.offers = there.offers
-        self._process = there.process
-        self._connection = connect(there)
+        started = start_worker(command, environment, start_program)
+        self.offers = started.offers
+        self._process = started.process
+        self._connection = create_connection(started)
         self._poller = _BlockingPoller()
         self._driver = WorkerDriver(self._poller, self._connection, self, self)
-        self._birth = b""
+        self._init = b""
         self._is_ready = False
         self._outcomes: list[worker.Outcome] = []
         self._events: list[tuple[int, Event]] = []
         """The unread events, each paired with the ID of the call that it belongs to, or with 0 if it belongs to no
         running call.
         """
-        self._cancels: dict[int, Callable[[], None]] = {}
+        self._cancel_of: dict[int, Callable[[], None]] = {}
         """Maps the ID of each running call to a function that cancels the call."""
         self._unanswered: dict[int, int] = {}
         """Maps the ID of each unanswered request from the worker to the ID of the call that made the request."""
         self._stall_s = FIRST_STALL_S
-        self._is_silent = False
+        self._is_exiting = False
         self._start_error = ""
         self._violation = ""
 
@@ -165,7 +165,7 @@ class BlockingWorker:
         """Tell the worker process to create its server object, and wait until it is ready. Raises WorkerDied or
         StartFailed.
         """
-        self._birth = worker.encode_init(server, instance, max_payload_bytes, max_results_bytes=MAX_RESULTS_BYTES)
+        self._init = worker.encode_init(server, instance, max_payload_bytes, max_results_bytes=MAX_RESULTS_BYTES)
         self._driver.start()
         while not self._is_ready:
             self._poll(None)
@@ -175,11 +175,13 @@ class BlockingWorker:
         """Start one function call for the given messages, and return the call's ID, which `next_event` takes."""
         number = self._driver.last_number + 1
         if concurrent:
-            cancel = self._driver.start_call(function, call, [len(call)], lambda ends, _: self._on_end(number, ends))
-            self._cancels[number] = lambda: cancel(False)
+            cancel = self._driver.start_call(
+                function, call, [len(call)], lambda outcomes, _: self._on_end(number, outcomes)
+            )
+            self._cancel_of[number] = lambda: cancel(False)
         else:
             self._driver.submit(function, call, [len(call)])
-            self._cancels[number] = self._driver.cancel
+            self._cancel_of[number] = self._driver.cancel
         return number
 
     def next_event(self, call: int) -> Event | None:
@@ -193,7 +195,7 @@ class BlockingWorker:
                 if number in (0, call):
                     del self._events[index]
                     if isinstance(event, list):
-                        del self._cancels[call]
+                        del self._cancel_of[call]
                     return event
             may_be_blocked = any(number not in (0, call) for number in self._unanswered.values())
             if not self._poll(self._stall_s if may_be_blocked else None):
@@ -201,30 +203,31 @@ class BlockingWorker:
                 return None
 
     def cancel(self, call: int) -> None:
-        self._cancels[call]()
+        self._cancel_of[call]()
 
     def answer(self, request: worker.FunctionRequest, reply: bytes) -> None:
         self._unanswered.pop(request.number, None)
         self._driver.send(reply)
 
     def end(self) -> None:
-        """Tell the worker process to clean up and exit, and kill it if it has not exited after `END_S` seconds."""
-        self._driver.send(worker.end())
+        """Tell the worker process to clean up and exit, and kill it if it has not exited after `EXIT_TIMEOUT_S`
+        seconds."""
+        self._driver.send(worker.encode_end())
         with suppress(subprocess.TimeoutExpired):
-            self._process.wait(END_S)
+            self._process.wait(EXIT_TIMEOUT_S)
         self.kill()
 
     def kill(self) -> None:
         """Kill the process immediately. Calling this method repeatedly is safe."""
         self._process.kill()
         self._process.wait()
-        self._connection.theirs.close()
-        self._connection.open.close()
+        self._connection.startup_resources.close()
+        self._connection.resources.close()
 
     def _poll(self, timeout_s: float | None) -> bool:
         if self._start_error:
             raise StartFailed(self._start_error)
-        if self._violation or self._is_silent:
+        if self._violation or self._is_exiting:
             raise WorkerDied(self._violation or self._describe_exit())
         return self._poller.run_once(timeout_s)
 
@@ -233,42 +236,44 @@ class BlockingWorker:
 
     def _describe_exit(self) -> str:
         try:
-            return cause(self._process.wait(END_S))
+            return describe_exit(self._process.wait(EXIT_TIMEOUT_S))
         except subprocess.TimeoutExpired:
             return "closed its socket"
 
     # -- called by the driver -----------------------------------------------------------------------------------------
 
     def init_message(self) -> bytes:
-        return self._birth
+        return self._init
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
-        return worker.work(function, messages, sizes, number)
+    def encode_work(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
+    ) -> bytes:
+        return worker.encode_work(function, messages, sizes, number)
 
-    def judged(
-        self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    def convert_outcomes(
+        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
     ) -> Sequence[worker.Outcome]:
         return outcomes
 
     def on_ready(self) -> None:
         self._is_ready = True
 
-    def on_outcomes(self, outcomes: Sequence[worker.Outcome], took_ns: int, over: bool) -> None:
+    def on_outcomes(self, outcomes: Sequence[worker.Outcome], took_ns: int, is_done: bool) -> None:
         self._outcomes += outcomes
-        if over:
+        if is_done:
             self._on_end(self._driver.last_number, self._outcomes)
             self._outcomes = []
 
-    def on_message(self, message: worker.Own, context: Work | None) -> None:
-        number = context.invocation.number if context and isinstance(context.invocation, GivenWork) else 0
+    def on_message(self, message: worker.AdapterMessage, context: Work | None) -> None:
+        number = context.invocation.number if context and isinstance(context.invocation, SubmittedWork) else 0
         if isinstance(message, worker.FunctionRequest):
             self._unanswered[message.number] = number
         if not isinstance(message, worker.Native):
             self._events.append((number, message))
 
-    def on_silence(self, error: str) -> None:
-        self._is_silent = True
+    def on_exiting(self, error: str) -> None:
+        self._is_exiting = True
         self._start_error = self._start_error or error
 
-    def on_violation(self, what: str) -> None:
-        self._violation = f"was ended: {what}"
+    def on_violation(self, violation: str) -> None:
+        self._violation = f"was ended: {violation}"

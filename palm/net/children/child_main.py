@@ -26,7 +26,7 @@ from logging.handlers import QueueHandler
 from typing import Any, NamedTuple
 
 from palm.errors import location_in
-from palm.net.children.python import pack_outcome, unpacked
+from palm.net.children.python import pack_outcome, unpack_messages
 from palm.net.system import forks
 from palm.observe.log_ring import log_to_parent, restore_logging
 from palm.observe.logged_exception import exception_of
@@ -45,130 +45,141 @@ Writing more could fill the pipe and block the child.
 """
 
 
-After = Callable[[int], None]
+AfterCall = Callable[[int], None]
 """A callback that receives the duration (ns) of each function call."""
 
 
 class ParentChannel:
     """Sends control messages from a child process to its parent, the server instance. This class is thread-safe."""
 
-    def __init__(self, words: socket.socket) -> None:
-        self._words = words
+    def __init__(self, control_socket: socket.socket) -> None:
+        self._control_socket = control_socket
         self._lock = threading.Lock()
 
-    def say(self, word: str, *rest: object) -> None:
-        self.send(worker.Native(pickle.dumps((word, *rest), pickle.HIGHEST_PROTOCOL)))
+    def send_event(self, event: str, *arguments: object) -> None:
+        self.send(worker.Native(pickle.dumps((event, *arguments), pickle.HIGHEST_PROTOCOL)))
 
-    def send(self, word: worker.Offers | worker.WorkerReady | worker.Ring | worker.Failed | worker.Native) -> None:
+    def send(
+        self,
+        message: worker.ServerDescription
+        | worker.WorkerReady
+        | worker.OutcomesReady
+        | worker.StartFailure
+        | worker.Native,
+    ) -> None:
         with self._lock:
-            self._words.sendall(worker.said(word))
+            self._control_socket.sendall(worker.encode_message(message))
 
 
 class ChildPipes(NamedTuple):
     """The file descriptors that a child process inherits from its parent.
 
     Attributes:
-        words: The socket for control messages.
+        control_socket: The socket for control messages.
         turns: The pipe from which the child reads one byte before each call. Reading the byte claims the call.
         ended: The pipe to which the child writes the outcome of each call.
-        lives: A pipe that closes when the parent process exits.
+        parent_alive: A pipe that closes when the parent process exits.
     """
 
-    words: int
+    control_socket: int
     turns: int
     ended: int
-    lives: int
+    parent_alive: int
     cancelled: int = -1
     """A pipe that becomes readable when the running call is cancelled. The descriptor is -1 if the parent process still
     runs release 0.2.0.
     """
 
 
-class ChildLife:
+class ChildMain:
     """The child process's side of the protocol between a server instance and its workers.
 
     This class reads the child's configuration from the parent process, creates the server object, and runs function
     calls until the parent stops the child or exits.
     """
 
-    def __init__(self, ends: ChildPipes) -> None:
-        for fd in ends:
+    def __init__(self, pipes: ChildPipes) -> None:
+        for fd in pipes:
             if fd >= 0:
                 os.set_inheritable(fd, False)
-        _end_with(ends.lives)
-        forks.guard(_part, _SIGNALS)
-        words = socket.socket(fileno=ends.words)
-        self.voice = ParentChannel(words)
-        self._orders = worker.orders(_frames(words))
-        self._cancelled = ends.cancelled
-        self._turns = ends.turns
-        self._ended = ends.ended
-        self._written = self._rung = 0
+        _exit_with_parent(pipes.parent_alive)
+        forks.guard(_reset_after_fork, _SIGNALS)
+        control_socket = socket.socket(fileno=pipes.control_socket)
+        self.channel = ParentChannel(control_socket)
+        self._commands = worker.decode_commands(_read_frames(control_socket))
+        self._cancelled = pipes.cancelled
+        self._turns = pipes.turns
+        self._ended = pipes.ended
+        self._pending_bytes = self._notified_at = 0
         """The number of bytes written since the parent was last notified, and the time of that notification. The time
         is also reset when a new set of calls arrives.
         """
-        self.voice.send(worker.Offers("", "", ()))
-        birth = next(self._orders)
-        assert birth is not None, "the first order initializes the child"
-        self._duty, self._level, self.settings = pickle.loads(birth[2])
+        self.channel.send(worker.ServerDescription("", "", ()))
+        init = next(self._commands)
+        assert init is not None, "the first order initializes the child"
+        self._config, self._level, self.settings = pickle.loads(init[2])
 
     def fail(self, error: BaseException) -> int:
         """Report a startup error to the parent, and return the exit code."""
-        place = location_in("".join(traceback.format_exception(error)))
-        self.voice.send(worker.Failed(f"{type(error).__name__}: {error}" + f" ({place})" * bool(place)))
+        location = location_in("".join(traceback.format_exception(error)))
+        self.channel.send(worker.StartFailure(f"{type(error).__name__}: {error}" + f" ({location})" * bool(location)))
         return 1
 
-    def serve(self, make: Callable[[], object], after: After | None = None) -> int:
-        """Create the server object by calling `make`, run the calls that the parent process sends, and return the exit
-        code.
+    def serve(self, make_server: Callable[[], object], after: AfterCall | None = None) -> int:
+        """Create the server object by calling `make_server`, run the calls that the parent process sends, and return
+        the exit code.
         """
         try:
-            server = make()
+            server = make_server()
             logging.root.setLevel(self._level)
-            log_to_parent(_ToParent(self.voice))
-            begins = partial(self.voice.say, "begun") if self._duty.reports_starts else None
-            yields = partial(self.voice.say, "yielded")
-            apart = ChildServer(server, self._duty, time.monotonic_ns, yields=yields, begins=begins)
+            log_to_parent(_ParentLogHandler(self.channel))
+            begins = partial(self.channel.send_event, "begun") if self._config.reports_starts else None
+            yields = partial(self.channel.send_event, "yielded")
+            child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=begins)
             lifecycle = lifecycle_of(server)
-            _run(lifecycle.on_start)
-            log_to_parent(_ToParent(self.voice))  # replace handlers added by `on_start`; the parent has them too
+            _run_hook(lifecycle.on_start)
+            log_to_parent(
+                _ParentLogHandler(self.channel)
+            )  # replace handlers added by `on_start`; the parent has them too
         except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return self.fail(error)
 
         try:
-            self.voice.send(worker.WorkerReady())
-            for order in self._orders:
-                if order is None:
+            self.channel.send(worker.WorkerReady())
+            for command in self._commands:
+                if command is None:
                     break
-                self._work(apart, after, *order)
-                del order  # hold no payload while waiting for the next
+                self._run_calls(child_server, after, *command)
+                del command  # hold no payload while waiting for the next
             else:
                 return 1  # the parent process has exited
         except OSError:
             return 1
         try:
-            _run(lifecycle.on_stop)
+            _run_hook(lifecycle.on_stop)
         except (Exception, SystemExit):  # an exception must not prevent the exit
             logging.getLogger("palm.server").exception("on_stop raised")
         return 0
 
-    def _work(self, apart: ChildServer, after: After | None, function: str, payloads: list[bytes], rest: bytes) -> None:
+    def _run_calls(
+        self, child_server: ChildServer, after: AfterCall | None, function: str, payloads: list[bytes], rest: bytes
+    ) -> None:
         """Run the calls that the parent process has sent, skipping any that the parent withdraws before they start."""
-        self._rung = time.monotonic_ns()
-        messages, sizes = unpacked(payloads, rest)
-        items = (item for one in messages for item in apart.items(one, self._is_cancelled))
+        self._notified_at = time.monotonic_ns()
+        messages, sizes = unpack_messages(payloads, rest)
+        items = (item for group in messages for item in child_server.items(group, self._is_cancelled))
         size = iter(sizes or ())
-        while self._has_turn():
+        while self._claim_call():
             call = list(islice(items, next(size, 1)))
             began = time.monotonic_ns() if after else 0
-            outcomes = apart.run(function, call)
+            outcomes = child_server.run(function, call)
             if forks.is_child:
                 forks.end(outcomes)
             restore_logging()
             if after:
                 after(time.monotonic_ns() - began)
-            self._write_outcome(worker.encode_outcomes([pack_outcome(one) for one in outcomes]))
-            if time.monotonic_ns() - self._rung > NOTIFY_INTERVAL_NS:
+            self._write_outcome(worker.encode_outcomes([pack_outcome(outcome) for outcome in outcomes]))
+            if time.monotonic_ns() - self._notified_at > NOTIFY_INTERVAL_NS:
                 self._notify()
         self._notify(over=True)
 
@@ -178,7 +189,7 @@ class ChildLife:
             poll.register(self._cancelled, select.POLLIN)
         return bool(poll.poll(0))
 
-    def _has_turn(self) -> bool:
+    def _claim_call(self) -> bool:
         while True:
             try:
                 return os.read(self._turns, 1) == worker.GO
@@ -190,46 +201,46 @@ class ChildLife:
         process dies.
         """
         size = len(outcome)
-        if self._written + size > MAX_PENDING_BYTES:
+        if self._pending_bytes + size > MAX_PENDING_BYTES:
             self._notify(more=size > MAX_PENDING_BYTES)
-        self._written += size
+        self._pending_bytes += size
         written = os.write(self._ended, outcome)
         while written < len(outcome):
             written += os.write(self._ended, memoryview(outcome)[written:])
 
     def _notify(self, *, over: bool = False, more: bool = False) -> None:
         now = time.monotonic_ns()
-        self.voice.send(worker.Ring(over, now - self._rung, more))
-        self._written, self._rung = 0, now
+        self.channel.send(worker.OutcomesReady(over, now - self._notified_at, more))
+        self._pending_bytes, self._notified_at = 0, now
 
 
-def _frames(words: socket.socket) -> Iterator[bytes]:
-    heard = words.makefile("rb")
-    while len(size := heard.read(worker.PREFIX)) == worker.PREFIX:
-        yield heard.read(int.from_bytes(size, "big"))
+def _read_frames(control_socket: socket.socket) -> Iterator[bytes]:
+    stream = control_socket.makefile("rb")
+    while len(size := stream.read(worker.PREFIX_BYTES)) == worker.PREFIX_BYTES:
+        yield stream.read(int.from_bytes(size, "big"))
 
 
-def _end_with(lives: int) -> None:
-    """Arrange for this process group to be killed when the parent's end of the pipe `lives` closes.
+def _exit_with_parent(parent_alive: int) -> None:
+    """Arrange for this process group to be killed when the parent's end of the pipe `parent_alive` closes.
 
     On systems that support it, the kernel sends the kill signal, so the process is killed even while user code holds
     the GIL.
     """
     if hasattr(fcntl, "F_SETSIG"):
-        fcntl.fcntl(lives, fcntl.F_SETOWN, -os.getpgrp())
-        fcntl.fcntl(lives, fcntl.F_SETSIG, signal.SIGKILL)
-        fcntl.fcntl(lives, fcntl.F_SETFL, os.O_ASYNC)
-        _watch(lives, 0)  # the pipe may already be closed
+        fcntl.fcntl(parent_alive, fcntl.F_SETOWN, -os.getpgrp())
+        fcntl.fcntl(parent_alive, fcntl.F_SETSIG, signal.SIGKILL)
+        fcntl.fcntl(parent_alive, fcntl.F_SETFL, os.O_ASYNC)
+        _kill_if_closed(parent_alive, 0)  # the pipe may already be closed
     else:
-        threading.Thread(target=_watch, args=(lives,), name="palm-tether", daemon=True).start()
+        threading.Thread(target=_kill_if_closed, args=(parent_alive,), name="palm-tether", daemon=True).start()
 
 
-def _watch(lives: int, for_s: float | None = None) -> None:
-    if select.select([lives], [], [], for_s)[0]:
+def _kill_if_closed(parent_alive: int, timeout_s: float | None = None) -> None:
+    if select.select([parent_alive], [], [], timeout_s)[0]:
         os.killpg(os.getpgrp(), signal.SIGKILL)
 
 
-def _run(hook: Hook | None) -> None:
+def _run_hook(hook: Hook | None) -> None:
     if hook is not None:
         ended = hook()
         if inspect.isawaitable(ended):
@@ -240,7 +251,7 @@ async def _awaited(ended: Any) -> None:
     await ended
 
 
-def _part() -> None:
+def _reset_after_fork() -> None:
     """Reset the signal handlers in a process that user code has forked, and make that process log to stderr. The forked
     process cannot log through the control socket, because two processes must not write to the same socket."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
@@ -248,18 +259,18 @@ def _part() -> None:
     log_to_parent(None)
 
 
-class _ToParent(QueueHandler):
+class _ParentLogHandler(QueueHandler):
     """Makes log records picklable and sends them to the parent."""
 
-    def __init__(self, voice: ParentChannel) -> None:
-        super().__init__(voice)  # type: ignore[arg-type]  # only used by `enqueue`
+    def __init__(self, channel: ParentChannel) -> None:
+        super().__init__(channel)  # type: ignore[arg-type]  # only used by `enqueue`
 
     def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
-        thrown = exception_of(record)  # read the exception before `prepare` converts it to text
+        exception = exception_of(record)  # read the exception before `prepare` converts it to text
         prepared: logging.LogRecord = super().prepare(record)
-        prepared.__dict__["palm_thrown"] = thrown
+        prepared.__dict__["palm_thrown"] = exception
         return prepared
 
     def enqueue(self, record: logging.LogRecord) -> None:
-        voice: Any = self.queue
-        voice.say("logged", record)
+        channel: Any = self.queue
+        channel.send_event("logged", record)

@@ -34,19 +34,20 @@ class ChildConnection:
     arguments and environment variables that tell the child how to open them.
     """
 
-    words: socket.socket | None = None
+    control_socket: socket.socket | None = None
     """The socket for control messages. None until the process has connected to `listener`."""
     process: Process | None = None
     """The child process, if it is already running and has sent its list of functions. None if the process has yet to be
     started.
     """
     listener: socket.socket | None = None
-    put: int
-    take: int
-    """The write end (`put`) and read end (`take`) of a pipe that holds one byte for each call that the child may start.
-    The parent allows calls by writing bytes to `put`, and withdraws calls by reading bytes back from `take`.
+    permits_writer: int
+    permits_reader: int
+    """The write end (`permits_writer`) and read end (`permits_reader`) of a pipe that holds one byte for each call that
+    the child may start. The parent allows calls by writing bytes to `permits_writer`, and withdraws calls by reading
+    bytes back from `permits_reader`.
     """
-    ended: int
+    outcomes_reader: int
     """The pipe from which the parent reads the outcome of each call."""
     cancellation: tuple[int, int] | None = None
     """Both ends of a pipe that signals cancellation: the pipe holds a byte while the current calls are cancelled. Only
@@ -56,13 +57,13 @@ class ChildConnection:
     """Shared memory that replaces the pipes for claiming calls and reporting outcomes, if the child process supports
     it.
     """
-    open: ExitStack
+    resources: ExitStack
     """Closes all of the connection's resources."""
-    theirs: ExitStack
+    startup_resources: ExitStack
     """Closes the resources that are needed only while the child process is starting."""
     arguments: tuple[str, ...] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
-    passed: tuple[int, ...] = ()
+    pass_fds: tuple[int, ...] = ()
 
 
 class CallCodec(Protocol):
@@ -72,12 +73,14 @@ class CallCodec(Protocol):
         """Encode the message that tells the child process to create its server object."""
         ...
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
+    def encode_work(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
+    ) -> bytes:
         """Encode the calls passed to `palm.ports.child.Child.submit` as a message for the child."""
         ...
 
-    def judged(
-        self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    def convert_outcomes(
+        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
     ) -> Sequence[Any]:
         """Convert the outcomes that the child sent to the form that `palm.runtime.user_code.runner` returns."""
         ...
@@ -86,12 +89,12 @@ class CallCodec(Protocol):
 class LanguageAdapter(CallCodec, Protocol):
     """The operations on a child process that depend on the programming language it is written in."""
 
-    def join(self) -> ChildConnection:
+    def connect(self) -> ChildConnection:
         """Create the sockets and pipes for a child process that is about to start."""
         ...
 
     def handle_message(
-        self, word: worker.Own, context: Work | None, parent: Parent, say: Callable[[bytes], None]
+        self, message: worker.AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
     ) -> None:
-        """Handle a language-specific message from the child process. Call `say` to send a reply to the child."""
+        """Handle a language-specific message from the child process. Call `send` to send a reply to the child."""
         ...

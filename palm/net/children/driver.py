@@ -22,8 +22,8 @@ from typing import Any, Protocol
 
 from palm.errors import BadFrame
 from palm.net.children.connection import CallCodec, ChildConnection
-from palm.net.children.given_work import GivenWork
 from palm.net.children.shared_memory import CallMemory
+from palm.net.children.submitted_work import SubmittedWork
 from palm.net.system import forks
 from palm.ports.child import CallEnded, CancelCall, ChildMessages
 from palm.runtime.user_code.envelope import Work
@@ -51,25 +51,25 @@ class DriverEvents(Protocol):
 
     def on_ready(self) -> None: ...
 
-    def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
-        """Called with the outcomes of calls that have ended. If `over` is true, the child process is ready for more
+    def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, is_done: bool) -> None:
+        """Called with the outcomes of calls that have ended. If `is_done` is true, the child process is ready for more
         calls.
         """
         ...
 
-    def on_message(self, message: worker.Own, context: Work | None) -> None:
+    def on_message(self, message: worker.AdapterMessage, context: Work | None) -> None:
         """Called when the child process has sent a request, a log line or a yielded result. `context` describes the
         message that the user's function was handling at the time, or is None if that is unknown.
         """
         ...
 
-    def on_silence(self, error: str) -> None:
+    def on_exiting(self, error: str) -> None:
         """Called when the child process will send nothing more and is expected to exit. `error` is non-empty if the
         process failed to start.
         """
         ...
 
-    def on_violation(self, what: str) -> None:
+    def on_violation(self, violation: str) -> None:
         """Called when the child process has violated the protocol and must be killed."""
         ...
 
@@ -87,20 +87,20 @@ class WorkerDriver:
         self._events = events
         self.last_number = 0
         """The ID of the last `Work` message that was sent to the child. A `Work` message carries one or more calls."""
-        self._work: GivenWork | None = None
+        self._work: SubmittedWork | None = None
         """The unfinished calls that the child process runs sequentially."""
-        self._concurrent: dict[int, tuple[GivenWork, CallEnded]] = {}
+        self._concurrent: dict[int, tuple[SubmittedWork, CallEnded]] = {}
         """The unfinished concurrent calls, keyed by the ID of the `Work` message that carried them."""
         self._is_cancellable = False
-        self._messages_reported = 0
+        self._reported_count = 0
         self._messages: deque[ChildMessages] = deque()
         """The messages that were sent to the child process and have no outcome yet, in order."""
-        self._messages_left = 0
+        self._unreported_count = 0
         self._sizes: list[int] = []
         """The number of messages in each call. The list is empty if every call has exactly one message."""
-        self._calls_given = 0
+        self._calls_submitted = 0
         self._memory: CallMemory | None = None
-        self._was_late = False
+        self._began_no_call = False
         """Whether all of the child's previous calls were withdrawn before it could begin one."""
         self._begin_by = 0.0
         self._is_cancelled = False
@@ -113,49 +113,49 @@ class WorkerDriver:
         connection = self._connection
         if connection.listener is not None:
             self._poller.add_reader(connection.listener.fileno(), self._accept)
-        if connection.words is not None:
-            self._poller.add_reader(connection.words.fileno(), self._receive)
+        if connection.control_socket is not None:
+            self._poller.add_reader(connection.control_socket.fileno(), self._receive)
         if connection.process is not None:  # the child's list of functions has already been read
             self.send(self._codec.init_message())
 
     def finish(self) -> None:
         """Report the remaining outcomes and messages of a process that has exited, and stop listening."""
         self._close_listener()
-        if (words := self._connection.words) is not None:
+        if (control_socket := self._connection.control_socket) is not None:
             self._receive()
-            self._poller.remove_reader(words.fileno())
-            self._poller.remove_writer(words.fileno())
+            self._poller.remove_reader(control_socket.fileno())
+            self._poller.remove_writer(control_socket.fileno())
         self._read_outcomes()
-        self._poller.remove_reader(self._connection.ended)
+        self._poller.remove_reader(self._connection.outcomes_reader)
 
     # -- calls --------------------------------------------------------------------------------------------------------
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         """See `palm.ports.child.Child.submit`."""
         self.last_number += 1
-        self._work = GivenWork(self.last_number, function, messages, sizes)
+        self._work = SubmittedWork(self.last_number, function, messages, sizes)
         self._messages, self._sizes = deque(messages), list(sizes or ())
-        self._messages_left = sum(len(one.sequences) for one in messages)
-        self._calls_given = len(self._sizes) or self._messages_left
-        self._messages_reported = 0
+        self._unreported_count = sum(len(group.sequences) for group in messages)
+        self._calls_submitted = len(self._sizes) or self._unreported_count
+        self._reported_count = 0
         if self._is_cancelled and self._connection.cancellation is not None:
             self._is_cancelled = False
             os.read(self._connection.cancellation[0], 1)
         self._begin_by = time.monotonic() + BEGIN_TIMEOUT_S
         if self._memory is None:
-            os.write(self._connection.put, worker.GO * self._calls_given + worker.NO_MORE)
+            os.write(self._connection.permits_writer, worker.GO * self._calls_submitted + worker.NO_MORE)
         else:
-            self._memory.allow(self._calls_given)
-        self.send(self._codec.work(function, messages, sizes, self.last_number))
+            self._memory.allow(self._calls_submitted)
+        self.send(self._codec.encode_work(function, messages, sizes, self.last_number))
 
     def start_call(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, ended: CallEnded
     ) -> CancelCall:
         """See `palm.ports.child.Child.start_call`."""
         self.last_number += 1
-        work = GivenWork(self.last_number, function, messages, sizes)
+        work = SubmittedWork(self.last_number, function, messages, sizes)
         self._concurrent[work.number] = work, ended
-        self.send(worker.work(function, messages, sizes, work.number, concurrent=True))
+        self.send(worker.encode_work(function, messages, sizes, work.number, concurrent=True))
         return partial(self._cancel, work)
 
     def withdraw_unstarted(self, *, is_alive: bool) -> int:
@@ -163,16 +163,16 @@ class WorkerDriver:
         self._read_outcomes()
         # A child process may take a long time to read large payloads. If its calls were always withdrawn during that
         # time, it would never run any of them.
-        keeps_all = self._was_late and is_alive and time.monotonic() < self._begin_by
+        is_in_grace_period = self._began_no_call and is_alive and time.monotonic() < self._begin_by
         if self._memory is None:
-            count = self._take_turns(keeps_all)
+            count = self._withdraw_from_pipe(is_in_grace_period)
         else:
-            count = 0 if keeps_all and not self._memory.begun() else self._memory.withdraw_unstarted()
+            count = 0 if is_in_grace_period and not self._memory.begun_count() else self._memory.withdraw_unstarted()
         messages = sum(self._sizes.pop() for _ in range(count)) if self._sizes else count
-        if messages > self._messages_left:
+        if messages > self._unreported_count:
             self._events.on_violation("it reported calls that it had not begun")
             return 0
-        self._messages_left -= messages
+        self._unreported_count -= messages
         return count
 
     def cancel(self) -> None:
@@ -183,77 +183,79 @@ class WorkerDriver:
         elif self._work is not None:
             self._cancel(self._work, False)
 
-    def _cancel(self, work: GivenWork, interrupt: bool) -> None:
+    def _cancel(self, work: SubmittedWork, interrupt: bool) -> None:
         work.was_cancelled = True
         if self._is_cancellable:
-            self.send(worker.cancel(work.number, interrupt=interrupt))
+            self.send(worker.encode_cancel(work.number, interrupt=interrupt))
 
-    def _take_turns(self, keeps_all: bool) -> int:
+    def _withdraw_from_pipe(self, is_in_grace_period: bool) -> int:
         try:
-            left = os.read(self._connection.take, READ_BYTES)
+            unclaimed = os.read(self._connection.permits_reader, READ_BYTES)
         except BlockingIOError:
             return 0
-        count = left.count(worker.GO)
-        if keeps_all and count == self._calls_given:
+        count = unclaimed.count(worker.GO)
+        if is_in_grace_period and count == self._calls_submitted:
             count = 0
-        os.write(self._connection.put, left[count:])  # the child blocks until it reads the end marker
+        os.write(self._connection.permits_writer, unclaimed[count:])  # the child blocks until it reads the end marker
         return count
 
-    def _read_outcomes(self, over: bool = False, took_ns: int = 0) -> None:
+    def _read_outcomes(self, is_done: bool = False, took_ns: int = 0) -> None:
         try:
-            while data := os.read(self._connection.ended, READ_BYTES):
+            while data := os.read(self._connection.outcomes_reader, READ_BYTES):
                 self._outcomes += data
         except BlockingIOError:
             pass
         try:
             # The child writes outcomes to the pipe once the shared memory is full. Reading the pipe before the memory
             # ensures that no earlier outcome is missed.
-            outcomes = self._decode(worker.ended(self._outcomes, self._memory.ended() if self._memory else b""))
+            outcomes = self._decode(
+                worker.decode_outcomes(self._outcomes, self._memory.read_outcomes() if self._memory else b"")
+            )
         except BadFrame as error:
             self._events.on_violation(str(error))
             return
-        if over and self._messages_left:
+        if is_done and self._unreported_count:
             self._events.on_violation("it reported that it had finished without the outcomes of its last calls")
-        elif over or outcomes:
-            self._messages_reported += len(outcomes)
-            self._was_late = over and not self._messages_reported
-            if over:
+        elif is_done or outcomes:
+            self._reported_count += len(outcomes)
+            self._began_no_call = is_done and not self._reported_count
+            if is_done:
                 self._work = None
-            self._events.on_outcomes(outcomes, took_ns, over)
+            self._events.on_outcomes(outcomes, took_ns, is_done)
 
     def _decode(self, outcomes: Sequence[worker.Outcome]) -> Sequence[Any]:
         if not outcomes:
             return ()
         count = len(outcomes)
-        if count > self._messages_left or self._work is None:
+        if count > self._unreported_count or self._work is None:
             raise BadFrame("it reported calls that it was not given")
-        self._messages_left -= count
-        given: list[ChildMessages] = []
+        self._unreported_count -= count
+        batches: list[ChildMessages] = []
         while count:
-            one = self._messages.popleft()
-            size = len(one.sequences)
+            group = self._messages.popleft()
+            size = len(group.sequences)
             if size > count:
-                self._messages.appendleft(one.slice(count, size))
-                one = one.slice(0, count)
-            given.append(one)
-            count -= len(one.sequences)
-        return self._judged(self._work, given, outcomes)
+                self._messages.appendleft(group.slice(count, size))
+                group = group.slice(0, count)
+            batches.append(group)
+            count -= len(group.sequences)
+        return self._convert_outcomes(self._work, batches, outcomes)
 
-    def _judged(
-        self, work: GivenWork, given: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+    def _convert_outcomes(
+        self, work: SubmittedWork, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
     ) -> Sequence[Any]:
         if work.was_cancelled and self._is_cancellable:
-            outcomes = [worker.Cancelled() if isinstance(one, worker.Threw) else one for one in outcomes]
-        return self._codec.judged(work.function, given, outcomes)
+            outcomes = [worker.Cancelled() if isinstance(group, worker.Threw) else group for group in outcomes]
+        return self._codec.convert_outcomes(work.function, batches, outcomes)
 
     def _on_finished(self, finished: worker.Finished) -> None:
         if finished.work not in self._concurrent:
             raise BadFrame("it reported a call that it was not given")
         work, ended = self._concurrent[finished.work]
-        if len(finished.outcomes) != sum(len(one.sequences) for one in work.messages):
+        if len(finished.outcomes) != sum(len(group.sequences) for group in work.messages):
             raise BadFrame("it did not report one outcome for each message of a call")
         del self._concurrent[finished.work]
-        ended(self._judged(work, work.messages, finished.outcomes), finished.took_ns)
+        ended(self._convert_outcomes(work, work.messages, finished.outcomes), finished.took_ns)
 
     def _context(self, message: worker.MessageRef | None) -> Work | None:
         """Return the context of the given message, or of the message that is being handled if `message` is None.
@@ -261,7 +263,7 @@ class WorkerDriver:
         """
         if message is None:
             self._read_outcomes()
-            return self._work.context(self._messages_reported) if self._work and self._messages_left else None
+            return self._work.context(self._reported_count) if self._work and self._unreported_count else None
         if message.work in self._concurrent:
             return self._concurrent[message.work][0].context(message.position)
         return self._work.context(message.position) if self._work and self._work.number == message.work else None
@@ -276,19 +278,19 @@ class WorkerDriver:
         """Send an encoded message to the child process, after any earlier data that did not fit into the socket's
         buffer.
         """
-        words = self._connection.words
-        assert words is not None, "the process has connected"
+        control_socket = self._connection.control_socket
+        assert control_socket is not None, "the process has connected"
         self._unsent += data
         try:
             while self._unsent:
-                del self._unsent[: words.send(self._unsent)]
+                del self._unsent[: control_socket.send(self._unsent)]
         except BlockingIOError:
-            self._poller.add_writer(words.fileno(), self.send)
+            self._poller.add_writer(control_socket.fileno(), self.send)
             return
         except OSError:
             self._unsent.clear()  # the child has exited; the code that started it handles that
-        if words.fileno() >= 0:
-            self._poller.remove_writer(words.fileno())
+        if control_socket.fileno() >= 0:
+            self._poller.remove_writer(control_socket.fileno())
 
     def _accept(self) -> None:
         connection = self._connection
@@ -298,24 +300,24 @@ class WorkerDriver:
         except BlockingIOError:
             return
         forks.keep_fd(accepted.fileno())
-        connection.open.callback(lambda: forks.close(accepted.detach()))
+        connection.resources.callback(lambda: forks.close(accepted.detach()))
         accepted.setblocking(False)
-        if connection.words is None:  # nothing is sent on further connections
-            connection.words = accepted
+        if connection.control_socket is None:  # nothing is sent on further connections
+            connection.control_socket = accepted
             self._poller.add_reader(accepted.fileno(), self._receive)
 
     def _close_listener(self) -> None:
         if self._connection.listener is not None:
             self._poller.remove_reader(self._connection.listener.fileno())
             self._connection.listener = None
-        self._connection.theirs.close()
+        self._connection.startup_resources.close()
 
     def _receive(self) -> None:
-        words = self._connection.words
-        assert words is not None
+        control_socket = self._connection.control_socket
+        assert control_socket is not None
         is_open = False
         try:
-            while data := words.recv(READ_BYTES):
+            while data := control_socket.recv(READ_BYTES):
                 self._unread += data
         except OSError as error:
             is_open = isinstance(error, BlockingIOError)
@@ -325,17 +327,17 @@ class WorkerDriver:
         except BadFrame as error:
             self._events.on_violation(str(error))
         if not is_open:
-            self._poller.remove_reader(words.fileno())
-            self._events.on_silence("")
+            self._poller.remove_reader(control_socket.fileno())
+            self._events.on_exiting("")
 
-    def _on_message(self, message: worker.Said) -> None:
+    def _on_message(self, message: worker.WorkerMessage) -> None:
         match message:
-            case worker.Ring(over, took_ns, more):
-                self._read_outcomes(over, took_ns)
-                if more:
-                    self._poller.add_reader(self._connection.ended, self._read_outcomes)
+            case worker.OutcomesReady(is_done, took_ns, keep_reading):
+                self._read_outcomes(is_done, took_ns)
+                if keep_reading:
+                    self._poller.add_reader(self._connection.outcomes_reader, self._read_outcomes)
                 else:
-                    self._poller.remove_reader(self._connection.ended)
+                    self._poller.remove_reader(self._connection.outcomes_reader)
             case worker.Finished():
                 self._on_finished(message)
             case worker.Native():
@@ -345,15 +347,15 @@ class WorkerDriver:
             case worker.FunctionRequest():
                 self._events.on_message(message, self._context(message.message))
             case worker.Yielded():
-                if message.place == 0 and self._work is not None:
+                if message.result_index == 0 and self._work is not None:
                     self._read_outcomes()  # earlier calls' outcomes would end this stream if reported later
                 self._events.on_message(message, self._context(message.message))
-            case worker.Offers():
+            case worker.ServerDescription():
                 self.send(self._codec.init_message())
-            case worker.WorkerReady(shares, is_cancellable):
+            case worker.WorkerReady(uses_shared_memory, is_cancellable):
                 self._is_cancellable = is_cancellable
-                self._memory = self._connection.memory if shares else None
+                self._memory = self._connection.memory if uses_shared_memory else None
                 self._close_listener()
                 self._events.on_ready()
-            case worker.Failed(why):
-                self._events.on_silence(why)
+            case worker.StartFailure(reason):
+                self._events.on_exiting(reason)

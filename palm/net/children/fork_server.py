@@ -24,18 +24,18 @@ from palm.net.system.parent_death import end_with
 _NUMBER = struct.Struct("!i")
 
 
-class Forked:
+class ForkedProcess:
     """A child process, with the methods of `subprocess.Popen` that PALM uses."""
 
-    def __init__(self, end: socket.socket) -> None:
-        self._end = end
+    def __init__(self, status_socket: socket.socket) -> None:
+        self._socket = status_socket
         """A socket on which the fork server sends the child's PID and later its exit code. The exit code is read with
         `MSG_PEEK`, so that it can be read more than once.
         """
-        pid = end.recv(_NUMBER.size, socket.MSG_WAITALL)
+        pid = status_socket.recv(_NUMBER.size, socket.MSG_WAITALL)
         if not pid:
             raise ChildProcessError("the fork server has exited: see its output for the reason")
-        self.pid = _number(pid)
+        self.pid = _decode_number(pid)
 
     @property
     def returncode(self) -> int | None:
@@ -43,13 +43,13 @@ class Forked:
 
     def poll(self) -> int | None:
         """Return the exit code, or None while the process is running."""
-        if not wait([self._end], 0):
+        if not wait([self._socket], 0):
             return None
-        return _number(self._end.recv(_NUMBER.size, socket.MSG_WAITALL | socket.MSG_PEEK))
+        return _decode_number(self._socket.recv(_NUMBER.size, socket.MSG_WAITALL | socket.MSG_PEEK))
 
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the exit code. Raises TimeoutError."""
-        wait([self._end], timeout)
+        wait([self._socket], timeout)
         code = self.poll()
         if code is None:
             raise TimeoutError(f"process {self.pid} has not ended within {timeout} s")
@@ -67,17 +67,17 @@ class Forked:
 class ForkServer:
     """A handle on a fork server process.
 
-    `command` must start a program that reads a file descriptor number from its last argument and passes it to `forked`.
-    The fork server and its children exit when `close` is called or when this process exits.
+    `command` must start a program that reads a file descriptor number from its last argument and passes it to
+    `run_fork_server`. The fork server and its children exit when `close` is called or when this process exits.
     """
 
     def __init__(self, command: Sequence[str], inherited: Sequence[int] = ()) -> None:
-        self._requests, theirs = socket.socketpair()
-        with theirs:
+        self._requests, server_end = socket.socketpair()
+        with server_end:
             self._process = subprocess.Popen(
-                [*command, str(theirs.fileno())],
-                env=importable(),
-                pass_fds=[theirs.fileno(), *inherited],
+                [*command, str(server_end.fileno())],
+                env=environment_with_palm(),
+                pass_fds=[server_end.fileno(), *inherited],
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
             )
@@ -86,14 +86,14 @@ class ForkServer:
     def pid(self) -> int:
         return self._process.pid
 
-    def start(self, fds: Sequence[int]) -> Forked:
+    def start(self, fds: Sequence[int]) -> ForkedProcess:
         """Fork a new child process, which receives copies of the descriptors `fds`. The first call blocks until the
         fork server has finished importing PALM.
         """
-        ours, theirs = socket.socketpair()
-        with theirs, suppress(BrokenPipeError):
-            socket.send_fds(self._requests, [b"."], [theirs.fileno(), *fds])
-        return Forked(ours)
+        status_socket, server_end = socket.socketpair()
+        with server_end, suppress(BrokenPipeError):
+            socket.send_fds(self._requests, [b"."], [server_end.fileno(), *fds])
+        return ForkedProcess(status_socket)
 
     def close(self) -> None:
         """Stop the fork server and its children. Calling this method repeatedly is safe."""
@@ -101,68 +101,72 @@ class ForkServer:
         self._process.wait()
 
 
-def importable() -> dict[str, str]:
+def environment_with_palm() -> dict[str, str]:
     """Return an environment in which a child imports this copy of PALM, even if it is not installed."""
-    here = str(Path(__file__).resolve().parents[3])
-    paths = [here, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
+    package_root = str(Path(__file__).resolve().parents[3])
+    paths = [package_root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     # Read the variables one at a time, because another thread may be changing the environment.
-    known = {name: value for name in os.environ if (value := os.environ.get(name)) is not None}
-    return {**known, "PYTHONPATH": os.pathsep.join(dict.fromkeys(paths))}
+    variables = {name: value for name in os.environ if (value := os.environ.get(name)) is not None}
+    return {**variables, "PYTHONPATH": os.pathsep.join(dict.fromkeys(paths))}
 
 
-def forked(requests: int) -> list[int]:
+def run_fork_server(requests: int) -> list[int]:
     """Run the fork server's loop, forking once for each request on the socket `requests`. This function returns only in
     a forked child, where it returns the file descriptors that were sent with the request.
     """
-    asked, (woken, wakes), running = socket.socket(fileno=requests), socket.socketpair(), dict[int, socket.socket]()
-    for one in (woken, wakes):
-        one.setblocking(False)
+    request_socket, (wakeup_reader, wakeup_writer), running = (
+        socket.socket(fileno=requests),
+        socket.socketpair(),
+        dict[int, socket.socket](),
+    )
+    for sock in (wakeup_reader, wakeup_writer):
+        sock.setblocking(False)
     signal.signal(signal.SIGCHLD, lambda *_: None)  # the wakeup fd needs a handler
-    signal.set_wakeup_fd(wakes.fileno())
-    us = os.getpid()
+    signal.set_wakeup_fd(wakeup_writer.fileno())
+    server_pid = os.getpid()
     gc.collect()
     gc.freeze()  # otherwise a collection in a child would copy every shared page
     while True:
-        ready: list[Any] = wait([asked, woken])
-        if woken in ready:
-            woken.recv(4096)
-            _bury(running)
-        if asked in ready:
-            _, fds, _, _ = socket.recv_fds(asked, 1, 16)
+        ready: list[Any] = wait([request_socket, wakeup_reader])
+        if wakeup_reader in ready:
+            wakeup_reader.recv(4096)
+            _reap_children(running)
+        if request_socket in ready:
+            _, fds, _, _ = socket.recv_fds(request_socket, 1, 16)
             if not fds:
                 os._exit(0)
-            asker = socket.socket(fileno=fds[0])
+            requester = socket.socket(fileno=fds[0])
             pid = os.fork()
             if not pid:
                 signal.set_wakeup_fd(-1)
                 signal.signal(signal.SIGCHLD, signal.SIG_DFL)
-                for one in (asked, woken, wakes, asker, *running.values()):
-                    one.close()
+                for sock in (request_socket, wakeup_reader, wakeup_writer, requester, *running.values()):
+                    sock.close()
                 os.setsid()
-                end_with(us, signal.SIGKILL)  # SIGKILL also ends a stopped process
+                end_with(server_pid, signal.SIGKILL)  # SIGKILL also ends a stopped process
                 return fds[1:]
             for fd in fds[1:]:
                 os.close(fd)
-            running[pid] = asker
-            _say(asker, pid)
+            running[pid] = requester
+            _send_number(requester, pid)
 
 
-def _bury(running: dict[int, socket.socket]) -> None:
+def _reap_children(running: dict[int, socket.socket]) -> None:
     """Reap the children that have exited, and send each exit code to the process that requested that child."""
     while running:
         pid, status = os.waitpid(-1, os.WNOHANG)
         if not pid:
             return
-        with running.pop(pid) as asker:
-            _say(asker, os.waitstatus_to_exitcode(status))
+        with running.pop(pid) as requester:
+            _send_number(requester, os.waitstatus_to_exitcode(status))
 
 
-def _say(asker: socket.socket, number: int) -> None:
+def _send_number(requester: socket.socket, number: int) -> None:
     with suppress(OSError):  # the requester has gone
-        asker.sendall(_NUMBER.pack(number))
+        requester.sendall(_NUMBER.pack(number))
 
 
-def _number(data: bytes) -> int:
+def _decode_number(data: bytes) -> int:
     """Decode a PID or exit code sent by the fork server. Empty data means that the fork server has exited and its
     children were killed with it, so the result is then `-SIGKILL`.
     """

@@ -17,7 +17,7 @@ from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
 
-LEAVE_S = 5.0
+EXIT_TIMEOUT_S = 5.0
 """How long a process may take to exit after it has closed its socket or reported that it cannot start."""
 
 
@@ -33,11 +33,11 @@ class ChildProcess:
         self._loop = asyncio.get_running_loop()
         self._adapter = adapter
         self._parent = parent
-        self._why = ""
+        self._exit_reason = ""
         """Why the process ended, if its exit code does not show the reason."""
         self._killed = False
-        self._process: asyncio.subprocess.Process | _Adopted | None = None
-        self._life = self._loop.create_task(self._live(command, environment))
+        self._process: asyncio.subprocess.Process | _AdoptedProcess | None = None
+        self._task = self._loop.create_task(self._run_and_report(command, environment))
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self._driver.submit(function, messages, sizes)
@@ -48,37 +48,37 @@ class ChildProcess:
         return self._driver.start_call(function, messages, sizes, ended)
 
     def withdraw_unstarted(self) -> int:
-        return self._driver.withdraw_unstarted(is_alive=not self._is_gone)
+        return self._driver.withdraw_unstarted(is_alive=not self._has_exited)
 
     def cancel(self) -> None:
         self._driver.cancel()
 
     def kill(self) -> None:
         self._killed = True
-        if self._process is not None and not self._is_gone:
+        if self._process is not None and not self._has_exited:
             self._process.kill()
 
     def end(self) -> None:
-        self._driver.send(worker.end())
+        self._driver.send(worker.encode_end())
 
     @property
-    def _is_gone(self) -> bool:
+    def _has_exited(self) -> bool:
         return self._process is not None and self._process.returncode is not None
 
-    async def _live(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
+    async def _run_and_report(self, command: Sequence[str], environment: Mapping[str, str]) -> None:
         try:
-            connection = self._adapter.join()
+            connection = self._adapter.connect()
         except OSError as error:
             self._parent.on_died(f"cannot be started: {error}")
             return
         self._driver = WorkerDriver(self._loop, connection, self._adapter, self)
-        with connection.open, connection.theirs:
+        with connection.resources, connection.startup_resources:
             self._parent.on_died(await self._run(command, environment, connection))
 
     async def _run(self, command: Sequence[str], environment: Mapping[str, str], connection: ChildConnection) -> str:
         """Run the process until it exits, and return a description of how it ended."""
         if connection.process is not None:
-            self._process = _Adopted(connection.process)
+            self._process = _AdoptedProcess(connection.process)
         else:
             try:
                 # Start the child in its own session, so that Ctrl-C reaches only the parent, which then shuts down its
@@ -86,7 +86,7 @@ class ChildProcess:
                 self._process = await asyncio.create_subprocess_exec(
                     *command,
                     *connection.arguments,
-                    pass_fds=connection.passed,
+                    pass_fds=connection.pass_fds,
                     env={**environment, **connection.environment},
                     stdin=asyncio.subprocess.DEVNULL,
                     start_new_session=True,
@@ -103,7 +103,7 @@ class ChildProcess:
         except ProcessLookupError:
             pass
         self._driver.finish()
-        return self._why or cause(code)
+        return self._exit_reason or describe_exit(code)
 
     # -- palm.net.children.driver.DriverEvents ------------------------------------------------------------------------
 
@@ -113,20 +113,20 @@ class ChildProcess:
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
         self._parent.on_ended(outcomes, took_ns, over=over)
 
-    def on_message(self, message: worker.Own, context: Work | None) -> None:
+    def on_message(self, message: worker.AdapterMessage, context: Work | None) -> None:
         self._adapter.handle_message(message, context, self._parent, self._driver.send)
 
-    def on_silence(self, error: str) -> None:
+    def on_exiting(self, error: str) -> None:
         if error:
-            self._why = f"did not start: {error}"
-        self._loop.call_later(LEAVE_S, self.on_violation, "it had closed its socket")
+            self._exit_reason = f"did not start: {error}"
+        self._loop.call_later(EXIT_TIMEOUT_S, self.on_violation, "it had closed its socket")
 
-    def on_violation(self, what: str) -> None:
-        self._why = self._why or f"was ended: {what}"
+    def on_violation(self, violation: str) -> None:
+        self._exit_reason = self._exit_reason or f"was ended: {violation}"
         self.kill()
 
 
-class _Adopted:
+class _AdoptedProcess:
     """Gives a process that was started elsewhere the interface of an asyncio subprocess."""
 
     def __init__(self, process: Process) -> None:
@@ -153,7 +153,7 @@ class _Adopted:
         return self._process.wait()
 
 
-def cause(code: int) -> str:
+def describe_exit(code: int) -> str:
     """Describe an exit code, as in "exited with code 1" or "was killed by SIGKILL"."""
     if code < 0:
         names = {number.value: number.name for number in signal.Signals}  # real-time signals have no name

@@ -24,70 +24,74 @@ from palm.wire import worker
 from palm.wire.worker import Native, Outcome
 
 
-class Python:
+class PythonAdapter:
     """The `palm.net.children.connection.LanguageAdapter` for Python children."""
 
-    def __init__(self, birth: Sequence[object], inherits: Sequence[int] = ()) -> None:
-        """Create the adapter. `birth` is the child's configuration, and `inherits` are extra descriptors to pass on."""
-        self._birth = birth
+    def __init__(self, init: Sequence[object], inherits: Sequence[int] = ()) -> None:
+        """Create the adapter. `init` is the child's configuration, and `inherits` are extra descriptors to pass on."""
+        self._init = init
         self._inherits = inherits
 
-    def join(self) -> ChildConnection:
+    def connect(self) -> ChildConnection:
         """Create the socket and pipes for a new child process. The child receives the descriptor numbers (see
         `ChildPipes`) as its last command-line arguments.
         """
-        with ExitStack() as opened, ExitStack() as theirs:
-            words, heard = socket.socketpair()
-            opened.enter_context(words)
-            theirs.enter_context(heard)
+        with ExitStack() as opened, ExitStack() as startup_resources:
+            control_socket, child_socket = socket.socketpair()
+            opened.enter_context(control_socket)
+            startup_resources.enter_context(child_socket)
             take, put = _pipe(opened, opened)
-            ended, tells = _pipe(opened, theirs)
+            ended, outcome_writer = _pipe(opened, startup_resources)
             cancelled, cancel = _pipe(opened, opened)
-            lives, ours = os.pipe()
-            theirs.callback(os.close, lives)
-            forks.keep_fd(ours)
-            opened.callback(forks.close, ours)
-            words.setblocking(False)
+            parent_alive, parent_alive_writer = os.pipe()
+            startup_resources.callback(os.close, parent_alive)
+            forks.keep_fd(parent_alive_writer)
+            opened.callback(forks.close, parent_alive_writer)
+            control_socket.setblocking(False)
             for fd in (take, put, ended):
                 os.set_blocking(fd, False)
-            ends = heard.fileno(), take, tells, lives, cancelled
+            child_fds = child_socket.fileno(), take, outcome_writer, parent_alive, cancelled
             return ChildConnection(
-                words=words,
-                put=put,
-                take=take,
-                ended=ended,
+                control_socket=control_socket,
+                permits_writer=put,
+                permits_reader=take,
+                outcomes_reader=ended,
                 cancellation=(cancelled, cancel),
-                open=opened.pop_all(),
-                theirs=theirs.pop_all(),
-                arguments=tuple(map(str, ends)),
-                passed=(*ends, *self._inherits),
+                resources=opened.pop_all(),
+                startup_resources=startup_resources.pop_all(),
+                arguments=tuple(map(str, child_fds)),
+                pass_fds=(*child_fds, *self._inherits),
             )
 
     def init_message(self) -> bytes:
-        return worker.encode_init("", Peer(""), 0, pickle.dumps(self._birth, pickle.HIGHEST_PROTOCOL))
+        return worker.encode_init("", Peer(""), 0, pickle.dumps(self._init, pickle.HIGHEST_PROTOCOL))
 
-    def work(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int) -> bytes:
-        return worker.native_work(function, *packed(messages, sizes))
+    def encode_work(
+        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
+    ) -> bytes:
+        return worker.encode_native_work(function, *pack_messages(messages, sizes))
 
-    def judged(self, function: str, given: Sequence[ChildMessages], outcomes: Sequence[Outcome]) -> Sequence[Any]:
+    def convert_outcomes(
+        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
+    ) -> Sequence[Any]:
         if set(map(type, outcomes)) == {bytes}:
             return outcomes
-        return [one if type(one) is bytes else _outcome(one) for one in outcomes]
+        return [outcome if type(outcome) is bytes else _unpack_outcome(outcome) for outcome in outcomes]
 
     def handle_message(
-        self, word: worker.Own, context: Work | None, parent: Parent, say: Callable[[bytes], None]
+        self, message: worker.AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
     ) -> None:
-        assert isinstance(word, Native), "a Python child makes requests through its own client"
-        what, *rest = pickle.loads(word.data)
-        match what:
+        assert isinstance(message, Native), "a Python child makes requests through its own client"
+        event, *arguments = pickle.loads(message.data)
+        match event:
             case "begun":
-                parent.on_started(*rest)
+                parent.on_started(*arguments)
             case "yielded":
-                parent.on_yielded(*rest)
+                parent.on_yielded(*arguments)
             case "logged":
-                parent.on_logged(*rest)
+                parent.on_logged(*arguments)
             case "marked":
-                parent.on_marked(*rest)
+                parent.on_marked(*arguments)
 
 
 def _pipe(reads: ExitStack, writes: ExitStack) -> tuple[int, int]:
@@ -97,31 +101,31 @@ def _pipe(reads: ExitStack, writes: ExitStack) -> tuple[int, int]:
     return fds
 
 
-def _outcome(outcome: Outcome) -> Any:
+def _unpack_outcome(outcome: Outcome) -> Any:
     return pickle.loads(outcome.data) if isinstance(outcome, Native) else Status.EMPTY
 
 
-def packed(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tuple[list[bytes], bytes]:
+def pack_messages(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tuple[list[bytes], bytes]:
     """Split messages into their raw payloads and a pickle of everything else."""
-    payloads: list[Any] = [payload for one in messages for payload in one.payloads]
+    payloads: list[Any] = [payload for group in messages for payload in group.payloads]
     others = {}
     if set(map(type, payloads)) != {bytes}:  # for example the tuples of `gather`
         others = {i: payload for i, payload in enumerate(payloads) if type(payload) is not bytes}
         payloads = [payload if type(payload) is bytes else b"" for payload in payloads]
-    rest = [one._replace(payloads=[]) for one in messages]
+    rest = [group._replace(payloads=[]) for group in messages]
     return payloads, pickle.dumps((rest, sizes, others), pickle.HIGHEST_PROTOCOL)
 
 
-def unpacked(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], Sequence[int] | None]:
-    """Rebuild the messages and call sizes from the output of `packed`."""
+def unpack_messages(payloads: list[Any], native: bytes) -> tuple[list[ChildMessages], Sequence[int] | None]:
+    """Rebuild the messages and call sizes from the output of `pack_messages`."""
     rest, sizes, others = pickle.loads(native)
-    for place, payload in others.items():
-        payloads[place] = payload
+    for index, payload in others.items():
+        payloads[index] = payload
     messages: list[ChildMessages] = []
     first = 0
-    for one in rest:
-        end = first + len(one.sequences)
-        messages.append(one._replace(payloads=payloads[first:end]))
+    for group in rest:
+        end = first + len(group.sequences)
+        messages.append(group._replace(payloads=payloads[first:end]))
         first = end
     return messages, sizes
 

@@ -33,7 +33,7 @@ class CallMemory:
         """Create the shared memory, with a symlink at `path` through which the worker opens it. Raises OSError if the
         platform does not support anonymous files.
         """
-        self._file = _file_without_a_name()
+        self._file = _anonymous_file()
         try:
             os.ftruncate(self._file, SIZE)
             os.pwrite(self._file, os.fsencode(path), OUTCOMES)
@@ -42,51 +42,51 @@ class CallMemory:
         except OSError:
             os.close(self._file)
             raise
-        self._numbers = memoryview(self._memory).cast("q")
-        self._read = 0
+        self._counters = memoryview(self._memory).cast("q")
+        self._bytes_read = 0
 
     def allow(self, calls: int) -> None:
         """Reset the counters, and allow the worker to run `calls` calls from the next `Work` message. The worker must
         be idle.
         """
-        self._read = self._numbers[BEGUN] = self._numbers[WRITTEN] = 0
-        self._numbers[ALLOWED] = calls
+        self._bytes_read = self._counters[BEGUN] = self._counters[WRITTEN] = 0
+        self._counters[ALLOWED] = calls
 
-    def begun(self) -> int:
-        return self._numbers[BEGUN]
+    def begun_count(self) -> int:
+        return self._counters[BEGUN]
 
     def withdraw_unstarted(self) -> int:
         """Withdraw the calls that the worker has not begun, and return how many were withdrawn."""
-        allowed = self._numbers[ALLOWED]
-        self._numbers[ALLOWED] = DECIDING
+        allowed = self._counters[ALLOWED]
+        self._counters[ALLOWED] = DECIDING
         # Each process writes its own counter before it reads the other's. So either the worker sees DECIDING, or the
         # parent sees that the worker has claimed a call. This ordering needs a memory barrier. Python does not offer
         # one, but Linux guarantees one at every scheduling point.
         os.sched_yield()
-        begun = min(allowed, max(self._numbers[BEGUN], 0))  # the worker may have claimed one call too many
-        self._numbers[ALLOWED] = begun
+        begun = min(allowed, max(self._counters[BEGUN], 0))  # the worker may have claimed one call too many
+        self._counters[ALLOWED] = begun
         return allowed - begun
 
-    def ended(self) -> bytes:
+    def read_outcomes(self) -> bytes:
         """Return the outcomes that the worker has written since this method was last called. Raises BadFrame if their
         length is invalid.
         """
-        first, end = self._read, self._numbers[WRITTEN]
+        first, end = self._bytes_read, self._counters[WRITTEN]
         if not first <= end <= SIZE - OUTCOMES:
             raise BadFrame(f"it claims to have written {end} bytes of outcomes, after {first}")
         if first == end:
             return b""
-        self._read = end
+        self._bytes_read = end
         # Read with a system call, because on ARM the CPU could read the mapped data before it reads the length.
         return os.pread(self._file, end - first, OUTCOMES + first)
 
     def close(self) -> None:
-        self._numbers.release()
+        self._counters.release()
         self._memory.close()
         os.close(self._file)
 
 
-def _file_without_a_name() -> int:
+def _anonymous_file() -> int:
     if sys.platform != "linux":
         raise OSError("anonymous files need Linux")
     return os.memfd_create("palm-calls")

@@ -27,30 +27,30 @@ class Assignment(Protocol):
         """
         ...
 
-    def begins(self, kill: Callable[[], None]) -> None:
+    def on_assigned(self, kill: Callable[[], None]) -> None:
         """Called when a child process receives this batch of calls. The `kill` callback stops the work: it kills the
         child process or, if other calls share that process, interrupts only this call.
         """
         ...
 
-    def ended(self, outcomes: Sequence[Any], took: int) -> None:
-        """Called when some of the calls have finished. `outcomes` has one item per message, and `took` is the total
+    def on_outcomes(self, outcomes: Sequence[Any], took_ns: int) -> None:
+        """Called when some of the calls have finished. `outcomes` has one item per message, and `took_ns` is the total
         duration of those calls (ns).
         """
         ...
 
-    def returned(self, count: int) -> None:
+    def on_withdrawn(self, count: int) -> None:
         """Called when the last `count` calls of the batch have been taken back from the child process before they
         started.
         """
         ...
 
-    def untaken(self) -> None:
+    def on_no_child(self) -> None:
         """Called if no child process can be started to run the calls."""
         ...
 
-    def over(self, how: str) -> None:
-        """Called when the child process has finished the batch or has died. The `how` argument describes how the
+    def on_done(self, cause: str) -> None:
+        """Called when the child process has finished the batch or has died. The `cause` argument describes how the
         process died, and is "" if it is still alive.
         """
         ...

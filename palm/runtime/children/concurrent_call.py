@@ -31,26 +31,26 @@ class ConcurrentCall:
         self.work = work
         self.interrupted_at: int | None = None
         self._now = now
-        self._began = now()
+        self._started_at = now()
         self._on_end = on_end
         self._is_cancelled = False
         messages = work.messages
-        self.jobs = [one.header.job for one in messages]
-        self._cancel = child.start_call(work.function, messages, work.sizes, self._ended)
-        work.begins(self._interrupt)
+        self.jobs = [group.header.job for group in messages]
+        self._cancel = child.start_call(work.function, messages, work.sizes, self._on_call_ended)
+        work.on_assigned(self._interrupt)
 
     @property
     def is_hung(self) -> bool:
         return self.interrupted_at is not None and self._now() - self.interrupted_at >= INTERRUPT_GRACE_NS
 
-    def stop_if_unwanted(self, long_ago: int) -> None:
+    def stop_if_unwanted(self, long_call_cutoff: int) -> None:
         """Notify the running call if its client has cancelled it. Also interrupt the call if it started before the time
-        `long_ago` and its result is no longer needed.
+        `long_call_cutoff` and its result is no longer needed.
         """
         if not self._is_cancelled and self.work.is_cancelled():
             self._is_cancelled = True
             self._cancel(False)
-        if self._began <= long_ago and not self.work.is_wanted(long_ago):
+        if self._started_at <= long_call_cutoff and not self.work.is_wanted(long_call_cutoff):
             self._interrupt()
 
     def _interrupt(self) -> None:
@@ -58,10 +58,10 @@ class ConcurrentCall:
             self.interrupted_at, self._is_cancelled = self._now(), True
             self._cancel(True)
 
-    def _ended(self, outcomes: Sequence[Any], took: int) -> None:
+    def _on_call_ended(self, outcomes: Sequence[Any], took_ns: int) -> None:
         self._on_end(self)
         if self.interrupted_at is None:
-            self.work.ended(outcomes, took)
-            self.work.over("")
+            self.work.on_outcomes(outcomes, took_ns)
+            self.work.on_done("")
         else:  # the function may have swallowed the interrupt and returned an incomplete result
-            self.work.over("the call was interrupted")
+            self.work.on_done("the call was interrupted")

@@ -113,8 +113,8 @@ class FoldInChildren(RunningFold):
         keys: Sequence[Any] = [b""] * len(all_parts)
         if self._reducing.key is not None and all_parts:
             keys = [
-                self._key_from(one)
-                for one in (yield "key", [part for _, part in all_parts], [position for position, _ in all_parts])
+                self._key_from(outcome)
+                for outcome in (yield "key", [part for _, part in all_parts], [position for position, _ in all_parts])
             ]
         for (position, part), key in zip(all_parts, keys, strict=True):
             if isinstance(key, bytes):
@@ -150,16 +150,16 @@ class FoldInChildren(RunningFold):
         key fails.
         """
         entries = [((position, entry.key), entry) for position, table in tables.items() for entry in table]
-        firsts: dict[tuple[int, bytes], int] = {}
+        first_sequences: dict[tuple[int, bytes], int] = {}
         failed: dict[tuple[int, bytes], bytes] = {}
         values: dict[tuple[int, bytes], list[bytes]] = {}
         for key, entry in entries:
-            firsts[key] = min(entry.first, firsts.get(key, entry.first))
+            first_sequences[key] = min(entry.first, first_sequences.get(key, entry.first))
             if entry.failed:
                 failed.setdefault(key, entry.value)
             else:
                 values.setdefault(key, []).append(entry.value)
-        lists = ListFolds({key: as_key_function for key, as_key_function in values.items() if key not in failed})
+        lists = ListFolds({key: key_values for key, key_values in values.items() if key not in failed})
         while rows := lists.rows():
             lists.record_results((yield from self._fold_rows(rows)))
         for key, reason in lists.failed.items():
@@ -168,7 +168,7 @@ class FoldInChildren(RunningFold):
             failed[key] = encode_failure(failure._replace(text=f"key {key[1]!r:.200}: {failure.text}"))
         folded = lists.values
         by_position: dict[int, list[FoldEntry]] = {position: [] for position in tables}
-        for key, first in firsts.items():
+        for key, first in first_sequences.items():
             is_bad = key in failed
             by_position[key[0]].append(FoldEntry(key[1], failed[key] if is_bad else folded[key], first, is_bad))
         for position, table in by_position.items():
@@ -180,7 +180,8 @@ class FoldInChildren(RunningFold):
         """
         outcomes = yield self._name, rows, [0] * len(rows)
         return [
-            one if isinstance(one, bytes | Failure | Lost) else self._bad_result(self._name, one) for one in outcomes
+            outcome if isinstance(outcome, bytes | Failure | Lost) else self._bad_result(self._name, outcome)
+            for outcome in outcomes
         ]
 
     def _key_from(self, outcome: object) -> object:
@@ -189,6 +190,6 @@ class FoldInChildren(RunningFold):
         return outcome if isinstance(outcome, bytes | Failure | Lost) else self._bad_result("key", outcome)
 
     def _bad_result(self, name: str, outcome: object) -> Failure:
-        what = f"{len(outcome.results)} results" if isinstance(outcome, Split) else "nothing"
-        refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {what}, one result is needed")
+        returned = f"{len(outcome.results)} results" if isinstance(outcome, Split) else "nothing"
+        refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {returned}, one result is needed")
         return self._context.outcomes.exception_failure(name, refused, 1)

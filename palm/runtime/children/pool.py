@@ -43,10 +43,10 @@ LONG_CALL_NS = 1_000_000_000
 the result is no longer needed.
 """
 
-Marks = Callable[[str, Header | None, int], None]
+MarkCallback = Callable[[str, Header | None, int], None]
 
 
-class Children:
+class ChildPool:
     """Starts, reuses and replaces the child processes of an instance, and assigns work to idle ones.
 
     User code in a child process can crash, hang or fail to start without taking the instance down. The pool restarts
@@ -58,46 +58,46 @@ class Children:
         self,
         host: Host,
         start: StartChild,
-        duty: ChildConfig,
-        ring: LogRing | None,
+        config: ChildConfig,
+        log_buffer: LogRing | None,
         warn: Callable[[str], None],
-        begins: Callable[[Header, int, int], None] | None,
-        preview: Callable[[Header, int], ResultStream],
+        on_begin: Callable[[Header, int, int], None] | None,
+        create_stream: Callable[[Header, int], ResultStream],
     ) -> None:
         """Create an empty pool.
 
         Args:
             host: Provides the clock and timers.
             start: Starts one child process.
-            duty: The configuration that every child process receives.
-            ring: The buffer that stores the child processes' recent log records.
+            config: The configuration that every child process receives.
+            log_buffer: The buffer that stores the child processes' recent log records.
             warn: Logs a warning, for example when a child process dies.
-            begins: Called for each message that a child process starts to handle.
-            preview: Creates the object that receives the results that a function streams for one message.
+            on_begin: Called for each message that a child process starts to handle.
+            create_stream: Creates the object that receives the results that a function streams for one message.
         """
         self._host = host
         self._start = start
-        self._duty = duty
+        self._config = config
         self._warn = warn
-        self.ring = ring
-        self.begins = begins
-        self.preview = preview
+        self.log_buffer = log_buffer
+        self.on_begin = on_begin
+        self.create_stream = create_stream
         self.occupied: Callable[[str, int], None] = lambda function, since: None
         """Called periodically with the function whose call has exceeded `LONG_CALL_NS`, and the call's start time."""
         self.unable: Callable[[str], None] = lambda why: None
         """Called with the error text when no child process can be started, and with "" once one has started
         successfully.
         """
-        self._is_occupied = self._is_watching = False
-        self.marks: Marks = lambda name, header, sequence: None
+        self._has_long_call = self._is_watching = False
+        self.marks: MarkCallback = lambda name, header, sequence: None
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
-        self._all: dict[_Place, None] = {}
+        self._members: dict[_PooledChild, None] = {}
         """The child processes that are running or starting."""
-        self._idle: list[_Place] = []
+        self._idle: list[_PooledChild] = []
         """The child processes that have finished starting and have no work."""
         self._waiting: deque[Assignment] = deque()
         """Batches of calls that are waiting for an idle child process."""
-        self._shared: _Place | None = None
+        self._shared: _PooledChild | None = None
         """The child process that receives all calls that may run concurrently in one process, or None if no such call
         is running.
         """
@@ -105,9 +105,9 @@ class Children:
         """Calls that may share a process with other calls, and are waiting for a child process to become available."""
         self._failed_starts = 0
         """The number of consecutive child processes that died before they had finished starting."""
-        self._paused = False
+        self._is_backing_off = False
         """True during the backoff delay after a child process has failed to start."""
-        self._slowest = 0
+        self._slowest_start_ns = 0
         """The longest time that a child process has taken to start (ns)."""
         self._start_timeout_ns = 0
         """The time that a child process may take to start (ns), or 0 until the first one has started. The start timeout
@@ -115,7 +115,7 @@ class Children:
         """
         self._closing = False
         """Whether the pool is closing, so that no more child processes are started."""
-        self.why_not = ""
+        self.start_error = ""
         """The error of the last child process that failed to start, or "" if a child process has started since then."""
 
     def now(self) -> int:
@@ -133,34 +133,34 @@ class Children:
         """Whether the pool cannot run anything, because it has no working child process and the last one failed to
         start.
         """
-        return self.why_not != "" and not any(place.was_ready for place in self._all)
+        return self.start_error != "" and not any(member.was_ready for member in self._members)
 
     async def begin(self) -> str:
         """Start a child process and wait until it is ready. Returns "" on success, or the reason why the process failed
         to start.
         """
-        if not self._all:
-            self._make()
-        while not self._idle and not self.why_not:
+        if not self._members:
+            self._start_child()
+        while not self._idle and not self.start_error:
             await self._host.sleep(POLL_INTERVAL_NS)
-        return self.why_not
+        return self.start_error
 
     async def aclose(self, timeout: int) -> None:
         """Stop all child processes. Busy processes are killed immediately. Idle processes are asked to exit, and are
         killed if they have not done so after `timeout` ns.
         """
         self._closing = True
-        for place in list(self._all):
-            if place in self._idle:
-                place.child.end()
+        for member in list(self._members):
+            if member in self._idle:
+                member.child.end()
             else:
-                place.child.kill()
-        until = self._host.now() + timeout
-        while self._all and self._host.now() < until:
+                member.child.kill()
+        deadline = self._host.now() + timeout
+        while self._members and self._host.now() < deadline:
             await self._host.sleep(POLL_INTERVAL_NS)
-        for place in list(self._all):
-            place.child.kill()
-        while self._all:
+        for member in list(self._members):
+            member.child.kill()
+        while self._members:
             await self._host.sleep(POLL_INTERVAL_NS)
 
     def _dispatch(self) -> None:
@@ -170,10 +170,10 @@ class Children:
             self._shared.start_call(self._waiting_concurrent.popleft())
         while self._waiting and self._idle:
             self._idle.pop().assign(self._waiting.popleft())
-        starting = sum(not place.was_ready for place in self._all)
-        if not self._paused and not self._closing:
+        starting = sum(not member.was_ready for member in self._members)
+        if not self._is_backing_off and not self._closing:
             for _ in range(len(self._waiting) + bool(self._waiting_concurrent) - starting):
-                self._make()
+                self._start_child()
 
     def watch_long_calls(self) -> None:
         """Start a periodic check for long-running calls. The check stops when no child process is busy."""
@@ -182,227 +182,235 @@ class Children:
             self._host.call_at(self._host.now() + RECLAIM_AFTER_NS, self._check_long_calls)
 
     def _check_long_calls(self) -> None:
-        now, long_ago = self._host.now(), self._host.now() - LONG_CALL_NS
-        busy = [(place.since, place.work.function) for place in self._all if place.work is not None]
+        now, long_call_cutoff = self._host.now(), self._host.now() - LONG_CALL_NS
+        busy = [(member.active_at, member.work.function) for member in self._members if member.work is not None]
         since, function = min(busy, default=(now, ""))
-        function = function if since <= long_ago else ""
-        if function or self._is_occupied:
+        function = function if since <= long_call_cutoff else ""
+        if function or self._has_long_call:
             self.occupied(function, since)
-        self._is_occupied = bool(function)
-        self._is_watching = bool(busy) or any(place.calls for place in self._all)
-        for place in list(self._all):
-            if place.calls:
-                self._check_concurrent_calls(place, long_ago)
-            if place.work is not None and place.since <= now - RECLAIM_AFTER_NS:
-                place.withdraw_unstarted()
-                if place.cancelled_at is None and place.work.is_cancelled():
-                    place.cancelled_at = now
-                    place.child.cancel()
-                if place.since <= long_ago and not place.work.is_wanted(long_ago) and not place.may_stop(long_ago):
-                    place.kill()
+        self._has_long_call = bool(function)
+        self._is_watching = bool(busy) or any(member.calls for member in self._members)
+        for member in list(self._members):
+            if member.calls:
+                self._check_concurrent_calls(member, long_call_cutoff)
+            if member.work is not None and member.active_at <= now - RECLAIM_AFTER_NS:
+                member.withdraw_unstarted()
+                if member.cancelled_at is None and member.work.is_cancelled():
+                    member.cancelled_at = now
+                    member.child.cancel()
+                if (
+                    member.active_at <= long_call_cutoff
+                    and not member.work.is_wanted(long_call_cutoff)
+                    and not member.is_stopping_by_itself(long_call_cutoff)
+                ):
+                    member.kill()
         if self._is_watching:
             self._host.call_at(now + RECLAIM_AFTER_NS, self._check_long_calls)
 
-    def _check_concurrent_calls(self, place: _Place, long_ago: int) -> None:
-        for call in place.calls:
-            call.stop_if_unwanted(long_ago)
-        if any(call.is_hung for call in place.calls):
-            if self._shared is place:
+    def _check_concurrent_calls(self, member: _PooledChild, long_call_cutoff: int) -> None:
+        for call in member.calls:
+            call.stop_if_unwanted(long_call_cutoff)
+        if any(call.is_hung for call in member.calls):
+            if self._shared is member:
                 self._shared = None
-            if all(call.interrupted_at is not None for call in place.calls):
-                place.kill()
+            if all(call.interrupted_at is not None for call in member.calls):
+                member.kill()
 
-    def _make(self) -> None:
-        place = _Place(self)
-        self._all[place] = None
-        place.child = self._start(self._duty, place)
-        after = self._start_timeout_ns or START_TIMEOUT_NS
-        self._host.call_at(self._host.now() + after, lambda: self._on_start_timeout(place, after))
+    def _start_child(self) -> None:
+        member = _PooledChild(self)
+        self._members[member] = None
+        member.child = self._start(self._config, member)
+        timeout_ns = self._start_timeout_ns or START_TIMEOUT_NS
+        self._host.call_at(self._host.now() + timeout_ns, lambda: self._on_start_timeout(member, timeout_ns))
 
-    def _on_start_timeout(self, place: _Place, after: int) -> None:
-        """Handle a child process that may still not be ready `after` ns after it was started."""
-        if place not in self._all or place.was_ready:
+    def _on_start_timeout(self, member: _PooledChild, timeout_ns: int) -> None:
+        """Handle a child process that may still not be ready `timeout_ns` ns after it was started."""
+        if member not in self._members or member.was_ready:
             return
         if not self._start_timeout_ns:
-            self._warn(f"{self._duty.server}: child {place.child.name} is still starting after {after / 1e9:g} s")
+            self._warn(
+                f"{self._config.server}: child {member.child.name} is still starting after {timeout_ns / 1e9:g} s"
+            )
         else:
-            self._start_timeout_ns = max(self._start_timeout_ns, 2 * after)  # it may have been slow rather than stuck
-            place.why = f"took {after / 1e9:.3g} s and was ended"
-            place.child.kill()
+            self._start_timeout_ns = max(
+                self._start_timeout_ns, 2 * timeout_ns
+            )  # it may have been slow rather than stuck
+            member.kill_reason = f"took {timeout_ns / 1e9:.3g} s and was ended"
+            member.child.kill()
 
-    def _resume(self) -> None:
-        self._paused = False
+    def _end_backoff(self) -> None:
+        self._is_backing_off = False
         self._dispatch()
-        if not self._all and not self._closing:
-            self._make()  # no work is waiting, because it was handed to other instances
+        if not self._members and not self._closing:
+            self._start_child()  # no work is waiting, because it was handed to other instances
 
-    def _give_away(self) -> None:
+    def _return_waiting_work(self) -> None:
         if self.is_unable:
             waiting = [*self._waiting, *self._waiting_concurrent]
             self._waiting.clear()
             self._waiting_concurrent.clear()
             for work in waiting:
-                work.untaken()
-            self.unable(self.why_not)
+                work.on_no_child()
+            self.unable(self.start_error)
 
     # -- called by children -------------------------------------------------------------------------------------------
 
-    def on_ready(self, place: _Place) -> None:
-        was_unable = self.why_not != ""
-        self._failed_starts, self.why_not = 0, ""
-        self._slowest = max(self._slowest, self._host.now() - place.since)
-        self._start_timeout_ns = max(START_TIMEOUT_NS, START_TIMEOUT_FACTOR * self._slowest)
-        self.on_idle(place)
+    def on_ready(self, member: _PooledChild) -> None:
+        was_unable = self.start_error != ""
+        self._failed_starts, self.start_error = 0, ""
+        self._slowest_start_ns = max(self._slowest_start_ns, self._host.now() - member.active_at)
+        self._start_timeout_ns = max(START_TIMEOUT_NS, START_TIMEOUT_FACTOR * self._slowest_start_ns)
+        self.on_idle(member)
         if was_unable:
             self.unable("")
 
-    def on_idle(self, place: _Place) -> None:
-        self._idle.append(place)
+    def on_idle(self, member: _PooledChild) -> None:
+        self._idle.append(member)
         self._dispatch()
 
-    def on_last_call_ended(self, place: _Place) -> None:
-        if self._shared is place:
+    def on_last_call_ended(self, member: _PooledChild) -> None:
+        if self._shared is member:
             self._shared = None
-        self._idle.insert(0, place)  # first in line for concurrent calls, and last for other work
+        self._idle.insert(0, member)  # first in line for concurrent calls, and last for other work
         self._dispatch()
 
-    def on_gone(self, place: _Place, how: str) -> None:
-        del self._all[place]
-        if self._shared is place:
+    def on_child_exited(self, member: _PooledChild, cause: str) -> None:
+        del self._members[member]
+        if self._shared is member:
             self._shared = None
-        if place in self._idle:
-            self._idle.remove(place)
+        if member in self._idle:
+            self._idle.remove(member)
         if self._closing:
             return
-        works = [call.work for call in place.calls] if place.work is None else [place.work]
-        name = f"{self._duty.server}: child {place.child.name}"
-        if not place.was_ready:
-            self.why_not = how
+        assignments = [call.work for call in member.calls] if member.work is None else [member.work]
+        name = f"{self._config.server}: child {member.child.name}"
+        if not member.was_ready:
+            self.start_error = cause
             self._failed_starts += 1
             delay_ns = RESTART_BACKOFF.delay_ns(self._failed_starts)
-            self._warn(f"{name} was not ready: it {how}; the next one starts in {delay_ns / 1e9:g} s")
-            self._paused = True
-            self._host.call_at(self._host.now() + delay_ns, self._resume)
-            self._give_away()
+            self._warn(f"{name} was not ready: it {cause}; the next one starts in {delay_ns / 1e9:g} s")
+            self._is_backing_off = True
+            self._host.call_at(self._host.now() + delay_ns, self._end_backoff)
+            self._return_waiting_work()
             return
-        doing = f" while it ran {', '.join(sorted({work.function for work in works}))}" if works else ""
-        self._warn(f"{name} {how}{doing}" + ", on purpose: its result is no longer needed" * place.is_doomed)
-        if works and not self._all:
-            self._make()  # for the remaining work
-        place.withdraw_unstarted()
-        for work in works:
-            work.over(f"{place.child.name} {how}")
-        self._give_away()
+        activity = f" while it ran {', '.join(sorted({work.function for work in assignments}))}" if assignments else ""
+        self._warn(f"{name} {cause}{activity}" + ", on purpose: its result is no longer needed" * member.was_killed)
+        if assignments and not self._members:
+            self._start_child()  # for the remaining work
+        member.withdraw_unstarted()
+        for work in assignments:
+            work.on_done(f"{member.child.name} {cause}")
+        self._return_waiting_work()
 
 
-class _Place:
+class _PooledChild:
     """The pool's record of one child process and its current work. Implements `palm.ports.child.Parent`."""
 
     child: Child
 
-    def __init__(self, children: Children) -> None:
-        self._children = children
+    def __init__(self, pool: ChildPool) -> None:
+        self._pool = pool
         self.work: Assignment | None = None
         """The batch of calls that the child process is running, or None while the process is idle or is running
         concurrent calls.
         """
         self.calls: dict[ConcurrentCall, None] = {}
-        self.since = children.now()
+        self.active_at = pool.now()
         """The time at which the child process was last started, was given work or reported results."""
-        self.why = ""
+        self.kill_reason = ""
         """The reason why the pool killed the child process, which is reported instead of the exit status."""
         self.was_ready = False
         """Whether the child process has finished starting."""
-        self.is_doomed = False
+        self.was_killed = False
         """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
         self.cancelled_at: int | None = None
         """The time at which the child process was notified that its current call is cancelled."""
-        self._previews: dict[JobId, ResultStream] = {}
+        self._streams: dict[JobId, ResultStream] = {}
         """The object that receives each job's streamed results from this child process. The job id is enough as a key,
         because a job that streams its results has only one message.
         """
 
     def assign(self, work: Assignment) -> None:
-        self.work, self.since, self.cancelled_at = work, self._children.now(), None
-        self._children.watch_long_calls()
+        self.work, self.active_at, self.cancelled_at = work, self._pool.now(), None
+        self._pool.watch_long_calls()
         self.child.submit(work.function, work.messages, work.sizes)
-        work.begins(self.kill)
+        work.on_assigned(self.kill)
 
     def start_call(self, work: Assignment) -> None:
-        self._children.watch_long_calls()
-        self.calls[ConcurrentCall(self.child, work, self._children.now, self._on_call_end)] = None
+        self._pool.watch_long_calls()
+        self.calls[ConcurrentCall(self.child, work, self._pool.now, self._on_call_end)] = None
 
     def _on_call_end(self, call: ConcurrentCall) -> None:
         del self.calls[call]
-        self._end_previews(call.jobs)
-        if not self.calls and not self.is_doomed:
-            self._children.on_last_call_ended(self)
+        self._end_streams(call.jobs)
+        if not self.calls and not self.was_killed:
+            self._pool.on_last_call_ended(self)
 
-    def may_stop(self, cancelled_after: int) -> bool:
+    def is_stopping_by_itself(self, cancelled_after: int) -> bool:
         """Return whether the child process is running a generator function that was cancelled after the time
         `cancelled_after`.
 
         A process with a recently cancelled generator is not killed immediately. The generator should stop at its next
         `yield`, whereas killing the process would make the next caller wait for a new one to start.
         """
-        return bool(self._previews) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
+        return bool(self._streams) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 
     def withdraw_unstarted(self) -> None:
         """Take back the calls that this child process has not started, so that another child process can run them."""
         if self.work is not None and (count := self.child.withdraw_unstarted()):
-            self.work.returned(count)
+            self.work.on_withdrawn(count)
 
     def kill(self) -> None:
         """Kill the child process because its work has timed out or is no longer needed."""
-        self.is_doomed = True
+        self.was_killed = True
         self.child.kill()
 
     def on_ready(self) -> None:
         self.was_ready = True
-        self._children.on_ready(self)
+        self._pool.on_ready(self)
 
-    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
-        self._end_previews(list(self._previews))
+    def on_ended(self, outcomes: Sequence[Any], took_ns: int, *, over: bool) -> None:
+        self._end_streams(list(self._streams))
         work = self.work
-        if self.is_doomed:
+        if self.was_killed:
             return  # it finished just as it was killed
         assert work is not None, "only a child with work reports outcomes"
-        self.since = self._children.now()
+        self.active_at = self._pool.now()
         if over:
             self.work = None
-            self._children.on_idle(self)
-        work.ended(outcomes, took)
+            self._pool.on_idle(self)
+        work.on_outcomes(outcomes, took_ns)
         if over:
-            work.over("")
+            work.on_done("")
 
     def on_logged(self, record: logging.LogRecord) -> None:
-        before = RING.set(self._children.ring)
+        token = RING.set(self._pool.log_buffer)
         try:
             logger = logging.getLogger(record.name)
             if logger.isEnabledFor(record.levelno):
                 logger.handle(record)
         finally:
-            RING.reset(before)
+            RING.reset(token)
 
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
-        if self._children.begins is not None:
-            self._children.begins(header, sequence, attempt)
+        if self._pool.on_begin is not None:
+            self._pool.on_begin(header, sequence, attempt)
 
     def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
         if place == 0:
-            self._end_previews([header.job] if self.calls else list(self._previews))
-            self._previews[header.job] = self._children.preview(header, sequence)
-        if header.job in self._previews:
-            self._previews[header.job].add(result)
+            self._end_streams([header.job] if self.calls else list(self._streams))
+            self._streams[header.job] = self._pool.create_stream(header, sequence)
+        if header.job in self._streams:
+            self._streams[header.job].add(result)
 
-    def _end_previews(self, jobs: Sequence[JobId]) -> None:
+    def _end_streams(self, jobs: Sequence[JobId]) -> None:
         for job in jobs:
-            if job in self._previews:
-                self._previews.pop(job).end()
+            if job in self._streams:
+                self._streams.pop(job).end()
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
-        self._children.marks(name, header, sequence)
+        self._pool.marks(name, header, sequence)
 
-    def on_died(self, how: str) -> None:
-        self._end_previews(list(self._previews))
-        self._children.on_gone(self, self.why or how)
+    def on_died(self, cause: str) -> None:
+        self._end_streams(list(self._streams))
+        self._pool.on_child_exited(self, self.kill_reason or cause)

@@ -19,7 +19,7 @@ from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, metadata_for, select_items
 from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
-from palm.runtime.children.pool import Children
+from palm.runtime.children.pool import ChildPool
 from palm.runtime.user_code.context import CallContext
 from palm.runtime.user_code.invocation import Invocation, OwnInvocation
 from palm.runtime.user_code.options import Options
@@ -42,37 +42,37 @@ class MessageGroup:
     process crashes.
     """
 
-    __slots__ = ("invocation", "places", "tries", "deaths")
+    __slots__ = ("invocation", "indices", "tries", "deaths")
 
     def __init__(
-        self, invocation: Invocation, places: Sequence[int], tries: int = 0, deaths: tuple[str, ...] = ()
+        self, invocation: Invocation, indices: Sequence[int], tries: int = 0, deaths: tuple[str, ...] = ()
     ) -> None:
         self.invocation = invocation
-        self.places = places
+        self.indices = indices
         """The indices of these messages in the batch that they arrived in."""
         self.tries = tries
         """How many times the function has already run for these messages."""
         self.deaths = deaths
         """A description of each child process that died while running these messages."""
 
-    def part(self, places: Sequence[int]) -> MessageGroup:
-        return MessageGroup(self.invocation, places, self.tries, self.deaths)
+    def with_indices(self, indices: Sequence[int]) -> MessageGroup:
+        return MessageGroup(self.invocation, indices, self.tries, self.deaths)
 
     @property
-    def is_last_chance(self) -> bool:
+    def must_run_alone(self) -> bool:
         """Whether these messages would be given up as dead letters if their child process crashed once more."""
         return is_poison((*self.deaths, ""))
 
-    def given(self, now: int) -> ChildMessages:
-        effect, places = self.invocation.effect, self.places
+    def for_child(self, now: int) -> ChildMessages:
+        effect, indices = self.invocation.effect, self.indices
         batch, expires = effect.batch, effect.expires
-        attempts, sequences = batch.attempts, select_items(batch.sequences, places)
+        attempts, sequences = batch.attempts, select_items(batch.sequences, indices)
         return ChildMessages(
             effect.invoke_id,
             batch.header,
             sequences,
-            select_items(batch.payloads, places),
-            None if attempts is None else select_items(attempts, places),
+            select_items(batch.payloads, indices),
+            None if attempts is None else select_items(attempts, indices),
             self.tries + 1,
             None if expires is None else expires - now,
             metadata_for(batch.metadata, sequences),
@@ -86,7 +86,7 @@ class ChildQueue:
     Implements `palm.runtime.user_code.context.CallQueue`.
     """
 
-    def __init__(self, context: CallContext, children: Children, name: str, options: Options) -> None:
+    def __init__(self, context: CallContext, children: ChildPool, name: str, options: Options) -> None:
         host, reporter = self.host, self.reporter = context.host, context.reporter
         self.outcomes = context.outcomes
         self._in_order = context.in_order
@@ -104,11 +104,11 @@ class ChildQueue:
         self._children = children
         self._queue: deque[MessageGroup] = deque()
         """The waiting messages, in the order in which they will run."""
-        self._free = options.concurrency or 1
+        self._free_slots = options.concurrency or 1
         """How many more calls of this function may run at the same time. Never negative."""
-        self._each = TARGET_BATCH_NS
+        self._call_ns = TARGET_BATCH_NS
         """How long a recent call took (ns)."""
-        self._size = 1
+        self._calls_per_batch = 1
         """The number of calls that take about `TARGET_BATCH_NS`, from 1 to `MAX_BATCH_CALLS`."""
 
     def submit(self, effect: Invoke) -> None:
@@ -138,51 +138,51 @@ class ChildQueue:
         A message involved in a crash is removed from the queue only if child processes can no longer be started.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
-        for group in waiting if self._children.is_unable else [one for one in waiting if not one.deaths]:
+        for group in waiting if self._children.is_unable else [group for group in waiting if not group.deaths]:
             self._queue.remove(group)
-            self.reporter.finish_soon(invocation, group.places, [Status.CANCELLED] * len(group.places))
+            self.reporter.finish_soon(invocation, group.indices, [Status.CANCELLED] * len(group.indices))
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         """Remove cancelled and expired messages from the queue, and report their status."""
-        self._queue = deque(group for group in map(self._wanted, self._queue) if group.places)
+        self._queue = deque(group for group in map(self._without_unwanted, self._queue) if group.indices)
 
-    def again(self, groups: Sequence[MessageGroup]) -> None:
+    def requeue_first(self, groups: Sequence[MessageGroup]) -> None:
         """Put unfinished messages back at the front of the queue."""
         self._queue.extendleft(reversed(groups))
 
     def pump(self) -> None:
         """Send waiting messages to the child processes, up to the function's concurrency limit."""
         if self._queue and self._children.is_unable:
-            self._give_away()
+            self._reject_queued()
             return
-        while self._queue and self._free:
-            if self.isolated >= MAX_ISOLATED_CALLS and self._queue[0].is_last_chance:
+        while self._queue and self._free_slots:
+            if self.isolated >= MAX_ISOLATED_CALLS and self._queue[0].must_run_alone:
                 break
-            each = self.batch or 1
-            waiting, most = 0, self._free * self._size * each
+            per_call = self.batch or 1
+            waiting, max_count = 0, self._free_slots * self._calls_per_batch * per_call
             for group in self._queue:
-                waiting += len(group.places)
-                if waiting >= most:
-                    waiting = most
+                waiting += len(group.indices)
+                if waiting >= max_count:
+                    waiting = max_count
                     break
-            calls = -(-waiting // each)
-            if groups := self._next(-(-calls // self._free) * each):
-                self._free -= 1
+            calls = -(-waiting // per_call)
+            if groups := self._pop_messages(-(-calls // self._free_slots) * per_call):
+                self._free_slots -= 1
                 self._children.run(ChildBatch(self, groups))
 
-    def _give_away(self) -> None:
+    def _reject_queued(self) -> None:
         """Reject the queued messages that another instance could run, because this instance cannot start any child
         process.
         """
         kept: deque[MessageGroup] = deque()
         for group in self._queue:
-            if self._may_refuse(group.invocation):
-                self.reporter.finish_soon(group.invocation, group.places, [Status.CANCELLED] * len(group.places))
+            if self._can_reject(group.invocation):
+                self.reporter.finish_soon(group.invocation, group.indices, [Status.CANCELLED] * len(group.indices))
             else:
                 kept.append(group)
         self._queue = kept
 
-    def _may_refuse(self, invocation: Invocation) -> bool:
+    def _can_reject(self, invocation: Invocation) -> bool:
         """Return whether these messages may be rejected, so that another instance runs them.
 
         A server that processes messages in order cannot reject any, because each message already has a fixed position
@@ -193,52 +193,53 @@ class ChildQueue:
         is_from_leader = effect.batch.header.direction and effect.invoke_id >= 0
         return not (self._in_order or is_from_leader or isinstance(invocation, OwnInvocation))
 
-    def record(self, calls: int, took: int) -> None:
-        """Update the batch size after a child process has made `calls` calls in `took` ns. `took` is 0 if the time is
-        unknown.
+    def adjust_batch_size(self, calls: int, took_ns: int) -> None:
+        """Update the batch size after a child process has made `calls` calls in `took_ns` ns. `took_ns` is 0 if the
+        time is unknown.
         """
-        if calls and took and self.timeout_ns is None and not self.shares_process:
+        if calls and took_ns and self.timeout_ns is None and not self.shares_process:
             # Track the fastest recent call. Slow ones may only have been waiting for a CPU.
-            self._each = min(took // calls, self._each + (self._each >> 3))
-            self._size = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._each, 1)))
+            self._call_ns = min(took_ns // calls, self._call_ns + (self._call_ns >> 3))
+            self._calls_per_batch = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._call_ns, 1)))
 
-    def over(self) -> None:
+    def on_batch_done(self) -> None:
         """Record that a child process has finished its batch, and start more queued messages."""
-        self._free += 1
+        self._free_slots += 1
         self.pump()
 
-    def raised(self, group: MessageGroup, place: int, outcome: Raised) -> None:
+    def on_raised(self, group: MessageGroup, index: int, outcome: Raised) -> None:
         """Handle a retriable exception from one message."""
         invocation, tries = group.invocation, group.tries + 1
         end = self.retries.decide(tries, outcome.failure, invocation.effect.expires)
         if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
-            again = MessageGroup(invocation, [place], tries, group.deaths)
+            again = MessageGroup(invocation, [index], tries, group.deaths)
             self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(again))
         else:
-            self.reporter.finish_soon(invocation, [place], [end])
+            self.reporter.finish_soon(invocation, [index], [end])
 
-    def lost(self, group: MessageGroup, how: str) -> None:
+    def on_child_died(self, group: MessageGroup, cause: str) -> None:
         """Retry or fail the messages that a child process was running when it died."""
-        invocation, deaths = group.invocation, (*group.deaths, how)
+        invocation, deaths = group.invocation, (*group.deaths, cause)
         if invocation.effect.batch.header.at_most_once:
             status = Status.UNKNOWN_FATE
-            text = f"{how} while running this at-most-once message: it may or may not have run"
+            text = f"{cause} while running this at-most-once message: it may or may not have run"
         elif is_poison(deaths):
             status = Status.DEAD_LETTERED
             text = f"{len(deaths)} child processes died while they had this message: {', '.join(deaths)}"
         else:
-            self.again([MessageGroup(invocation, group.places, group.tries, deaths)])
+            self.requeue_first([MessageGroup(invocation, group.indices, group.tries, deaths)])
             return
         lost = [
-            Lost(status, self.outcomes.crash_failure(self.name, text, invocation.attempt(one))) for one in group.places
+            Lost(status, self.outcomes.crash_failure(self.name, text, invocation.attempt(index)))
+            for index in group.indices
         ]
-        self.reporter.finish_soon(invocation, group.places, lost)
+        self.reporter.finish_soon(invocation, group.indices, lost)
 
     def _requeue(self, group: MessageGroup) -> None:
         self._queue.append(group)
         self.pump()
 
-    def _next(self, count: int) -> list[MessageGroup]:
+    def _pop_messages(self, count: int) -> list[MessageGroup]:
         """Take up to `count` messages from the queue. Messages that no longer need to run are reported and skipped."""
         groups: list[MessageGroup] = []
         while count and self._queue:
@@ -250,28 +251,28 @@ class ChildQueue:
                 if groups:
                     break
                 count = min(
-                    count, len(first.places), 1 if is_from_failed_batch else suspect_room(len(first.deaths), ())
+                    count, len(first.indices), 1 if is_from_failed_batch else suspect_room(len(first.deaths), ())
                 )
             group = self._queue.popleft()
-            if len(group.places) > count:
-                self._queue.appendleft(group.part(group.places[count:]))
-                group = group.part(group.places[:count])
-            count -= len(group.places)
-            group = self._wanted(group)
-            if group.places:
+            if len(group.indices) > count:
+                self._queue.appendleft(group.with_indices(group.indices[count:]))
+                group = group.with_indices(group.indices[:count])
+            count -= len(group.indices)
+            group = self._without_unwanted(group)
+            if group.indices:
                 groups.append(group)
         return groups
 
-    def _wanted(self, group: MessageGroup) -> MessageGroup:
-        invocation, places = group.invocation, group.places
+    def _without_unwanted(self, group: MessageGroup) -> MessageGroup:
+        invocation, indices = group.invocation, group.indices
         if invocation.abandoned:
-            gone = [place for place in places if place in invocation.abandoned]
-            self.reporter.finish_soon(invocation, gone, [Status.CANCELLED] * len(gone))
-            places = [place for place in places if place not in invocation.abandoned]
+            cancelled = [index for index in indices if index in invocation.abandoned]
+            self.reporter.finish_soon(invocation, cancelled, [Status.CANCELLED] * len(cancelled))
+            indices = [index for index in indices if index not in invocation.abandoned]
         if self.outcomes.has_passed(invocation.effect.expires):
-            self.reporter.finish_soon(invocation, places, [Status.EXPIRED] * len(places))
-            places = ()
-        return group.part(places)
+            self.reporter.finish_soon(invocation, indices, [Status.EXPIRED] * len(indices))
+            indices = ()
+        return group.with_indices(indices)
 
 
 class ChildBatch:
@@ -281,15 +282,17 @@ class ChildBatch:
 
     def __init__(self, queue: ChildQueue, groups: list[MessageGroup]) -> None:
         self.function = queue.name
-        self.sizes = None if queue.batch is None else _sizes(sum(len(one.places) for one in groups), queue.batch)
+        self.sizes = (
+            None if queue.batch is None else _call_sizes(sum(len(group.indices) for group in groups), queue.batch)
+        )
         # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
-        self._is_isolated = queue.shares_process and groups[0].is_last_chance
+        self._is_isolated = queue.shares_process and groups[0].must_run_alone
         self.is_concurrent = queue.shares_process and not self._is_isolated
         queue.isolated += self._is_isolated
         self._queue = queue
-        self._left = deque(groups)
+        self._unfinished = deque(groups)
         """The unfinished messages, in the order in which they run."""
-        self._sizes_left = deque(self.sizes or ())
+        self._unfinished_sizes = deque(self.sizes or ())
         self._timer: Timer | None = None
         """The timer that fires when the function has exceeded its timeout."""
         self._timed_out: list[tuple[MessageGroup, list[Raised]]] = []
@@ -298,105 +301,105 @@ class ChildBatch:
     @property
     def messages(self) -> list[ChildMessages]:
         now = self._queue.host.now()  # a child may take long to start
-        return [group.given(now) for group in self._left]
+        return [group.for_child(now) for group in self._unfinished]
 
-    def begins(self, kill: Callable[[], None]) -> None:
+    def on_assigned(self, kill: Callable[[], None]) -> None:
         timeout_ns = self._queue.timeout_ns
         if timeout_ns is not None:
             self._timer = self._queue.host.call_at(
-                self._queue.host.now() + timeout_ns, lambda: self._overdue(timeout_ns, kill)
+                self._queue.host.now() + timeout_ns, lambda: self._on_timeout(timeout_ns, kill)
             )
 
-    def _overdue(self, timeout_ns: int, kill: Callable[[], None]) -> None:
+    def _on_timeout(self, timeout_ns: int, kill: Callable[[], None]) -> None:
         queue, name = self._queue, self._queue.name
-        for group in self._left:
+        for group in self._unfinished:
             invocation = group.invocation
-            ends = [
-                queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(place)) for place in group.places
+            failures = [
+                queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(index)) for index in group.indices
             ]
-            queue.reporter.stats_of[name].run_time_ns += timeout_ns * len(ends)
+            queue.reporter.stats_of[name].run_time_ns += timeout_ns * len(failures)
             if queue.retries_timeouts:
-                self._timed_out.append((group, [Raised(failure) for failure in ends]))
+                self._timed_out.append((group, [Raised(failure) for failure in failures]))
             else:
-                queue.reporter.finish_soon(invocation, group.places, ends)
-        self._left.clear()
+                queue.reporter.finish_soon(invocation, group.indices, failures)
+        self._unfinished.clear()
         kill()
 
-    def ended(self, outcomes: Sequence[Any], took: int) -> None:
+    def on_outcomes(self, outcomes: Sequence[Any], took_ns: int) -> None:
         calls = len(outcomes)
-        if self._sizes_left:
+        if self._unfinished_sizes:
             messages = calls = 0
             while messages < len(outcomes):
-                messages += self._sizes_left.popleft()
+                messages += self._unfinished_sizes.popleft()
                 calls += 1
         queue, first = self._queue, 0
-        queue.record(calls, took)
+        queue.adjust_batch_size(calls, took_ns)
         if calls:
-            queue.reporter.stats_of[queue.name].run_time_ns += took * len(outcomes) // calls
-        for group in self._taken(len(outcomes)):
-            end = first + len(group.places)
+            queue.reporter.stats_of[queue.name].run_time_ns += took_ns * len(outcomes) // calls
+        for group in self._pop_unfinished(len(outcomes)):
+            end = first + len(group.indices)
             self._report(group, outcomes[first:end])
             first = end
 
     def _report(self, group: MessageGroup, outcomes: Sequence[Any]) -> None:
-        places = group.places
+        indices = group.indices
         if Raised in set(map(type, outcomes)):
-            for place, one in zip(places, outcomes, strict=True):
-                if type(one) is Raised:
-                    self._queue.raised(group, place, one)
-            good = [type(one) is not Raised for one in outcomes]
-            places, outcomes = list(compress(places, good)), list(compress(outcomes, good))
-        self._queue.reporter.finish_soon(group.invocation, places, outcomes)
+            for index, outcome in zip(indices, outcomes, strict=True):
+                if type(outcome) is Raised:
+                    self._queue.on_raised(group, index, outcome)
+            is_final = [type(outcome) is not Raised for outcome in outcomes]
+            indices, outcomes = list(compress(indices, is_final)), list(compress(outcomes, is_final))
+        self._queue.reporter.finish_soon(group.invocation, indices, outcomes)
 
-    def _taken(self, count: int) -> list[MessageGroup]:
+    def _pop_unfinished(self, count: int) -> list[MessageGroup]:
         """Remove and return the first `count` unfinished messages."""
         taken: list[MessageGroup] = []
         while count:
-            group = self._left.popleft()
-            if len(group.places) > count:
-                self._left.appendleft(group.part(group.places[count:]))
-                group = group.part(group.places[:count])
-            count -= len(group.places)
+            group = self._unfinished.popleft()
+            if len(group.indices) > count:
+                self._unfinished.appendleft(group.with_indices(group.indices[count:]))
+                group = group.with_indices(group.indices[:count])
+            count -= len(group.indices)
             taken.append(group)
         return taken
 
-    def returned(self, count: int) -> None:
-        if self._sizes_left:
-            count = sum(self._sizes_left.pop() for _ in range(count))
-        kept = self._taken(sum(len(group.places) for group in self._left) - count)
-        self._queue.again(self._left)
-        self._left = deque(kept)
+    def on_withdrawn(self, count: int) -> None:
+        if self._unfinished_sizes:
+            count = sum(self._unfinished_sizes.pop() for _ in range(count))
+        kept = self._pop_unfinished(sum(len(group.indices) for group in self._unfinished) - count)
+        self._queue.requeue_first(self._unfinished)
+        self._unfinished = deque(kept)
         self._queue.pump()
 
-    def untaken(self) -> None:
-        self._queue.again(self._left)
+    def on_no_child(self) -> None:
+        self._queue.requeue_first(self._unfinished)
         self._release()
 
-    def over(self, how: str) -> None:
+    def on_done(self, cause: str) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        assert how or not self._left, "a live child has reported all its outcomes"
+        assert cause or not self._unfinished, "a live child has reported all its outcomes"
         for group, outcomes in self._timed_out:
             self._report(group, outcomes)
-        for group in reversed(self._left):  # the messages of the call that was running
-            self._queue.lost(group, how)
+        for group in reversed(self._unfinished):  # the messages of the call that was running
+            self._queue.on_child_died(group, cause)
         self._release()
 
     def _release(self) -> None:
         self._queue.isolated -= self._is_isolated
-        self._queue.over()
+        self._queue.on_batch_done()
 
     def is_cancelled(self) -> bool:
-        return all(group.invocation.is_cancelled(place) for group in self._left for place in group.places)
+        return all(group.invocation.is_cancelled(index) for group in self._unfinished for index in group.indices)
 
     def is_wanted(self, before: int) -> bool:
-        for group in self._left:
+        for group in self._unfinished:
             expires, abandoned = group.invocation.effect.expires, group.invocation.abandoned
-            if (expires is None or expires > before) and any(place not in abandoned for place in group.places):
+            if (expires is None or expires > before) and any(index not in abandoned for index in group.indices):
                 return True
         return False
 
 
-def _sizes(count: int, most: int) -> list[int]:
-    """Divide `count` messages among calls of at most `most` messages."""
-    return [min(most, count - first) for first in range(0, count, most)]
+def _call_sizes(count: int, max_count: int) -> list[int]:
+    """Divide `count` messages among calls of at most `max_count` messages."""
+    return [min(max_count, count - first) for first in range(0, count, max_count)]

@@ -20,27 +20,27 @@ from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
 
-Yields = Callable[[Header, int, int, bytes], None]
+YieldCallback = Callable[[Header, int, int, bytes], None]
 
 
-class _ToInstance:
+class _ParentStream:
     """Sends the results that a function streams from the child process to the parent process, which forwards them to
     the client. Implements `palm.runtime.user_code.results.ResultStream`.
     """
 
-    def __init__(self, yields: Yields, header: Header, sequence: int) -> None:
+    def __init__(self, yields: YieldCallback, header: Header, sequence: int) -> None:
         self._yields = partial(yields, header, sequence)
-        self._place = 0
-        self._has_room = True
+        self._index = 0
+        self._is_streaming = True
         """False once a result has been too large to stream. All later results are then held back too, so that the
         client receives the results in order.
         """
 
     def add(self, result: bytes) -> None:
-        self._has_room = self._has_room and len(result) <= MAX_INTERVAL_BYTES
-        if self._has_room:
-            self._yields(self._place, result)
-            self._place += 1
+        self._is_streaming = self._is_streaming and len(result) <= MAX_INTERVAL_BYTES
+        if self._is_streaming:
+            self._yields(self._index, result)
+            self._index += 1
 
     def end(self) -> None:
         """Do nothing, because the parent process learns that the stream has ended when it receives the call's
@@ -65,10 +65,10 @@ class ChildServer:
     def __init__(
         self,
         server: object,
-        duty: ChildConfig,
+        config: ChildConfig,
         now: Callable[[], int],
         *,
-        yields: Yields | None = None,
+        yields: YieldCallback | None = None,
         begins: BeginCallback | None = None,
         ring: LogRing | None = None,
         wrap: Callable[[Function], Function] = lambda function: function,
@@ -79,16 +79,16 @@ class ChildServer:
         buffer for recent log records, or None if this process does not store them.
         """
         hooks = hooks_of(server)
-        named = [name for name in duty.functions if name not in hooks]
-        own = functions_of(server, named) if named else {}
+        names = [name for name in config.functions if name not in hooks]
+        methods = functions_of(server, names) if names else {}
         if kind_of(server).reduces:
-            own = {name: as_reduce_function(function) for name, function in own.items()}
+            methods = {name: as_reduce_function(function) for name, function in methods.items()}
             hooks = {**hooks, "key": as_key_function(hooks["key"])}
-        found = {**hooks, **own}
-        functions = {name: wrap(found[name]) for name in duty.functions}
-        self._outcomes = Outcomes(duty, functions, now)
+        all_functions = {**hooks, **methods}
+        functions = {name: wrap(all_functions[name]) for name in config.functions}
+        self._outcomes = Outcomes(config, functions, now)
         if yields is not None:
-            self._outcomes.preview = partial(_ToInstance, yields)
+            self._outcomes.preview = partial(_ParentStream, yields)
         self._runners = {
             name: Runner(self._outcomes, name, options_of(function), begins=begins, ring=ring)
             for name, function in functions.items()
@@ -111,4 +111,4 @@ class ChildServer:
         batch.metadata = messages.metadata
         effect = Invoke(messages.invoke_id, batch, None if left is None else now + left)
         invocation = _ChildInvocation(effect, self._outcomes, is_cancelled)
-        return [RunningMessage(invocation, place, messages.tries) for place in range(len(batch))]
+        return [RunningMessage(invocation, index, messages.tries) for index in range(len(batch))]

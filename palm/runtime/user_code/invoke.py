@@ -24,7 +24,7 @@ from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.fold import FoldInChildren
-from palm.runtime.children.pool import Children
+from palm.runtime.children.pool import ChildPool
 from palm.runtime.children.queue import ChildQueue
 from palm.runtime.health import InstanceHealth
 from palm.runtime.user_code.context import CallContext, CallQueue
@@ -116,7 +116,7 @@ class Invoker:
             warn=warn,
             in_order=in_order,
         )
-        self.children: Children | None = None
+        self.children: ChildPool | None = None
         """The pool of child processes, or None if all functions run in this process."""
         self._child_queues: dict[str, ChildQueue] = {}
         if in_children:
@@ -124,7 +124,7 @@ class Invoker:
                 raise BadRequest(
                     f"function {in_children[0]!r} has process=True, which needs a server started by `palm run`"
                 )
-            self.children = Children(host, start_child, config, ring, warn, on_child_begin, preview)
+            self.children = ChildPool(host, start_child, config, ring, warn, on_child_begin, preview)
             for name in in_children:
                 self._child_queues[name] = ChildQueue(self._context, self.children, name, options[name])
         self._run_locations = {name: _run_location(name, functions[name], options[name]) for name in functions}

@@ -12,7 +12,7 @@ from palm.ports.child import ChildMessages
 from palm.runtime.user_code.envelope import Work
 
 
-class GivenWork:
+class SubmittedWork:
     """The messages that were sent to a worker process together. Keeping the messages lets each request from the worker
     be attributed to the message that the worker was handling."""
 
@@ -25,7 +25,7 @@ class GivenWork:
         self.messages = messages
         self.was_cancelled = False
         self._sizes = sizes or ()
-        self._given_at = time.monotonic_ns()
+        self._submitted_at = time.monotonic_ns()
         self._contexts: dict[int, Work] = {}
 
     def is_cancelled(self, index: int) -> bool:
@@ -48,18 +48,20 @@ class GivenWork:
     def find(self, job: str, sequence: int) -> Work | None:
         """Return the context of a message by its job, written as "client/number", and its sequence number."""
         first = 0
-        for one in self.messages:
-            if sequence in one.sequences and f"{one.header.job.client}/{one.header.job.number}" == job:
-                return self.context(first + one.sequences.index(sequence))
-            first += len(one.sequences)
+        for group in self.messages:
+            if sequence in group.sequences and f"{group.header.job.client}/{group.header.job.number}" == job:
+                return self.context(first + group.sequences.index(sequence))
+            first += len(group.sequences)
         return None
 
     def _new_context(self, index: int) -> Work:
-        for one in self.messages:
-            if index < len(one.sequences):
-                batch = Batch(one.header, one.watermark, one.sequences, one.payloads, one.remaining_ns, one.attempts)
-                batch.metadata = one.metadata
-                expires = None if one.remaining_ns is None else self._given_at + one.remaining_ns
-                return Work(batch, expires, time.monotonic_ns, index, tries=one.tries, invocation=self)
-            index -= len(one.sequences)
+        for group in self.messages:
+            if index < len(group.sequences):
+                batch = Batch(
+                    group.header, group.watermark, group.sequences, group.payloads, group.remaining_ns, group.attempts
+                )
+                batch.metadata = group.metadata
+                expires = None if group.remaining_ns is None else self._submitted_at + group.remaining_ns
+                return Work(batch, expires, time.monotonic_ns, index, tries=group.tries, invocation=self)
+            index -= len(group.sequences)
         raise BadFrame("it referred to a message that it was not given")
