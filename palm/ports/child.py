@@ -8,36 +8,23 @@ simulated ones. All calls, in both directions, are made on the parent's event lo
 from __future__ import annotations
 
 from logging import LogRecord
-from typing import Any, Callable, Mapping, NamedTuple, Protocol, Sequence
+from typing import Any, Callable, NamedTuple, Protocol, Sequence
 
-from palm.core.message import Header, Payload, Peer
+from palm.core.message import Batch, Header, Peer, select_messages
 
 
 class ChildMessages(NamedTuple):
-    """A batch of messages for a child process to run, with their metadata. Each list has one entry per message."""
+    """A batch of messages for a child process to run, with the ID of the `Invoke` effect that the messages came from.
+
+    The child computes the messages' deadline from `batch.remaining`, which is negative if the deadline has passed.
+    """
 
     invoke_id: int
-    header: Header
-    sequences: Sequence[int]
-    payloads: list[Payload]
-    attempts: list[int] | None
-    """The delivery attempt number of each message, or None if every message is being delivered for the first time."""
-    tries: int
-    """How many times the function has been tried for these messages, including this time (see the `retries` option)."""
-    remaining_ns: int | None
-    """Time remaining until the messages' deadline (ns)."""
-    metadata: Mapping[int, bytes] | None = None
-    """The encoded headers and trace ids of the messages, in the format of `Batch.metadata`."""
-    watermark: int = 0
-    """A sequence number below which all messages of the job have finished."""
+    batch: Batch
 
     def slice(self, first: int, stop: int) -> ChildMessages:
         """Return the messages from index `first` up to, but excluding, `stop`."""
-        attempts = None if self.attempts is None else self.attempts[first:stop]
-        columns = self.sequences[first:stop], self.payloads[first:stop], attempts
-        return ChildMessages(
-            self.invoke_id, self.header, *columns, self.tries, self.remaining_ns, self.metadata, self.watermark
-        )
+        return ChildMessages(self.invoke_id, select_messages(self.batch, range(first, stop)))
 
 
 class ChildConfig(NamedTuple):

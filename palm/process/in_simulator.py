@@ -14,6 +14,7 @@ from typing import Any
 
 from palm.core.backoff import Backoff
 from palm.core.limits import MAX_PAYLOAD_BYTES
+from palm.core.message import Batch
 from palm.errors import PalmError
 from palm.net.children.blocking_worker import BlockingWorker, WorkerDied
 from palm.ports.child import ChildMessages
@@ -137,13 +138,15 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
         # time.
         ChildMessages(
             0,
-            work.batch.header,
-            [work.batch.sequences[work.index]],
-            [payload],
-            [message.attempt],
-            message.tries,
-            None,
-            work.batch.metadata,
+            Batch(
+                work.batch.header,
+                0,
+                [work.batch.sequences[work.index]],
+                [payload],
+                attempts=[message.attempt],
+                tries=message.tries - 1,
+                metadata=work.batch.metadata,
+            ),
         )
         for work, message, payload in zip(_works(), all_current(), batch, strict=True)
     ]

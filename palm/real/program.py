@@ -73,7 +73,7 @@ class SerialChild:
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self._function = function
-        singles = iter([batch.slice(place, place + 1) for batch in messages for place in range(len(batch.sequences))])
+        singles = iter([group.slice(index, index + 1) for group in messages for index in range(len(group.batch))])
         if sizes is None:
             self._calls.extend(_Call([batch], False) for batch in singles)
         else:
@@ -110,7 +110,7 @@ class SerialChild:
         self._child.submit(self._function, messages, [len(messages)] if is_batch else None)
 
     def _announce(self, messages: Sequence[ChildMessages]) -> None:
-        for batch in messages:
+        for _, batch in messages:
             for index, sequence in enumerate(batch.sequences):
                 self._parent.on_started(batch.header, sequence, batch.attempts[index] if batch.attempts else 1)
 

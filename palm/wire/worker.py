@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, Protocol
 from google.protobuf.message import DecodeError
 
 from palm.core.delivery.parts import MAX_PARTS, path_of
-from palm.core.message import Batch, Header, Joined, PartFailed, Payload, Peer
+from palm.core.message import Batch, Header, Joined, PartFailed, Peer
 from palm.errors import BadFrame, PalmError
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
@@ -232,25 +232,6 @@ class Cancelled(NamedTuple):
 Outcome = bytes | None | CallResults | Threw | Expired | Cancelled | Native
 
 
-class Asked(Protocol):
-    """The interface of `palm.ports.child.ChildMessages`."""
-
-    @property
-    def header(self) -> Header: ...
-    @property
-    def sequences(self) -> Sequence[int]: ...
-    @property
-    def payloads(self) -> Sequence[Payload]: ...
-    @property
-    def attempts(self) -> Sequence[int] | None: ...
-    @property
-    def tries(self) -> int: ...
-    @property
-    def remaining_ns(self) -> int | None: ...
-    @property
-    def metadata(self) -> Mapping[int, bytes] | None: ...
-
-
 # -- encoding by the instance -----------------------------------------------------------------------------------------
 
 
@@ -263,41 +244,38 @@ def encode_init(
 
 
 def encode_work(
-    function: str, messages: Sequence[Asked], sizes: Sequence[int] | None, number: int = 0, concurrent: bool = False
+    function: str, batches: Sequence[Batch], sizes: Sequence[int] | None, number: int = 0, concurrent: bool = False
 ) -> bytes:
-    """Encode a batch of messages for a worker process to run `function` on.
+    """Encode batches of messages for a worker process to run `function` on.
 
     `sizes` gives the number of messages to pass to each call of the function, or is None for one message per call.
     """
-    joined = not isinstance(messages[0].payloads[0], bytes)
+    joined = not isinstance(batches[0].payloads[0], bytes)
     message = pb.Work(function=function, joined=joined, size=sizes, number=number, concurrent=concurrent)
-    sequences = messages[0].sequences
+    sequences = batches[0].sequences
     # Write a single packed field, because the Java library reads only the last of several.
-    consecutive = packed_field(_SEQUENCE, sequences) if len(messages) == 1 and isinstance(sequences, range) else b""
-    has_deadlines = any(group.remaining_ns is not None for group in messages)
-    has_attempts = any(group.attempts is not None for group in messages)
-    has_tries = any(group.tries != 1 for group in messages)
-    has_parts = any(group.header.parts for group in messages)
-    for group in messages:
-        header, count = group.header, len(group.sequences)
-        payloads: Any = group.payloads
+    consecutive = packed_field(_SEQUENCE, sequences) if len(batches) == 1 and isinstance(sequences, range) else b""
+    has_deadlines = any(batch.remaining is not None for batch in batches)
+    has_attempts = any(batch.attempts is not None for batch in batches)
+    has_tries = any(batch.tries for batch in batches)
+    has_parts = any(batch.header.parts for batch in batches)
+    for batch in batches:
+        count = len(batch.sequences)
+        payloads: Any = batch.payloads
         message.payload.extend(map(_encode_joined, payloads) if joined else payloads)
-        batch = Batch(header, 0, group.sequences, [], metadata=group.metadata)
-        for index in range(count if group.metadata else 1):  # a message with its own metadata is a job to the worker
-            message.job.append(_job_message(header, metadata_of(batch, index)))
-            message.job_count.append(1 if group.metadata else count)
+        for index in range(count if batch.metadata else 1):  # a message with its own metadata is a job to the worker
+            message.job.append(_job_message(batch.header, metadata_of(batch, index)))
+            message.job_count.append(1 if batch.metadata else count)
         if not consecutive:
-            message.sequence.extend(group.sequences)
+            message.sequence.extend(batch.sequences)
         if has_deadlines:
-            message.left_us.extend(
-                [0 if group.remaining_ns is None else max(group.remaining_ns, 0) // 1000 + 1] * count
-            )
+            message.left_us.extend([0 if batch.remaining is None else max(batch.remaining, 0) // 1000 + 1] * count)
         if has_attempts:
-            message.attempt.extend(group.attempts or [1] * count)
+            message.attempt.extend(batch.attempts or [1] * count)
         if has_tries:
-            message.tries.extend([group.tries] * count)
+            message.tries.extend([batch.tries + 1] * count)
         if has_parts:
-            message.place.extend(pb.Place(part=[step.position for step in path_of(item)]) for item in group.sequences)
+            message.place.extend(pb.Place(part=[step.position for step in path_of(item)]) for item in batch.sequences)
     # Add the ToWorker tag by hand, because nesting the message would copy every payload.
     body = message.SerializeToString()
     size = len(body) + len(consecutive)

@@ -131,7 +131,7 @@ import os, signal
 import palm
 from palm.runtime.children import pool as children
 
-children.START = 500_000_000
+children.START_TIMEOUT_NS = 500_000_000
 
 class Still(palm.RegisteredServer):
     def on_start(self):

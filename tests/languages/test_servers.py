@@ -20,7 +20,7 @@ import psutil
 import pytest
 
 from palm import Client, DeadLettered, FateUnknown, HandlerFailed
-from palm.core.message import Header, JobId, Peer
+from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.net.children.connection import LanguageAdapter, Process
 from palm.net.children.external import START_TIMEOUT_S, ExternalAdapter, start_worker
@@ -373,7 +373,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
         connection = adapter.connect()
     payloads = [*[b"x" * 20_000] * 60, b"x" * 40_000, *[b"x" * 20_000] * 60]
     header = Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0)
-    given = ChildMessages(1, header, list(range(len(payloads))), payloads, None, 1, None)
+    given = ChildMessages(1, Batch(header, 0, list(range(len(payloads))), payloads))
     with connection.resources, connection.startup_resources:
         assert connection.control_socket is not None
         connection.control_socket.setblocking(True)

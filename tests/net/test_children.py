@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from palm.core.message import Header, JobId, Peer
+from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.errors import BadRequest
 from palm.net.children import driver
@@ -27,7 +27,7 @@ from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 
 DUTY = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
-GIVEN = ChildMessages(1, Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0), [0], [b"x"], None, 1, None)
+GIVEN = ChildMessages(1, Batch(Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0), 0, [0], [b"x"]))
 
 
 ODD = sys.executable, str(Path(__file__).with_name("odd_child.py"))
@@ -89,7 +89,7 @@ def test_child_that_disconnects_or_fails_to_start_is_killed(
     does: str, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The child would otherwise keep running."""
-    monkeypatch.setattr(children, "LEAVE_S", 0.0)
+    monkeypatch.setattr(children, "EXIT_TIMEOUT_S", 0.0)
 
     async def live() -> None:
         _, words = start(*ODD, does)

@@ -39,7 +39,7 @@ class Process:
 
     @property
     def payloads(self) -> list[Any]:
-        return [payload for one in self.messages for payload in one.payloads]
+        return [payload for one in self.messages for payload in one.batch.payloads]
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self.messages, self.sizes = messages, sizes
@@ -157,7 +157,7 @@ def test_child_is_told_the_remaining_time() -> None:
     scene.invoke(b"a", within_s=1)
     scene.run(0.2)
     child = scene.begin()
-    assert [one.remaining_ns for one in child.messages] == [800 * MS]
+    assert [one.batch.remaining for one in child.messages] == [800 * MS]
     scene.invoke(b"late", within_s=0.01)
     scene.run(0.02)
     child.finish()

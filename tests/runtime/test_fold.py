@@ -77,7 +77,7 @@ class Process:
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         items = [item for one in messages for item in self._server.items(one, lambda: False)]
-        payloads = [payload for one in messages for payload in one.payloads]
+        payloads = [payload for one in messages for payload in one.batch.payloads]
         if any(b"die" in b"".join(payload) for payload in payloads if isinstance(payload, tuple)):
             self._scene.host.call_soon(lambda: self._parent.on_died("crashed"))
             return

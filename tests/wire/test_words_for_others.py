@@ -6,10 +6,9 @@ from collections.abc import Sequence
 
 import pytest
 
-from palm.core.message import Header, JobId, Peer
+from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.errors import FateUnknown
-from palm.ports.child import ChildMessages
 from palm.wire import gateway, gateway_pb2, worker, worker_pb2
 
 HEADER = Header(JobId(Peer("client"), 1, 7), (Stage("odd", "echo"),), 0)
@@ -20,7 +19,7 @@ HEADER = Header(JobId(Peer("client"), 1, 7), (Stage("odd", "echo"),), 0)
 )
 def test_work_packs_all_sequences_into_one_field(groups: list[Sequence[int]]) -> None:
     """If the field were repeated, the Java library would keep only the last occurrence."""
-    messages = [ChildMessages(1, HEADER, some, [b"%d" % one for one in some], None, 1, None) for some in groups]
+    messages = [Batch(HEADER, 0, some, [b"%d" % one for one in some]) for some in groups]
     word = worker.encode_work("echo", messages, None)
     assert int.from_bytes(word[: worker.PREFIX_BYTES], "big") == len(word) - worker.PREFIX_BYTES
     work = worker_pb2.ToWorker.FromString(word[worker.PREFIX_BYTES :]).work

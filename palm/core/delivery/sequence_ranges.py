@@ -15,7 +15,8 @@ Location = TypeVar("Location")
 
 class SequenceRange(Generic[Location]):
     """A range of consecutive messages that share one value of `location`, such as the instance that they were sent to.
-    `payloads` is either empty or has one item per message.
+    `payloads` is either empty or has one item per message. Unlike a `Batch`, a range has no header and is never sent:
+    it is an entry of a sorted index, and is cut in place.
     """
 
     __slots__ = ("start", "stop", "payloads", "location")

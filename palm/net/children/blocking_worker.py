@@ -248,7 +248,7 @@ class BlockingWorker:
     def encode_work(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
     ) -> bytes:
-        return worker.encode_work(function, messages, sizes, number)
+        return worker.encode_work(function, [group.batch for group in messages], sizes, number)
 
     def convert_outcomes(
         self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]

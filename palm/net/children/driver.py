@@ -135,7 +135,7 @@ class WorkerDriver:
         self.last_number += 1
         self._work = SubmittedWork(self.last_number, function, messages, sizes)
         self._messages, self._sizes = deque(messages), list(sizes or ())
-        self._unreported_count = sum(len(group.sequences) for group in messages)
+        self._unreported_count = sum(len(group.batch) for group in messages)
         self._calls_submitted = len(self._sizes) or self._unreported_count
         self._reported_count = 0
         if self._is_cancelled and self._connection.cancellation is not None:
@@ -155,7 +155,9 @@ class WorkerDriver:
         self.last_number += 1
         work = SubmittedWork(self.last_number, function, messages, sizes)
         self._concurrent[work.number] = work, ended
-        self.send(worker.encode_work(function, messages, sizes, work.number, concurrent=True))
+        self.send(
+            worker.encode_work(function, [group.batch for group in messages], sizes, work.number, concurrent=True)
+        )
         return partial(self._cancel, work)
 
     def withdraw_unstarted(self, *, is_alive: bool) -> int:
@@ -233,26 +235,26 @@ class WorkerDriver:
         batches: list[ChildMessages] = []
         while count:
             group = self._messages.popleft()
-            size = len(group.sequences)
+            size = len(group.batch)
             if size > count:
                 self._messages.appendleft(group.slice(count, size))
                 group = group.slice(0, count)
             batches.append(group)
-            count -= len(group.sequences)
+            count -= len(group.batch)
         return self._convert_outcomes(self._work, batches, outcomes)
 
     def _convert_outcomes(
         self, work: SubmittedWork, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
     ) -> Sequence[Any]:
         if work.was_cancelled and self._is_cancellable:
-            outcomes = [worker.Cancelled() if isinstance(group, worker.Threw) else group for group in outcomes]
+            outcomes = [worker.Cancelled() if isinstance(outcome, worker.Threw) else outcome for outcome in outcomes]
         return self._codec.convert_outcomes(work.function, batches, outcomes)
 
     def _on_finished(self, finished: worker.Finished) -> None:
         if finished.work not in self._concurrent:
             raise BadFrame("it reported a call that it was not given")
         work, ended = self._concurrent[finished.work]
-        if len(finished.outcomes) != sum(len(group.sequences) for group in work.messages):
+        if len(finished.outcomes) != sum(len(group.batch) for group in work.messages):
             raise BadFrame("it did not report one outcome for each message of a call")
         del self._concurrent[finished.work]
         ended(self._convert_outcomes(work, work.messages, finished.outcomes), finished.took_ns)

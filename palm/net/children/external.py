@@ -15,7 +15,7 @@ from contextlib import ExitStack, closing, suppress
 from typing import Any, NamedTuple
 
 from palm.core.effect import Invoke
-from palm.core.message import Batch, Status
+from palm.core.message import Status
 from palm.errors import BadFrame, BadRequest
 from palm.net.children.connection import ChildConnection, Process
 from palm.net.children.process import describe_exit
@@ -202,7 +202,7 @@ class ExternalAdapter:
     def encode_work(
         self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
     ) -> bytes:
-        return worker.encode_work(function, messages, sizes, number)
+        return worker.encode_work(function, [group.batch for group in messages], sizes, number)
 
     def convert_outcomes(
         self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
@@ -213,12 +213,12 @@ class ExternalAdapter:
         return [
             self._convert_outcome(function, group.slice(index, index + 1), next(remaining))
             for group in batches
-            for index in range(len(group.sequences))
+            for index in range(len(group.batch))
         ]
 
     def _are_plain(self, batches: Sequence[ChildMessages], results: Sequence[bytes]) -> bool:
         """Return whether the worker's raw results need no conversion or further checks, which is the common case."""
-        [header, *others] = {id(group.header): group.header for group in batches}.values()
+        [header, *others] = {id(group.batch.header): group.batch.header for group in batches}.values()
         if others or not self._outcomes.passes_bytes_through(header):
             return False
         return max(map(len, results)) <= self._config.max_payload_bytes
@@ -263,9 +263,10 @@ class ExternalAdapter:
         for task in self._request_tasks:
             task.cancel()
 
-    def _convert_outcome(self, name: str, batches: ChildMessages, outcome: worker.Outcome) -> Any:
+    def _convert_outcome(self, name: str, message: ChildMessages, outcome: worker.Outcome) -> Any:
         """Convert the outcome that the worker reported for one message into PALM's internal result or failure type."""
-        attempt = batches.attempts[0] if batches.attempts else 1
+        invoke_id, batch = message
+        attempt = batch.attempts[0] if batch.attempts else 1
         if isinstance(outcome, worker.Threw):
             if outcome.kind == worker.BAD_PAYLOAD:
                 return self._outcomes.exception_failure(
@@ -276,8 +277,8 @@ class ExternalAdapter:
         if isinstance(outcome, worker.Expired):
             return Status.EXPIRED
         if isinstance(outcome, worker.Cancelled):  # see `Work.status_if_unwanted`
-            return Status.UNKNOWN_FATE if batches.header.at_most_once else Status.CANCELLED
-        effect = Invoke(batches.invoke_id, Batch(batches.header, 0, batches.sequences, batches.payloads), None)
+            return Status.UNKNOWN_FATE if batch.header.at_most_once else Status.CANCELLED
+        effect = Invoke(invoke_id, batch, None)
         router = self._outcomes.router_for(effect)
         result = iter(outcome.results) if isinstance(outcome, worker.CallResults) else outcome
         try:

@@ -13,6 +13,7 @@ import pickle
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 from palm.core.message import Peer, Status
@@ -107,12 +108,12 @@ def _unpack_outcome(outcome: Outcome) -> Any:
 
 def pack_messages(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tuple[list[bytes], bytes]:
     """Split messages into their raw payloads and a pickle of everything else."""
-    payloads: list[Any] = [payload for group in messages for payload in group.payloads]
+    payloads: list[Any] = [payload for group in messages for payload in group.batch.payloads]
     others = {}
     if set(map(type, payloads)) != {bytes}:  # for example the tuples of `gather`
         others = {i: payload for i, payload in enumerate(payloads) if type(payload) is not bytes}
         payloads = [payload if type(payload) is bytes else b"" for payload in payloads]
-    rest = [group._replace(payloads=[]) for group in messages]
+    rest = [(invoke_id, replace(batch, payloads=[])) for invoke_id, batch in messages]
     return payloads, pickle.dumps((rest, sizes, others), pickle.HIGHEST_PROTOCOL)
 
 
@@ -123,10 +124,10 @@ def unpack_messages(payloads: list[Any], native: bytes) -> tuple[list[ChildMessa
         payloads[index] = payload
     messages: list[ChildMessages] = []
     first = 0
-    for group in rest:
-        end = first + len(group.sequences)
-        messages.append(group._replace(payloads=payloads[first:end]))
-        first = end
+    for invoke_id, batch in rest:
+        batch.payloads = payloads[first : first + len(batch)]
+        messages.append(ChildMessages(invoke_id, batch))
+        first += len(batch)
     return messages, sizes
 
 

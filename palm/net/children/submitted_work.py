@@ -6,7 +6,6 @@ import time
 from collections.abc import Sequence
 from itertools import accumulate
 
-from palm.core.message import Batch
 from palm.errors import BadFrame
 from palm.ports.child import ChildMessages
 from palm.runtime.user_code.envelope import Work
@@ -48,20 +47,16 @@ class SubmittedWork:
     def find(self, job: str, sequence: int) -> Work | None:
         """Return the context of a message by its job, written as "client/number", and its sequence number."""
         first = 0
-        for group in self.messages:
-            if sequence in group.sequences and f"{group.header.job.client}/{group.header.job.number}" == job:
-                return self.context(first + group.sequences.index(sequence))
-            first += len(group.sequences)
+        for _, batch in self.messages:
+            if sequence in batch.sequences and f"{batch.header.job.client}/{batch.header.job.number}" == job:
+                return self.context(first + batch.sequences.index(sequence))
+            first += len(batch)
         return None
 
     def _new_context(self, index: int) -> Work:
-        for group in self.messages:
-            if index < len(group.sequences):
-                batch = Batch(
-                    group.header, group.watermark, group.sequences, group.payloads, group.remaining_ns, group.attempts
-                )
-                batch.metadata = group.metadata
-                expires = None if group.remaining_ns is None else self._submitted_at + group.remaining_ns
-                return Work(batch, expires, time.monotonic_ns, index, tries=group.tries, invocation=self)
-            index -= len(group.sequences)
+        for _, batch in self.messages:
+            if index < len(batch):
+                expires = None if batch.remaining is None else self._submitted_at + batch.remaining
+                return Work(batch, expires, time.monotonic_ns, index, tries=batch.tries + 1, invocation=self)
+            index -= len(batch)
         raise BadFrame("it referred to a message that it was not given")

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from itertools import compress
 from typing import Any
 
 from palm.core.delivery.lost_messages import is_poison
 from palm.core.delivery.quarantine import suspect_room
 from palm.core.effect import Invoke
-from palm.core.message import Retry, Status, metadata_for, select_items
+from palm.core.message import Retry, Status, metadata_for, select_messages
 from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
 from palm.runtime.children.pool import ChildPool
@@ -40,6 +41,9 @@ crashed a process that they shared with other calls.
 class MessageGroup:
     """Messages that arrived in the same batch, have been tried equally often, and were involved in the same child
     process crashes.
+
+    A group holds indices into the `Batch` of its invocation instead of a batch of its own, because outcomes and
+    cancellations are recorded by index.
     """
 
     __slots__ = ("invocation", "indices", "tries", "deaths")
@@ -64,20 +68,12 @@ class MessageGroup:
         return is_poison((*self.deaths, ""))
 
     def for_child(self, now: int) -> ChildMessages:
-        effect, indices = self.invocation.effect, self.indices
-        batch, expires = effect.batch, effect.expires
-        attempts, sequences = batch.attempts, select_items(batch.sequences, indices)
-        return ChildMessages(
-            effect.invoke_id,
-            batch.header,
-            sequences,
-            select_items(batch.payloads, indices),
-            None if attempts is None else select_items(attempts, indices),
-            self.tries + 1,
-            None if expires is None else expires - now,
-            metadata_for(batch.metadata, sequences),
-            batch.watermark,
-        )
+        """Copy these messages into a batch for a child process."""
+        effect = self.invocation.effect
+        batch = select_messages(effect.batch, self.indices)
+        remaining = None if effect.expires is None else effect.expires - now
+        metadata = metadata_for(batch.metadata, batch.sequences)
+        return ChildMessages(effect.invoke_id, replace(batch, remaining=remaining, tries=self.tries, metadata=metadata))
 
 
 class ChildQueue:
@@ -253,10 +249,7 @@ class ChildQueue:
                 count = min(
                     count, len(first.indices), 1 if is_from_failed_batch else suspect_room(len(first.deaths), ())
                 )
-            group = self._queue.popleft()
-            if len(group.indices) > count:
-                self._queue.appendleft(group.with_indices(group.indices[count:]))
-                group = group.with_indices(group.indices[:count])
+            group = _pop_group(self._queue, count)
             count -= len(group.indices)
             group = self._without_unwanted(group)
             if group.indices:
@@ -355,10 +348,7 @@ class ChildBatch:
         """Remove and return the first `count` unfinished messages."""
         taken: list[MessageGroup] = []
         while count:
-            group = self._unfinished.popleft()
-            if len(group.indices) > count:
-                self._unfinished.appendleft(group.with_indices(group.indices[count:]))
-                group = group.with_indices(group.indices[:count])
+            group = _pop_group(self._unfinished, count)
             count -= len(group.indices)
             taken.append(group)
         return taken
@@ -398,6 +388,15 @@ class ChildBatch:
             if (expires is None or expires > before) and any(index not in abandoned for index in group.indices):
                 return True
         return False
+
+
+def _pop_group(groups: deque[MessageGroup], max_count: int) -> MessageGroup:
+    """Remove and return the first group, or only its first `max_count` messages if it has more."""
+    group = groups.popleft()
+    if len(group.indices) <= max_count:
+        return group
+    groups.appendleft(group.with_indices(group.indices[max_count:]))
+    return group.with_indices(group.indices[:max_count])
 
 
 def _call_sizes(count: int, max_count: int) -> list[int]:

@@ -10,7 +10,7 @@ from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.kinds import kind_of
-from palm.core.message import Batch, Header
+from palm.core.message import Header
 from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.runtime.user_code.early_results import MAX_INTERVAL_BYTES
@@ -104,11 +104,7 @@ class ChildServer:
 
         The `is_cancelled` callback returns whether the parent process has cancelled the current call.
         """
-        now, left = self._outcomes.now(), messages.remaining_ns
-        batch = Batch(
-            messages.header, messages.watermark, messages.sequences, messages.payloads, left, messages.attempts
-        )
-        batch.metadata = messages.metadata
-        effect = Invoke(messages.invoke_id, batch, None if left is None else now + left)
-        invocation = _ChildInvocation(effect, self._outcomes, is_cancelled)
-        return [RunningMessage(invocation, index, messages.tries) for index in range(len(batch))]
+        invoke_id, batch = messages
+        expires = None if batch.remaining is None else self._outcomes.now() + batch.remaining
+        invocation = _ChildInvocation(Invoke(invoke_id, batch, expires), self._outcomes, is_cancelled)
+        return [RunningMessage(invocation, index, batch.tries + 1) for index in range(len(batch))]
