@@ -30,7 +30,8 @@ from palm.server.servers import RegisteredServer
 from palm.sim.host import Host
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.environment import current_environment
-from palm.wire.worker import (
+from palm.wire.worker import encode_answer, encode_refusal
+from palm.wire.worker_messages import (
     BAD_PAYLOAD,
     CallResults,
     Cancelled,
@@ -40,8 +41,6 @@ from palm.wire.worker import (
     RequestKind,
     Threw,
     Yielded,
-    encode_answer,
-    encode_refusal,
 )
 
 STALL_BACKOFF = Backoff(first_ns=1_000_000, max_ns=100_000_000)

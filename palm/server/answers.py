@@ -14,7 +14,8 @@ from palm.core.store_data.protocol import parse_counter
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import nested
-from palm.wire.worker import RequestResult, FunctionRequest, RequestKind, encode_answer, encode_refusal
+from palm.wire.worker import encode_answer, encode_refusal
+from palm.wire.worker_messages import FunctionRequest, RequestKind, RequestResult
 
 log = logging.getLogger("palm.server")
 

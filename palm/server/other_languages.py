@@ -12,7 +12,7 @@ from palm.errors import BadRequest
 from palm.runtime.user_code.options import function, options_of, set_options
 from palm.server import servers
 from palm.server.servers import RegisteredServer
-from palm.wire.worker import FunctionDescription, ServerDescription
+from palm.wire.worker_messages import FunctionDescription, ServerDescription
 
 CLASSES: dict[str, type[RegisteredServer]] = {name: getattr(servers, name) for name in KINDS if hasattr(servers, name)}
 

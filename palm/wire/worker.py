@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
-from enum import IntEnum
+from collections.abc import Iterator, Sequence
 from functools import lru_cache
 from struct import Struct
-from typing import Any, NamedTuple, Protocol
+from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -17,6 +16,26 @@ from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
 from palm.wire.gateway import encode_error
 from palm.wire.metadata import Metadata, metadata_of
+from palm.wire.worker_messages import (
+    CallResults,
+    Expired,
+    Finished,
+    FunctionDescription,
+    FunctionRequest,
+    Logged,
+    MessageRef,
+    Native,
+    Outcome,
+    OutcomesReady,
+    RequestKind,
+    RequestResult,
+    ServerDescription,
+    StartFailure,
+    Threw,
+    WorkerMessage,
+    WorkerReady,
+    Yielded,
+)
 
 VERSION = 1
 REVISION = 1
@@ -31,205 +50,6 @@ NO_MORE = b"\0"
 """The single bytes that a worker process reads between function calls: `GO` permits the next call, and `NO_MORE` ends
 the current batch of calls.
 """
-
-
-class FunctionDescription(NamedTuple):
-    name: str
-    retries: int
-    backoff_s: float | None
-    timeout_s: float | None
-    at_most_once: bool
-    concurrency: int | None
-    batch: int | None
-    callers: tuple[str, ...] | None
-    shares_process: bool = False
-    optional_result: bool = False
-
-
-class ServerDescription(NamedTuple):
-    """A worker program's description of the server that it implements: its kind, name, functions and attributes."""
-
-    kind: str
-    name: str
-    functions: tuple[FunctionDescription, ...]
-    attributes: Mapping[str, object] = {}
-    """The settings of the worker's server, as the class attributes that an equivalent Python server would have.
-    Settings that the worker did not specify are omitted.
-    """
-
-
-class WorkerReady(NamedTuple):
-    """A worker process's announcement that it is ready for work. `uses_shared_memory` is true if the worker
-    communicates through shared memory instead of named pipes.
-    """
-
-    uses_shared_memory: bool = False
-    is_cancellable: bool = False
-
-
-class OutcomesReady(NamedTuple):
-    """A worker process's notification that it has written results, which the instance can now read and decode with
-    `decode_outcomes()`.
-
-    `is_done` is true if the worker has finished all the work that it was given. `took_ns` is the time that the worker
-    has spent in function calls since its last notification. `keep_reading` is true if the instance must keep reading
-    results until the next notification.
-    """
-
-    is_done: bool
-    took_ns: int
-    keep_reading: bool
-
-
-class StartFailure(NamedTuple):
-    reason: str
-
-
-class Native(NamedTuple):
-    """Opaque data exchanged between an instance and a Python worker."""
-
-    data: bytes
-
-
-class RequestKind(IntEnum):
-    """The operation that a function in a worker process requests: a call to another server, or an operation on the
-    store.
-    """
-
-    CALL = pb.CALL
-    GET = pb.GET
-    SET = pb.SET
-    APPEND = pb.APPEND
-    DELETE = pb.DELETE
-    LIST = pb.LIST
-    DROP = pb.DROP
-    NOW = pb.NOW
-    CHANGES = pb.CHANGES
-    COMPARE_AND_SET = pb.COMPARE_AND_SET
-    INCREMENT = pb.INCREMENT
-
-
-class MessageRef(NamedTuple):
-    """Identifies a message that was sent to a worker process, by the number of its batch (`work`) and its
-    position in that batch. If `work` is 0, the reference does not point to any message.
-    """
-
-    work: int
-    position: int
-
-
-class FunctionRequest(NamedTuple):
-    """A request from a function in a worker process to call another server or to access the store."""
-
-    number: int
-    op: RequestKind
-    key: str
-    value: bytes
-    session: str
-    timeout_s: float | None
-    after: tuple[int, int]
-    """A version of the store, as a pair of the store's epoch and a version number within that epoch."""
-    message: MessageRef | None = None
-    """The message that the function was processing when it made the request, or None if the worker did not report the
-    message.
-    """
-    expected: bytes | None = None
-    ttl_s: float | None = None
-    session_ttl_s: float | None = None
-    headers: dict[str, str] | None = None
-
-
-class Yielded(NamedTuple):
-    """A result that a function has yielded while it is still running. `result_index` is the index of this result among
-    all the results for the same message.
-    """
-
-    message: MessageRef
-    result_index: int
-    result: bytes
-
-
-class Finished(NamedTuple):
-    """The outcomes of a function call that a worker process ran concurrently with other calls."""
-
-    work: int
-    outcomes: list[Outcome]
-    took_ns: int
-
-
-class StoreChange(Protocol):
-    """The interface of `palm.client.store.Change`."""
-
-    @property
-    def kind(self) -> str: ...
-    @property
-    def key(self) -> str: ...
-    @property
-    def value(self) -> bytes: ...
-    @property
-    def version(self) -> tuple[int, int]: ...
-
-
-class RequestResult(NamedTuple):
-    """The result of a `FunctionRequest`."""
-
-    values: Sequence[bytes] = ()
-    total: int = 0
-    version: tuple[int, int] | None = None
-    changes: Sequence[StoreChange] = ()
-
-
-class Logged(NamedTuple):
-    """A log record from a function in a worker process, with the ID of the message that the function was processing.
-
-    `job` is empty if the function was not processing a message. If `mark` is not empty, the record is not a log line,
-    but reports that the worker has reached the fault injection point with that name.
-    """
-
-    level: int
-    text: str
-    job: str
-    sequence: int
-    trace: str
-    mark: str
-
-
-AdapterMessage = Native | FunctionRequest | Logged | Yielded
-"""The types of message that only some worker implementations send, depending on their programming language."""
-
-WorkerMessage = ServerDescription | WorkerReady | OutcomesReady | StartFailure | Finished | AdapterMessage
-
-
-class CallResults(NamedTuple):
-    """The results of one function call. Each result is either a plain payload, or a pair of an output name and a
-    payload.
-    """
-
-    results: list[Any]
-
-
-BAD_PAYLOAD = "palm.BadPayload"
-"""The error kind that a worker process reports when a payload does not match the function's argument type. In that case
-the function was never called.
-"""
-
-
-class Threw(NamedTuple):
-    kind: str
-    text: str
-    traceback: str
-    may_retry: bool
-
-
-class Expired(NamedTuple):
-    """The outcome of a function call that was skipped because its deadline had already passed."""
-
-
-class Cancelled(NamedTuple):
-    """The call failed after it had been cancelled, so its failure is not the function's fault."""
-
-
-Outcome = bytes | None | CallResults | Threw | Expired | Cancelled | Native
 
 
 # -- encoding by the instance -----------------------------------------------------------------------------------------

@@ -27,6 +27,7 @@ from palm.net.children.external import START_TIMEOUT_S, ExternalAdapter, start_w
 from palm.net.children.python import PythonAdapter
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
+from palm.wire.worker_messages import FunctionRequest, OutcomesReady, WorkerReady
 from tests.conformance.test_stores_real import copies
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
@@ -387,7 +388,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
             ):
                 read += connection.control_socket.recv(1 << 16)
             for word in worker.decode_messages(read):
-                if isinstance(word, worker.WorkerReady):
+                if isinstance(word, WorkerReady):
                     assert word.uses_shared_memory == (language.process == "java")
                     memory = connection.memory if word.uses_shared_memory else None
                     if memory is None:
@@ -395,7 +396,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
                     else:
                         memory.allow(len(payloads))
                     connection.control_socket.sendall(adapter.encode_work("echo", [given], None, 1))
-                if isinstance(word, worker.OutcomesReady):
+                if isinstance(word, OutcomesReady):
                     rings.append(word)
             if rings:
                 with suppress(BlockingIOError):
@@ -408,7 +409,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
     assert [ring.more for ring in rings].count(True) == 1
 
 
-async def _answers_nothing(_: worker.FunctionRequest) -> bytes:
+async def _answers_nothing(_: FunctionRequest) -> bytes:
     raise AssertionError("`echo` asks for nothing")
 
 

@@ -22,7 +22,7 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.server.other_languages import server_class
 from palm.testing import simulate
-from palm.wire.worker import FunctionDescription, ServerDescription
+from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
 

@@ -24,7 +24,7 @@ from palm.net.children.connection import Process
 from palm.net.children.external import SOCKET_VARIABLE, ExternalAdapter, start_process, start_worker
 from palm.net.children.process import ChildProcess
 from palm.ports.child import ChildConfig, ChildMessages
-from palm.wire import worker
+from palm.wire.worker_messages import FunctionRequest
 
 DUTY = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
 GIVEN = ChildMessages(1, Batch(Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0), 0, [0], [b"x"]))
@@ -61,7 +61,7 @@ class Heard:
         self.words.put_nowait(how)
 
 
-async def _answer(_: worker.FunctionRequest) -> bytes:
+async def _answer(_: FunctionRequest) -> bytes:
     raise AssertionError("it asks for nothing")
 
 

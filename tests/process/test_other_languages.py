@@ -12,7 +12,8 @@ from palm.runtime.user_code.outcomes import Outcomes
 from palm.server.answers import execute_request
 from palm.server.other_languages import server_class
 from palm.wire import gateway_pb2, worker_pb2
-from palm.wire.worker import PREFIX_BYTES, FunctionDescription, FunctionRequest, ServerDescription, RequestKind
+from palm.wire.worker import PREFIX_BYTES
+from palm.wire.worker_messages import FunctionDescription, FunctionRequest, RequestKind, ServerDescription
 
 
 def test_timeout_error_does_not_point_to_a_palm_source_file() -> None:

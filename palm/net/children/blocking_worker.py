@@ -23,6 +23,7 @@ from palm.ports.child import ChildMessages
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.results import MAX_RESULTS_BYTES
 from palm.wire import worker
+from palm.wire.worker_messages import AdapterMessage, FunctionRequest, Logged, Native, Outcome, Yielded
 
 EXIT_TIMEOUT_S = 10.0
 """How many seconds a worker process may take to clean up and exit."""
@@ -35,7 +36,7 @@ longer the first time (`FIRST_STALL_S`), because wrongly assuming that a call is
 real time.
 """
 
-Event = worker.FunctionRequest | worker.Logged | worker.Yielded | list[worker.Outcome]
+Event = FunctionRequest | Logged | Yielded | list[Outcome]
 
 PROGRAM_HOST_VARIABLE = "PALM_PROGRAM_HOST"
 """The name of the environment variable that holds a test runner's socket path. A test runner sets this variable if it
@@ -147,7 +148,7 @@ class BlockingWorker:
         self._driver = WorkerDriver(self._poller, self._connection, self, self)
         self._init = b""
         self._is_ready = False
-        self._outcomes: list[worker.Outcome] = []
+        self._outcomes: list[Outcome] = []
         self._events: list[tuple[int, Event]] = []
         """The unread events, each paired with the ID of the call that it belongs to, or with 0 if it belongs to no
         running call.
@@ -205,7 +206,7 @@ class BlockingWorker:
     def cancel(self, call: int) -> None:
         self._cancel_of[call]()
 
-    def answer(self, request: worker.FunctionRequest, reply: bytes) -> None:
+    def answer(self, request: FunctionRequest, reply: bytes) -> None:
         self._unanswered.pop(request.number, None)
         self._driver.send(reply)
 
@@ -231,7 +232,7 @@ class BlockingWorker:
             raise WorkerDied(self._violation or self._describe_exit())
         return self._poller.run_once(timeout_s)
 
-    def _on_end(self, number: int, outcomes: Sequence[worker.Outcome]) -> None:
+    def _on_end(self, number: int, outcomes: Sequence[Outcome]) -> None:
         self._events.append((number, list(outcomes)))
 
     def _describe_exit(self) -> str:
@@ -251,24 +252,24 @@ class BlockingWorker:
         return worker.encode_work(function, [group.batch for group in messages], sizes, number)
 
     def convert_outcomes(
-        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
-    ) -> Sequence[worker.Outcome]:
+        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
+    ) -> Sequence[Outcome]:
         return outcomes
 
     def on_ready(self) -> None:
         self._is_ready = True
 
-    def on_outcomes(self, outcomes: Sequence[worker.Outcome], took_ns: int, is_done: bool) -> None:
+    def on_outcomes(self, outcomes: Sequence[Outcome], took_ns: int, is_done: bool) -> None:
         self._outcomes += outcomes
         if is_done:
             self._on_end(self._driver.last_number, self._outcomes)
             self._outcomes = []
 
-    def on_message(self, message: worker.AdapterMessage, context: Work | None) -> None:
+    def on_message(self, message: AdapterMessage, context: Work | None) -> None:
         number = context.invocation.number if context and isinstance(context.invocation, SubmittedWork) else 0
-        if isinstance(message, worker.FunctionRequest):
+        if isinstance(message, FunctionRequest):
             self._unanswered[message.number] = number
-        if not isinstance(message, worker.Native):
+        if not isinstance(message, Native):
             self._events.append((number, message))
 
     def on_exiting(self, error: str) -> None:

@@ -33,6 +33,7 @@ from palm.observe.logged_exception import exception_of
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.hooks import Hook, lifecycle_of
 from palm.wire import worker
+from palm.wire.worker_messages import Native, OutcomesReady, ServerDescription, StartFailure, WorkerReady
 
 _SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -57,15 +58,11 @@ class ParentChannel:
         self._lock = threading.Lock()
 
     def send_event(self, event: str, *arguments: object) -> None:
-        self.send(worker.Native(pickle.dumps((event, *arguments), pickle.HIGHEST_PROTOCOL)))
+        self.send(Native(pickle.dumps((event, *arguments), pickle.HIGHEST_PROTOCOL)))
 
     def send(
         self,
-        message: worker.ServerDescription
-        | worker.WorkerReady
-        | worker.OutcomesReady
-        | worker.StartFailure
-        | worker.Native,
+        message: ServerDescription | WorkerReady | OutcomesReady | StartFailure | Native,
     ) -> None:
         with self._lock:
             self._control_socket.sendall(worker.encode_message(message))
@@ -114,7 +111,7 @@ class ChildMain:
         """The number of bytes written since the parent was last notified, and the time of that notification. The time
         is also reset when a new set of calls arrives.
         """
-        self.channel.send(worker.ServerDescription("", "", ()))
+        self.channel.send(ServerDescription("", "", ()))
         init = next(self._commands)
         assert init is not None, "the first order initializes the child"
         self._config, self._level, self.settings = pickle.loads(init[2])
@@ -122,7 +119,7 @@ class ChildMain:
     def fail(self, error: BaseException) -> int:
         """Report a startup error to the parent, and return the exit code."""
         location = location_in("".join(traceback.format_exception(error)))
-        self.channel.send(worker.StartFailure(f"{type(error).__name__}: {error}" + f" ({location})" * bool(location)))
+        self.channel.send(StartFailure(f"{type(error).__name__}: {error}" + f" ({location})" * bool(location)))
         return 1
 
     def serve(self, make_server: Callable[[], object], after: AfterCall | None = None) -> int:
@@ -145,7 +142,7 @@ class ChildMain:
             return self.fail(error)
 
         try:
-            self.channel.send(worker.WorkerReady())
+            self.channel.send(WorkerReady())
             for command in self._commands:
                 if command is None:
                     break
@@ -210,7 +207,7 @@ class ChildMain:
 
     def _notify(self, *, over: bool = False, more: bool = False) -> None:
         now = time.monotonic_ns()
-        self.channel.send(worker.OutcomesReady(over, now - self._notified_at, more))
+        self.channel.send(OutcomesReady(over, now - self._notified_at, more))
         self._pending_bytes, self._notified_at = 0, now
 
 

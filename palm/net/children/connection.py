@@ -13,7 +13,7 @@ from typing import Any, Protocol
 from palm.net.children.shared_memory import CallMemory
 from palm.ports.child import ChildMessages, Parent
 from palm.runtime.user_code.envelope import Work
-from palm.wire import worker
+from palm.wire.worker_messages import AdapterMessage, Outcome
 
 
 class Process(Protocol):
@@ -80,7 +80,7 @@ class CallCodec(Protocol):
         ...
 
     def convert_outcomes(
-        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
     ) -> Sequence[Any]:
         """Convert the outcomes that the child sent to the form that `palm.runtime.user_code.runner` returns."""
         ...
@@ -94,7 +94,7 @@ class LanguageAdapter(CallCodec, Protocol):
         ...
 
     def handle_message(
-        self, message: worker.AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
+        self, message: AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
     ) -> None:
         """Handle a language-specific message from the child process. Call `send` to send a reply to the child."""
         ...

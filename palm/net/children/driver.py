@@ -28,6 +28,23 @@ from palm.net.system import forks
 from palm.ports.child import CallEnded, CancelCall, ChildMessages
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
+from palm.wire.worker_messages import (
+    AdapterMessage,
+    Cancelled,
+    Finished,
+    FunctionRequest,
+    Logged,
+    MessageRef,
+    Native,
+    Outcome,
+    OutcomesReady,
+    ServerDescription,
+    StartFailure,
+    Threw,
+    WorkerMessage,
+    WorkerReady,
+    Yielded,
+)
 
 READ_BYTES = 1 << 20
 
@@ -57,7 +74,7 @@ class DriverEvents(Protocol):
         """
         ...
 
-    def on_message(self, message: worker.AdapterMessage, context: Work | None) -> None:
+    def on_message(self, message: AdapterMessage, context: Work | None) -> None:
         """Called when the child process has sent a request, a log line or a yielded result. `context` describes the
         message that the user's function was handling at the time, or is None if that is unknown.
         """
@@ -225,7 +242,7 @@ class WorkerDriver:
                 self._work = None
             self._events.on_outcomes(outcomes, took_ns, is_done)
 
-    def _decode(self, outcomes: Sequence[worker.Outcome]) -> Sequence[Any]:
+    def _decode(self, outcomes: Sequence[Outcome]) -> Sequence[Any]:
         if not outcomes:
             return ()
         count = len(outcomes)
@@ -244,13 +261,13 @@ class WorkerDriver:
         return self._convert_outcomes(self._work, batches, outcomes)
 
     def _convert_outcomes(
-        self, work: SubmittedWork, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+        self, work: SubmittedWork, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
     ) -> Sequence[Any]:
         if work.was_cancelled and self._is_cancellable:
-            outcomes = [worker.Cancelled() if isinstance(outcome, worker.Threw) else outcome for outcome in outcomes]
+            outcomes = [Cancelled() if isinstance(outcome, Threw) else outcome for outcome in outcomes]
         return self._codec.convert_outcomes(work.function, batches, outcomes)
 
-    def _on_finished(self, finished: worker.Finished) -> None:
+    def _on_finished(self, finished: Finished) -> None:
         if finished.work not in self._concurrent:
             raise BadFrame("it reported a call that it was not given")
         work, ended = self._concurrent[finished.work]
@@ -259,7 +276,7 @@ class WorkerDriver:
         del self._concurrent[finished.work]
         ended(self._convert_outcomes(work, work.messages, finished.outcomes), finished.took_ns)
 
-    def _context(self, message: worker.MessageRef | None) -> Work | None:
+    def _context(self, message: MessageRef | None) -> Work | None:
         """Return the context of the given message, or of the message that is being handled if `message` is None.
         Returns None if the calls that included the message have finished.
         """
@@ -270,7 +287,7 @@ class WorkerDriver:
             return self._concurrent[message.work][0].context(message.position)
         return self._work.context(message.position) if self._work and self._work.number == message.work else None
 
-    def _context_of_mark(self, line: worker.Logged) -> Work | None:
+    def _context_of_mark(self, line: Logged) -> Work | None:
         works = [self._work] if self._work else [work for work, _ in self._concurrent.values()]
         return next(filter(None, (work.find(line.job, line.sequence) for work in works)), None)
 
@@ -332,32 +349,32 @@ class WorkerDriver:
             self._poller.remove_reader(control_socket.fileno())
             self._events.on_exiting("")
 
-    def _on_message(self, message: worker.WorkerMessage) -> None:
+    def _on_message(self, message: WorkerMessage) -> None:
         match message:
-            case worker.OutcomesReady(is_done, took_ns, keep_reading):
+            case OutcomesReady(is_done, took_ns, keep_reading):
                 self._read_outcomes(is_done, took_ns)
                 if keep_reading:
                     self._poller.add_reader(self._connection.outcomes_reader, self._read_outcomes)
                 else:
                     self._poller.remove_reader(self._connection.outcomes_reader)
-            case worker.Finished():
+            case Finished():
                 self._on_finished(message)
-            case worker.Native():
+            case Native():
                 self._events.on_message(message, None)
-            case worker.Logged():
+            case Logged():
                 self._events.on_message(message, self._context_of_mark(message) if message.mark else None)
-            case worker.FunctionRequest():
+            case FunctionRequest():
                 self._events.on_message(message, self._context(message.message))
-            case worker.Yielded():
+            case Yielded():
                 if message.result_index == 0 and self._work is not None:
                     self._read_outcomes()  # earlier calls' outcomes would end this stream if reported later
                 self._events.on_message(message, self._context(message.message))
-            case worker.ServerDescription():
+            case ServerDescription():
                 self.send(self._codec.init_message())
-            case worker.WorkerReady(uses_shared_memory, is_cancellable):
+            case WorkerReady(uses_shared_memory, is_cancellable):
                 self._is_cancellable = is_cancellable
                 self._memory = self._connection.memory if uses_shared_memory else None
                 self._close_listener()
                 self._events.on_ready()
-            case worker.StartFailure(reason):
+            case StartFailure(reason):
                 self._events.on_exiting(reason)

@@ -28,6 +28,21 @@ from palm.runtime.user_code.outcomes import Outcomes
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.runner import Raised
 from palm.wire import worker
+from palm.wire.worker_messages import (
+    BAD_PAYLOAD,
+    AdapterMessage,
+    CallResults,
+    Cancelled,
+    Expired,
+    FunctionRequest,
+    Logged,
+    Native,
+    Outcome,
+    ServerDescription,
+    StartFailure,
+    Threw,
+    Yielded,
+)
 
 SOCKET_VARIABLE = "PALM_WORKER"
 """The name of the environment variable that tells a worker process which Unix socket to connect to."""
@@ -39,7 +54,7 @@ SHARED_SUFFIX = ".shared"
 
 START_TIMEOUT_S = 30.0
 
-RequestHandler = Callable[[worker.FunctionRequest], Awaitable[bytes]]
+RequestHandler = Callable[[FunctionRequest], Awaitable[bytes]]
 """A function that executes a worker's request on behalf of the current message, and returns the encoded reply."""
 
 
@@ -48,7 +63,7 @@ class StartedWorker(NamedTuple):
     control socket (`control_socket`) is closed.
     """
 
-    offers: worker.ServerDescription
+    offers: ServerDescription
     process: Process
     path: str
     listener: socket.socket
@@ -105,7 +120,7 @@ def _create_listener(opened: ExitStack) -> tuple[str, socket.socket]:
 
 def _receive_description(
     listener: socket.socket, process: Process, name: str
-) -> tuple[worker.ServerDescription, socket.socket]:
+) -> tuple[ServerDescription, socket.socket]:
     deadline = time.monotonic() + START_TIMEOUT_S
     while time.monotonic() < deadline:
         code = process.poll()
@@ -124,9 +139,9 @@ def _receive_description(
             while data := control_socket.recv(1 << 16):
                 buffer += data
                 for message in worker.decode_messages(buffer):
-                    if isinstance(message, worker.ServerDescription):
+                    if isinstance(message, ServerDescription):
                         return message, control_socket
-                    if isinstance(message, worker.StartFailure):
+                    if isinstance(message, StartFailure):
                         raise BadRequest(f"{name} has no server: {message.reason}")
         except TimeoutError:
             raise BadRequest(f"{name} did not list its functions within {START_TIMEOUT_S:g} s") from None
@@ -205,7 +220,7 @@ class ExternalAdapter:
         return worker.encode_work(function, [group.batch for group in messages], sizes, number)
 
     def convert_outcomes(
-        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[worker.Outcome]
+        self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]
     ) -> Sequence[Any]:
         if set(map(type, outcomes)) == {bytes} and self._are_plain(batches, outcomes):  # type: ignore[arg-type]  # all are bytes
             return outcomes
@@ -224,18 +239,18 @@ class ExternalAdapter:
         return max(map(len, results)) <= self._config.max_payload_bytes
 
     def handle_message(
-        self, message: worker.AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
+        self, message: AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
     ) -> None:
-        if isinstance(message, worker.Native):
+        if isinstance(message, Native):
             raise BadFrame("a worker process sent a Python-only control message")
-        if isinstance(message, worker.Logged):
+        if isinstance(message, Logged):
             parent.on_logged(self._log_record(message))
             if message.mark and context is not None:
                 parent.on_marked(message.mark, context.batch.header, message.sequence)
             elif message.mark:
                 parent.on_marked(message.mark, None, -1)
             return
-        if isinstance(message, worker.Yielded):
+        if isinstance(message, Yielded):
             if context is not None and self._outcomes.streams(context.batch.header):
                 parent.on_yielded(
                     context.batch.header, context.batch.sequences[context.index], message.result_index, message.result
@@ -250,7 +265,7 @@ class ExternalAdapter:
         self._request_tasks.add(task)
         task.add_done_callback(self._request_tasks.discard)
 
-    def _log_record(self, line: worker.Logged) -> logging.LogRecord:
+    def _log_record(self, line: Logged) -> logging.LogRecord:
         """Build the log record that `self.log` would produce in a Python server."""
         record = logging.LogRecord(self._config.server, line.level, "", 0, line.text, None, None)
         if line.job:
@@ -263,24 +278,24 @@ class ExternalAdapter:
         for task in self._request_tasks:
             task.cancel()
 
-    def _convert_outcome(self, name: str, message: ChildMessages, outcome: worker.Outcome) -> Any:
+    def _convert_outcome(self, name: str, message: ChildMessages, outcome: Outcome) -> Any:
         """Convert the outcome that the worker reported for one message into PALM's internal result or failure type."""
         invoke_id, batch = message
         attempt = batch.attempts[0] if batch.attempts else 1
-        if isinstance(outcome, worker.Threw):
-            if outcome.kind == worker.BAD_PAYLOAD:
+        if isinstance(outcome, Threw):
+            if outcome.kind == BAD_PAYLOAD:
                 return self._outcomes.exception_failure(
                     name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt
                 )
             failure = self._outcomes.foreign_failure(name, outcome.kind, outcome.text, outcome.traceback, attempt)
             return Raised(failure) if outcome.may_retry else failure
-        if isinstance(outcome, worker.Expired):
+        if isinstance(outcome, Expired):
             return Status.EXPIRED
-        if isinstance(outcome, worker.Cancelled):  # see `Work.status_if_unwanted`
+        if isinstance(outcome, Cancelled):  # see `Work.status_if_unwanted`
             return Status.UNKNOWN_FATE if batch.header.at_most_once else Status.CANCELLED
         effect = Invoke(invoke_id, batch, None)
         router = self._outcomes.router_for(effect)
-        result = iter(outcome.results) if isinstance(outcome, worker.CallResults) else outcome
+        result = iter(outcome.results) if isinstance(outcome, CallResults) else outcome
         try:
             return self._outcomes.validate_result(effect, router.collect(result), router)
         except RefusedResult as refused:

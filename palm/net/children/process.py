@@ -16,6 +16,7 @@ from palm.net.children.driver import WorkerDriver
 from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
+from palm.wire.worker_messages import AdapterMessage
 
 EXIT_TIMEOUT_S = 5.0
 """How long a process may take to exit after it has closed its socket or reported that it cannot start."""
@@ -113,7 +114,7 @@ class ChildProcess:
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
         self._parent.on_ended(outcomes, took_ns, over=over)
 
-    def on_message(self, message: worker.AdapterMessage, context: Work | None) -> None:
+    def on_message(self, message: AdapterMessage, context: Work | None) -> None:
         self._adapter.handle_message(message, context, self._parent, self._driver.send)
 
     def on_exiting(self, error: str) -> None:

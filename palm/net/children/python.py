@@ -22,7 +22,7 @@ from palm.net.system import forks
 from palm.ports.child import ChildMessages, Parent
 from palm.runtime.user_code.envelope import Work
 from palm.wire import worker
-from palm.wire.worker import Native, Outcome
+from palm.wire.worker_messages import AdapterMessage, Native, Outcome
 
 
 class PythonAdapter:
@@ -80,7 +80,7 @@ class PythonAdapter:
         return [outcome if type(outcome) is bytes else _unpack_outcome(outcome) for outcome in outcomes]
 
     def handle_message(
-        self, message: worker.AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
+        self, message: AdapterMessage, context: Work | None, parent: Parent, send: Callable[[bytes], None]
     ) -> None:
         assert isinstance(message, Native), "a Python child makes requests through its own client"
         event, *arguments = pickle.loads(message.data)
