@@ -46,7 +46,7 @@ class ButterflyHarness(Harness):
         self.post(InstanceUp(sibling))
         return sibling
 
-    def hire(self, credit: int = 2, term: int = 5) -> None:
+    def add_worker(self, credit: int = 2, term: int = 5) -> None:
         """Add a worker that asks for messages."""
         self.sibling(WORKER)
         self.post(ControlReceived(WORKER, Hello(1, ME, "palm", "one")), ControlReceived(WORKER, Pull(term, credit)))
@@ -59,7 +59,7 @@ class ButterflyHarness(Harness):
         for invoke in self.of(Invoke):
             self.post(finished(invoke, upper))
 
-    def legs(self) -> list[tuple[Peer, int, int, list[int]]]:
+    def leader_worker_batches(self) -> list[tuple[Peer, int, int, list[int]]]:
         return [
             (send.peer, send.batch.header.direction, send.batch.header.term, send.batch.sequences)
             for send in self.of(Send)

@@ -88,20 +88,20 @@ def test_leader_with_a_worker_assigns_messages_and_runs_none():
     """They carry its term, and the worker's answer goes to the client."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=2)
+    node.add_worker(credit=2)
     node.receive(0, 1, 2)
-    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0, 1])]
+    assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0, 1])]
     assert node.invoked() == []
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     assert node.answers() == [(0, Status.OK)]
-    assert node.legs()[1:] == [(WORKER, Direction.TO_WORKER, 5, [2])]
+    assert node.leader_worker_batches()[1:] == [(WORKER, Direction.TO_WORKER, 5, [2])]
 
 
 def test_leader_does_not_claim_to_hold_messages_that_are_at_a_worker():
     """They may have been lost in transit, and the client asks the worker too."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=2)
+    node.add_worker(credit=2)
     node.receive(0, 1, 2)
     node.post(ControlReceived(CLIENT, WhoHas(7, 1, (0, 1, 2))))
     assert node.told(CLIENT)[-1] == Has(7, 1, (2,))
@@ -111,27 +111,27 @@ def test_cancellation_reaches_the_worker_that_holds_the_message():
     """The message is not reassigned, and a queued one is dropped."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0, 1)
     node.post(ControlReceived(CLIENT, Cancel(JOB, (0, 1))))
     assert node.told(WORKER)[-1] == Cancel(JOB, (0, 1))
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
-    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])] and node.answers() == []
+    assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])] and node.answers() == []
 
 
 def test_queued_messages_of_a_disconnected_client_are_not_assigned():
     """The client resends them if it returns."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0, 1)
     node.post(LinkClosed(CLIENT))
     node.advance(1)
     node.advance(1)
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
-    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])]
+    assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])]
     node.post(ControlReceived(CLIENT, Hello(1, ME, "palm", "x")))
-    assert node.answers() == [(1, Status.BUSY), (0, Status.OK)], "what a worker had is answered all the same"
+    assert node.answers() == [(1, Status.BUSY), (0, Status.OK)], "the assigned message is still answered"
 
 
 def test_any_message_from_a_worker_counts_as_a_sign_of_life():
@@ -139,7 +139,7 @@ def test_any_message_from_a_worker_counts_as_a_sign_of_life():
     for heartbeat in (False, True):
         node = ButterflyHarness()
         node.elect(term=5)
-        node.hire()
+        node.add_worker()
         for number in range(1, 9):
             node.advance(0.5)
             if heartbeat:
@@ -147,7 +147,7 @@ def test_any_message_from_a_worker_counts_as_a_sign_of_life():
             else:
                 node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
         node.receive(0)
-        assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])]
+        assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])]
 
 
 @pytest.mark.parametrize("scatter", [None, ScatterPolicy()])
@@ -155,7 +155,7 @@ def test_leader_counts_the_earlier_deaths_that_a_client_reports(scatter: Scatter
     """The third death is final, even if this leader saw only one."""
     node = ButterflyHarness(scatter)
     node.elect(term=5)
-    node.hire()
+    node.add_worker()
     node.receive(0)
     again = batch_of(0, attempts=[3])
     again.deaths = tuple(Death("one", peer_of("one", index)) for index in (7, 8))
@@ -167,7 +167,7 @@ def test_worker_gets_the_remaining_time_to_the_deadline():
     """The time spent waiting for a worker is subtracted."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.post(BatchReceived(CLIENT, batch_of(0, 1, remaining=5 * NS)))
     node.advance(1)
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
@@ -178,23 +178,23 @@ def test_leader_runs_built_in_functions_itself():
     """They concern the leader, and use none of its capacity."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0)
     node.forget()
     node.receive(0, header=Header(JOB._replace(number=7), parse_route("one._stats"), 0))
-    assert node.legs() == [] and node.invoked() == [0]
+    assert node.leader_worker_batches() == [] and node.invoked() == [0]
     node.run()
     assert node.answers() == [(0, Status.OK)]
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
     node.post(DrainRequested())
-    assert node.of(Drained), "nothing runs here any more"
+    assert node.of(Drained), "no user code is running"
 
 
 def test_answer_for_another_term_or_an_unknown_message_is_dropped():
     """It is counted as stale."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire()
+    node.add_worker()
     node.receive(0)
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 4), peer=WORKER)
     node.receive(7, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
@@ -207,13 +207,13 @@ def test_leader_does_nothing_after_its_term_expires():
     """Whichever event comes first after a pause, nothing is forwarded or assigned."""
     node = ButterflyHarness()
     node.elect(term=5, seconds=3)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0, 1)
     node.forget()
     node.now += 3 * NS
     node.receive(0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), peer=WORKER)
-    assert (node.legs(), node.of(PublishRole)) == ([], [PublishRole("worker", 0)])
-    assert node.answers() == [(1, Status.BUSY)], "what nobody had is given back, and no more"
+    assert (node.leader_worker_batches(), node.of(PublishRole)) == ([], [PublishRole("worker", 0)])
+    assert node.answers() == [(1, Status.BUSY)], "only the unassigned message is rejected"
 
 
 def test_leader_gets_a_tick_when_its_term_expires():
@@ -271,7 +271,7 @@ def test_draining_leader_rejects_the_messages_that_its_workers_are_running(once:
     """The next leader asks the workers. At-most-once messages are not rejected."""
     node = ButterflyHarness()
     node.elect()
-    node.hire()
+    node.add_worker()
     node.receive(0, header=Header(JOB, FIRST, 0, at_most_once=once))
     node.post(DrainRequested(), Deposed())
     assert node.answers() == ([] if once else [(0, Status.AWAY)])
@@ -292,8 +292,8 @@ def test_worker_reports_that_it_cannot_run_anything():
     """Its leader reassigns its messages."""
     node = ButterflyHarness(concurrent=True)
     node.sibling(LEADER, "leader", 5)
-    for why in ("ended with 1", ""):
-        node.post(FunctionsUnavailable(frozenset({"f"} if why else ()), why))
+    for error in ("ended with 1", ""):
+        node.post(FunctionsUnavailable(frozenset({"f"} if error else ()), error))
     assert node.told(LEADER)[1:] == [
         Pull(5, LEGACY_CONCURRENT_CREDIT),
         Pull(5, 0, unable=True),
@@ -423,12 +423,12 @@ def test_worker_runs_its_leaders_messages_and_answers_the_leader():
     node.receive(0, header=direction, peer=LEADER)
     assert node.invoked() == [0, 1]
     node.run()
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0, 1])]
+    assert node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 5, [0, 1])]
     node.post(*(Bounced(LEADER, send.batch, "unreachable") for send in node.of(Send)))
     node.forget()
     node.receive(0, header=direction, peer=LEADER)
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])], (
-        "what did not reach the leader is there when it asks"
+    assert node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 5, [0])], (
+        "a lost answer is sent again when the leader resends the message"
     )
 
 
@@ -450,7 +450,7 @@ def test_worker_does_not_report_unstarted_messages_of_an_ended_job():
     [invoke] = node.of(Invoke)
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     node.post(Finished(invoke.invoke_id, [0], [b""], [Status.CANCELLED]))
-    assert node.legs() == []
+    assert node.leader_worker_batches() == []
 
 
 def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches():
@@ -461,11 +461,14 @@ def test_worker_keeps_running_messages_for_a_client_that_only_its_leader_reaches
     node.receive(0, header=direction, peer=LEADER)
     node.advance(100)
     node.run()
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.node.describe_leftovers() != []
+    assert (
+        node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 5, [0])]
+        and node.node.describe_leftovers() != []
+    )
     node.advance(15)
     node.receive(0, header=direction, peer=LEADER)
     node.advance(15)
-    assert node.node.describe_leftovers() != [] and node.invoked() == [0], "its leader still asks for it"
+    assert node.node.describe_leftovers() != [] and node.invoked() == [0], "the leader still needs the message"
     node.advance(60)
     assert node.node.describe_leftovers() == []
 
@@ -477,7 +480,7 @@ def test_message_sent_by_two_leaders_is_answered_to_the_later_one():
         node.sibling(LEADER, "leader", term)
         node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, term), peer=LEADER)
     node.run()
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 6, [0])]
+    assert node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 6, [0])]
 
 
 def test_worker_tells_its_leader_the_round_trip_time():
@@ -498,9 +501,9 @@ def test_worker_batches_its_answers_while_it_has_other_work():
     [invoke] = node.of(Invoke)
     node.post(finished(invoke, upper, [0]))
     node.advance(0.014)
-    assert node.legs() == []
+    assert node.leader_worker_batches() == []
     node.advance(0.001)
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])]
+    assert node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 5, [0])]
 
 
 def test_pending_answers_survive_a_record_update_but_not_a_change_of_leader():
@@ -517,10 +520,10 @@ def test_pending_answers_survive_a_record_update_but_not_a_change_of_leader():
         else:
             node.post(InstanceDown("one", LEADER))
         node.advance(0.02)
-        assert node.legs() == sent
+        assert node.leader_worker_batches() == sent
     node.post(finished(invoke, upper, [2]))
     node.advance(0.02)
-    assert node.legs() == []
+    assert node.leader_worker_batches() == []
 
 
 def test_worker_disconnects_from_the_previous_leader():
@@ -552,7 +555,7 @@ def test_draining_worker_asks_for_no_more_work():
     node.post(DrainRequested())
     assert node.told(LEADER)[-1] == Pull(5, 0, 1, 0) and node.of(Drained) == []
     node.run()
-    assert node.legs() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.of(Drained) == [Drained()]
+    assert node.leader_worker_batches() == [(LEADER, Direction.FROM_WORKER, 5, [0])] and node.of(Drained) == [Drained()]
 
 
 def test_worker_sends_one_pull_per_heartbeat():
@@ -587,7 +590,7 @@ def test_worker_answers_the_next_leader_from_its_dedup_table():
     node.forget()
     node.receive(0, header=PLAIN.with_direction(Direction.TO_WORKER, 9), peer=WORKER)
     assert node.invoked() == []
-    assert node.legs() == [(WORKER, Direction.FROM_WORKER, 9, [0])]
+    assert node.leader_worker_batches() == [(WORKER, Direction.FROM_WORKER, 9, [0])]
 
 
 def test_elected_worker_answers_clients_from_its_dedup_table():
@@ -599,7 +602,7 @@ def test_elected_worker_answers_clients_from_its_dedup_table():
     node.post(InstanceDown("one", LEADER))
     node.forget()
     node.advance(1)
-    assert node.told(LEADER) == [], "who is gone is asked for no more"
+    assert node.told(LEADER) == [], "the previous leader gets no more requests for work"
     node.elect(term=9)
     node.forget()
     node.receive(0)
@@ -611,11 +614,13 @@ def test_lone_leader_runs_a_lost_workers_messages_after_a_delay():
     """They may have crashed the worker."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0)
     node.advance(2)
     node.post(InstanceDown("one", WORKER))
-    assert node.told(CLIENT)[-1] == LostMessages(7, 1, "one", WORKER, (0,), True, kept=True), "for the next leader"
+    assert node.told(CLIENT)[-1] == LostMessages(7, 1, "one", WORKER, (0,), True, kept=True), (
+        "the message is left for the next leader"
+    )
     node.advance(9)
     assert node.invoked() == []
     node.advance(2)
@@ -655,7 +660,7 @@ def test_recently_responsive_worker_that_loses_its_lease_leaves_no_suspects():
     node = ButterflyHarness()
     node.advance(10)
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0)
     node.post(InstanceDown("one", WORKER))
     assert node.invoked() == [0]
@@ -665,23 +670,23 @@ def test_resent_message_goes_to_the_same_worker_again():
     """The message or its answer may have been lost, and the worker deduplicates."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire()
+    node.add_worker()
     node.receive(0)
     node.forget()
     node.receive(0)
-    assert node.legs() == [], "not at once: it may only have come twice"
+    assert node.leader_worker_batches() == [], "an immediate duplicate is not passed on"
     for _ in range(10):
         node.advance(0.5)
         node.post(ControlReceived(WORKER, Pull(5, 2)))
     node.receive(0)
-    assert node.legs() == [(WORKER, Direction.TO_WORKER, 5, [0])]
+    assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])]
 
 
 def test_bounced_repeat_does_not_free_the_message():
     """The first copy may have crashed the worker, which counts once the worker is lost."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0)
     node.advance(3)
     node.receive(0)
@@ -689,7 +694,7 @@ def test_bounced_repeat_does_not_free_the_message():
     node.forget()
     node.post(Bounced(again.peer, again.batch, "unreachable"), InstanceDown("one", WORKER))
     node.advance(9)
-    assert node.invoked() == [], "a leader that is left alone does not run at once what killed the last worker"
+    assert node.invoked() == [], "a leader without workers waits before it runs a suspected message"
     node.advance(2)
     assert node.invoked() == [0]
 
@@ -698,7 +703,7 @@ def test_bounced_at_most_once_message_is_reassigned_however_late_the_bounce():
     """It is never repeated, so it was the only copy that bounced."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire(credit=1)
+    node.add_worker(credit=1)
     node.receive(0, header=Header(JOB, FIRST, 0, at_most_once=True))
     (first,) = node.of(Send)
     node.now += 3 * NS
@@ -743,14 +748,14 @@ def test_worker_answers_its_leader_for_messages_that_ended_for_the_client():
     node.receive(0, header=direction, peer=LEADER)
     node.post(BatchReceived(LEADER, batch_of(1, header=direction, watermark=1)))
     node.run()
-    assert [sequence for _, _, _, sequences in node.legs() for sequence in sequences] == [0, 1]
+    assert [sequence for _, _, _, sequences in node.leader_worker_batches() for sequence in sequences] == [0, 1]
 
 
 def test_leader_forwards_a_workers_many_results_as_parts():
     """The worker supplies the id of the execution."""
     node = ButterflyHarness()
     node.elect(term=5)
-    node.hire()
+    node.add_worker()
     node.receive(0)
     split = Split(77, ((1, b"a"), (1, b"b")))
     answer = batch_of(
@@ -788,7 +793,7 @@ def test_leader_tracks_its_own_server_when_it_is_also_the_next_stage():
     assert node.of(HangUp) == [HangUp(WORKER)]
 
 
-def test_lone_leader_never_reuses_a_ticket_across_terms():
+def test_lone_leader_never_reuses_an_invoke_id_across_terms():
     """So the parts of two executions are never mixed."""
     node = ButterflyHarness()
     for term in (5, 9):

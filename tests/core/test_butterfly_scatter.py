@@ -20,38 +20,44 @@ from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarnes
 from tests.core.cast import CLIENT, JOB, batch_of
 
 MANY = Split(77, ((0, b"a"), (0, b"b")))
-FIRST_PART, SECOND_PART = (Part(0, (FanOut(0, 77, place, 2),)) for place in (0, 1))
+FIRST_PART, SECOND_PART = (Part(0, (FanOut(0, 77, index, 2),)) for index in (0, 1))
 
 
-def told(node: ButterflyHarness, task: TaskKind, *sequences: int, payloads: list[Payload], many: bool = False) -> None:
+def answer_task(
+    node: ButterflyHarness, task: TaskKind, *sequences: int, payloads: list[Payload], many: bool = False
+) -> None:
     """The worker answers a task."""
     header = PLAIN.with_task(task, sequences[0]).with_direction(Direction.FROM_WORKER, 5)
     statuses: list[int] | None = [Status.MANY] * len(sequences) if many else None
     node.post(BatchReceived(WORKER, batch_of(*sequences, header=header, payloads=payloads, statuses=statuses)))
 
 
-def asked(node: ButterflyHarness) -> list[tuple[int, list[int]]]:
+def tasks_sent(node: ButterflyHarness) -> list[tuple[int, list[int]]]:
     """Return the tasks that were sent to the worker."""
     return [(send.batch.header.task, send.batch.sequences) for send in node.of(Send) if send.peer == WORKER]
 
 
-def scattering(policy: ScatterPolicy = ScatterPolicy()) -> ButterflyHarness:
+def leader_after_scatter(policy: ScatterPolicy = ScatterPolicy()) -> ButterflyHarness:
     """A leader with a worker that has scattered message 0."""
     node = ButterflyHarness(policy)
     node.elect(term=5)
-    node.hire(credit=4)
+    node.add_worker(credit=4)
     node.receive(0)
-    told(node, TaskKind.SCATTER, 0, payloads=[MANY], many=True)
+    answer_task(node, TaskKind.SCATTER, 0, payloads=[MANY], many=True)
     return node
 
 
 def test_leader_assigns_scatter_parts_and_gather_to_workers():
     """It runs no user code, and the client gets the result of `gather`."""
-    node = scattering()
-    told(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
-    told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
-    told(node, TaskKind.GATHER, 0, payloads=[b"AB"])
-    assert asked(node) == [(TaskKind.SCATTER, [0]), (TaskKind.PART, [FIRST_PART, SECOND_PART]), (TaskKind.GATHER, [0])]
+    node = leader_after_scatter()
+    answer_task(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
+    answer_task(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
+    answer_task(node, TaskKind.GATHER, 0, payloads=[b"AB"])
+    assert tasks_sent(node) == [
+        (TaskKind.SCATTER, [0]),
+        (TaskKind.PART, [FIRST_PART, SECOND_PART]),
+        (TaskKind.GATHER, [0]),
+    ]
     assert node.of(Send)[2].batch.payloads == [(b"A", b"B")]
     assert [(item.sequence, item.payload) for item in node.sent_to(CLIENT)] == [(0, b"AB")]
     assert (node.invoked(), node.node.in_flight) == ([], 0)
@@ -78,58 +84,58 @@ def test_lone_leader_scatters_and_gathers_by_itself():
 
 def test_part_of_a_lost_worker_is_reassigned():
     """The message is unaffected."""
-    node = scattering()
+    node = leader_after_scatter()
     node.advance(2)
     node.post(InstanceDown("one", WORKER))
-    node.hire(credit=4)
-    told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
-    told(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
-    assert asked(node)[-1] == (TaskKind.GATHER, [0])
+    node.add_worker(credit=4)
+    answer_task(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
+    answer_task(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
+    assert tasks_sent(node)[-1] == (TaskKind.GATHER, [0])
 
 
 def test_resent_message_repeats_its_missing_parts():
     """Each goes to the worker that holds it."""
-    node = scattering()
-    told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
+    node = leader_after_scatter()
+    answer_task(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.forget()
     for _ in range(10):
         node.advance(0.5)
         node.post(ControlReceived(WORKER, Pull(5, 4, 1)))
     node.receive(0)
-    assert asked(node) == [(TaskKind.PART, [SECOND_PART])]
+    assert tasks_sent(node) == [(TaskKind.PART, [SECOND_PART])]
 
 
 def test_late_part_times_out_and_its_result_is_dropped():
     """`gather` gets the other part."""
-    node = scattering(ScatterPolicy(partial="skip", part_deadline=NS))
-    told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
+    node = leader_after_scatter(ScatterPolicy(partial="skip", part_deadline=NS))
+    answer_task(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.advance(0.9)
-    assert asked(node)[-1][0] == TaskKind.PART
+    assert tasks_sent(node)[-1][0] == TaskKind.PART
     node.advance(0.1)
-    assert asked(node)[-1] == (TaskKind.GATHER, [0])
+    assert tasks_sent(node)[-1] == (TaskKind.GATHER, [0])
     stale = node.node.server.counters.stale
-    told(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
-    told(node, TaskKind.GATHER, 0, payloads=[b"A"])
+    answer_task(node, TaskKind.PART, SECOND_PART, payloads=[b"B"])
+    answer_task(node, TaskKind.GATHER, 0, payloads=[b"A"])
     assert node.node.server.counters.stale == stale + 1
     assert node.answers() == [(0, Status.OK)]
 
 
 def test_idle_worker_is_freed_of_parts_that_are_no_longer_needed():
     """Its own `Pull` shows that it does not have them."""
-    node = scattering(ScatterPolicy(partial="skip", part_deadline=NS))
+    node = leader_after_scatter(ScatterPolicy(partial="skip", part_deadline=NS))
     node.post(ControlReceived(WORKER, Pull(5, 1, 2)))
-    told(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
+    answer_task(node, TaskKind.PART, FIRST_PART, payloads=[b"A"])
     node.advance(1)
-    assert asked(node)[-1][0] == TaskKind.PART, "the worker has its one message"
+    assert tasks_sent(node)[-1][0] == TaskKind.PART, "the worker has its one message"
     for _ in range(4):
         node.advance(0.5)
         node.post(ControlReceived(WORKER, Pull(5, 1, 0)))
-    assert asked(node)[-1] == (TaskKind.GATHER, [0])
+    assert tasks_sent(node)[-1] == (TaskKind.GATHER, [0])
 
 
 def test_leader_that_steps_down_forgets_half_finished_messages():
     """It rejects only those that had not started."""
-    node = scattering()
+    node = leader_after_scatter()
     node.post(ControlReceived(WORKER, Pull(5, 0, 0)))
     node.receive(1)
     node.forget()
@@ -138,7 +144,7 @@ def test_leader_that_steps_down_forgets_half_finished_messages():
     assert node.node.in_flight == 0
     node.elect(term=9)
     node.receive(0)
-    assert node.node.in_flight == 1, "it is taken anew"
+    assert node.node.in_flight == 1, "the message is accepted again"
 
 
 def test_worker_deduplicates_each_task_separately():
@@ -157,7 +163,7 @@ def test_worker_deduplicates_each_task_separately():
 
 def test_ended_job_leaves_no_open_messages():
     """This holds at every step."""
-    node = scattering()
+    node = leader_after_scatter()
     node.post(ControlReceived(CLIENT, Over(JOB.incarnation, JOB.number)))
     assert node.node.in_flight == 0 and node.node.describe_leftovers() == []
     assert node.node.leader_state is not None and node.node.leader_state.scatter is not None

@@ -30,11 +30,11 @@ PARTS_OF_ONE = HEADER.with_task(TaskKind.PART, Part(0, ()))
 A, B = Peer("worker-a-00000000"), Peer("worker-b-00000000")
 
 
-def given_to(given: list[Assigned], worker: Peer) -> list[int]:
+def assigned_to(given: list[Assigned], worker: Peer) -> list[int]:
     return [sequence for peer, unit in given if peer == worker for sequence in unit.messages.sequences]
 
 
-def crew(**credits: int) -> Dispatch:
+def dispatch_with(**credits: int) -> Dispatch:
     dispatch = Dispatch()
     for name, credit in credits.items():
         dispatch.set_credit(A if name == "a" else B, credit)
@@ -43,43 +43,43 @@ def crew(**credits: int) -> Dispatch:
 
 def test_worker_gets_no_more_than_its_credit():
     """The rest stays queued."""
-    dispatch = crew(a=3, b=5)
+    dispatch = dispatch_with(a=3, b=5)
     dispatch.table.add(1, batch_of(*range(20)), None)
     given, _ = dispatch.assign(0)
-    assert (len(given_to(given, A)), len(given_to(given, B))) == (3, 5)
+    assert (len(assigned_to(given, A)), len(assigned_to(given, B))) == (3, 5)
     assert dispatch.queued == 12
 
 
 def test_few_messages_are_spread_over_the_workers():
     """Two idle workers get one message each."""
-    dispatch = crew(a=10, b=10)
+    dispatch = dispatch_with(a=10, b=10)
     dispatch.table.add(1, batch_of(0, 1), None)
     given, _ = dispatch.assign(0)
-    assert sorted((given_to(given, A), given_to(given, B))) == [[0], [1]]
+    assert sorted((assigned_to(given, A), assigned_to(given, B))) == [[0], [1]]
 
 
 def test_silent_worker_keeps_its_messages_and_gets_no_more():
     """A worker that joins later gets the rest at once."""
-    dispatch = crew(a=2)
+    dispatch = dispatch_with(a=2)
     dispatch.table.add(1, batch_of(0, 1, 2, 3), None)
     dispatch.assign(0)
     dispatch.workers[A].paused = True
     dispatch.set_credit(B, 2)
     given, _ = dispatch.assign(1)
-    assert given_to(given, A) == []
-    assert given_to(given, B) == [2, 3]
+    assert assigned_to(given, A) == []
+    assert assigned_to(given, B) == [2, 3]
     assert dispatch.workers[A].unfinished == 2
 
 
 def test_messages_of_a_drained_worker_are_reassigned_together():
     """They are not suspects."""
-    dispatch = crew(a=4)
+    dispatch = dispatch_with(a=4)
     dispatch.table.add(1, batch_of(0, 1, 2), None)
     dispatch.assign(0)
     dispatch.remove_worker(A, died=False)
     dispatch.set_credit(B, 4)
     given, _ = dispatch.assign(1)
-    assert given_to(given, B) == [0, 1, 2]
+    assert assigned_to(given, B) == [0, 1, 2]
 
 
 def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
@@ -94,63 +94,63 @@ def died_with(dispatch: Dispatch, *sequences: int, times: int) -> None:
 
 def test_suspects_with_one_death_are_assigned_in_groups():
     """The next group follows when these end or outlast the crash window."""
-    dispatch = crew()
+    dispatch = dispatch_with()
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.set_credit(B, 100)
-    assert given_to(dispatch.assign(1)[0], B) == [*range(MAX_SUSPECTS)]
+    assert assigned_to(dispatch.assign(1)[0], B) == [*range(MAX_SUSPECTS)]
     assert dispatch.has_waiting
     assert dispatch.assign(2)[0] == []
     dispatch.on_answered(B, HEADER, [0, 1])
-    assert given_to(dispatch.assign(3)[0], B) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
-    assert given_to(dispatch.assign(3 + CRASH_WINDOW_NS)[0], B) == [*range(MAX_SUSPECTS + 2, 2 * MAX_SUSPECTS + 2)]
+    assert assigned_to(dispatch.assign(3)[0], B) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
+    assert assigned_to(dispatch.assign(3 + CRASH_WINDOW_NS)[0], B) == [*range(MAX_SUSPECTS + 2, 2 * MAX_SUSPECTS + 2)]
 
 
 def test_suspect_with_two_deaths_runs_alone():
     """Other messages wait for a moment, and other suspects until it ends."""
-    dispatch = crew()
+    dispatch = dispatch_with()
     died_with(dispatch, 0, 1, times=2)
     dispatch.table.add(2, batch_of(10), None)
     dispatch.set_credit(B, 8)
-    assert given_to(dispatch.assign(1)[0], B) == [0]
+    assert assigned_to(dispatch.assign(1)[0], B) == [0]
     assert dispatch.assign(2)[0] == []
-    assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], B) == [10]
-    assert dispatch.has_waiting, "a leader gives nothing out while it thinks that nothing waits"
+    assert assigned_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], B) == [10]
+    assert dispatch.has_waiting, "the leader assigns only while has_waiting is true"
     assert dispatch.on_answered(B, HEADER, [0, 10]) == [(1, [0]), (2, [1])]
-    assert given_to(dispatch.assign(2 + CRASH_WINDOW_NS)[0], B) == [1]
+    assert assigned_to(dispatch.assign(2 + CRASH_WINDOW_NS)[0], B) == [1]
 
 
 def test_isolation_of_a_suspect_has_a_time_limit():
     """It may be waiting for another suspect, and there may be only one worker."""
-    dispatch = crew()
+    dispatch = dispatch_with()
     died_with(dispatch, 0, 1, times=2)
     dispatch.set_credit(B, 8)
-    assert given_to(dispatch.assign(1)[0], B) == [0]
-    assert given_to(dispatch.assign(MAX_ISOLATION_NS)[0], B) == []
-    assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
+    assert assigned_to(dispatch.assign(1)[0], B) == [0]
+    assert assigned_to(dispatch.assign(MAX_ISOLATION_NS)[0], B) == []
+    assert assigned_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
 
 
 def test_other_workers_keep_running_ordinary_messages():
     """So a poison message takes as few messages with it as possible."""
-    dispatch = crew()
+    dispatch = dispatch_with()
     died_with(dispatch, 0, 1, times=1)
     dispatch.set_credit(A, 8)
     dispatch.set_credit(B, 8)
     dispatch.table.add(2, batch_of(10, 11), None)
     given, _ = dispatch.assign(1)
-    assert (given_to(given, A), given_to(given, B)) == ([0, 1], [10, 11])
+    assert (assigned_to(given, A), assigned_to(given, B)) == ([0, 1], [10, 11])
     dispatch.table.add(3, batch_of(*range(20, 26)), None)
-    assert given_to(dispatch.assign(3)[0], A) == []
+    assert assigned_to(dispatch.assign(3)[0], A) == []
     dispatch.table.add(4, batch_of(30, 31), None)
-    assert given_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [30, 31]
+    assert assigned_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], A) == [30, 31]
 
 
 def test_idle_workers_run_suspects_too():
-    dispatch = crew()
+    dispatch = dispatch_with()
     died_with(dispatch, *range(3 * MAX_SUSPECTS), times=1)
     dispatch.set_credit(A, 100)
     dispatch.set_credit(B, 100)
     given, _ = dispatch.assign(1)
-    assert (given_to(given, A), given_to(given, B)) == (
+    assert (assigned_to(given, A), assigned_to(given, B)) == (
         [*range(MAX_SUSPECTS)],
         [*range(MAX_SUSPECTS, 2 * MAX_SUSPECTS)],
     )
@@ -165,33 +165,33 @@ def suspect(dispatch: Dispatch, sequence: int, *, deaths: int) -> None:
 
 def test_suspect_waits_for_recently_assigned_messages():
     """An isolated suspect waits longer for other suspects."""
-    dispatch = crew(b=8)
+    dispatch = dispatch_with(b=8)
     dispatch.table.add(1, batch_of(10), None)
-    assert given_to(dispatch.assign(9 * CRASH_WINDOW_NS)[0], B) == [10]
+    assert assigned_to(dispatch.assign(9 * CRASH_WINDOW_NS)[0], B) == [10]
     suspect(dispatch, 0, deaths=2)
-    assert given_to(dispatch.assign(10 * CRASH_WINDOW_NS - 1)[0], B) == []
-    assert given_to(dispatch.assign(10 * CRASH_WINDOW_NS)[0], B) == [0]
+    assert assigned_to(dispatch.assign(10 * CRASH_WINDOW_NS - 1)[0], B) == []
+    assert assigned_to(dispatch.assign(10 * CRASH_WINDOW_NS)[0], B) == [0]
     for first, second in ((1, 2), (2, 1)):
-        dispatch = crew(b=8)
+        dispatch = dispatch_with(b=8)
         suspect(dispatch, 0, deaths=first)
-        assert given_to(dispatch.assign(1)[0], B) == [0]
+        assert assigned_to(dispatch.assign(1)[0], B) == [0]
         suspect(dispatch, 1, deaths=second)
-        assert given_to(dispatch.assign(2 * CRASH_WINDOW_NS)[0], B) == []
-        assert given_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
+        assert assigned_to(dispatch.assign(2 * CRASH_WINDOW_NS)[0], B) == []
+        assert assigned_to(dispatch.assign(1 + MAX_ISOLATION_NS)[0], B) == [1]
 
 
 def test_only_worker_alternates_between_suspects_and_other_messages():
     """Otherwise many suspects would block everything else."""
-    dispatch = crew(b=8)
+    dispatch = dispatch_with(b=8)
     suspect(dispatch, 0, deaths=2)
     suspect(dispatch, 1, deaths=2)
-    assert given_to(dispatch.assign(1)[0], B) == [0]
+    assert assigned_to(dispatch.assign(1)[0], B) == [0]
     dispatch.table.add(1, batch_of(10), None)
     dispatch.on_answered(B, HEADER, [0])
-    assert given_to(dispatch.assign(2)[0], B) == [10]
+    assert assigned_to(dispatch.assign(2)[0], B) == [10]
     dispatch.on_answered(B, HEADER, [10])
     dispatch.table.add(1, batch_of(11), None)
-    assert given_to(dispatch.assign(3)[0], B) == [1]
+    assert assigned_to(dispatch.assign(3)[0], B) == [1]
 
 
 def test_concurrent_function_leaves_room_for_another_that_it_waits_for():
@@ -201,14 +201,14 @@ def test_concurrent_function_leaves_room_for_another_that_it_waits_for():
     dispatch.set_credit(A, 4)
     for messages, given in ((range(2), [0, 1]), (range(2, 10), [2, 3])):
         dispatch.table.add(1, batch_of(*messages), None)
-        assert given_to(dispatch.assign(0)[0], A) == given
+        assert assigned_to(dispatch.assign(0)[0], A) == given
     dispatch.table.add(2, batch_of(20, 21, header=other), None)
-    assert given_to(dispatch.assign(1)[0], A) == [20, 21]
+    assert assigned_to(dispatch.assign(1)[0], A) == [20, 21]
 
 
 def test_message_is_dead_lettered_after_three_deaths_with_their_names():
     """The messages that were with it at first survive."""
-    dispatch = crew(a=2)
+    dispatch = dispatch_with(a=2)
     dispatch.table.add(1, batch_of(0, 1), None)
     dispatch.assign(0)
     dispatch.remove_worker(A, died=True)
@@ -217,9 +217,9 @@ def test_message_is_dead_lettered_after_three_deaths_with_their_names():
         worker = Peer(f"worker-{number}-0000000000")
         deaths.append(worker)
         dispatch.set_credit(worker, 4)
-        if given_to(dispatch.assign(number)[0], worker) == [1]:
+        if assigned_to(dispatch.assign(number)[0], worker) == [1]:
             dispatch.on_answered(worker, HEADER, [1])
-            assert given_to(dispatch.assign(number)[0], worker) == [0]
+            assert assigned_to(dispatch.assign(number)[0], worker) == [0]
         lost = dispatch.remove_worker(worker, died=True)
     ((ended, names),) = lost.dead_lettered
     assert (ended.sequences, names) == ([0], deaths)
@@ -227,7 +227,7 @@ def test_message_is_dead_lettered_after_three_deaths_with_their_names():
 
 def test_at_most_once_message_of_a_lost_worker_is_not_reassigned():
     """Its outcome is reported as unknown."""
-    dispatch = crew(a=2)
+    dispatch = dispatch_with(a=2)
     header = Header(JOB, ROUTE, 0, at_most_once=True)
     dispatch.table.add(1, batch_of(0, 1, header=header), None)
     dispatch.assign(0)
@@ -238,40 +238,40 @@ def test_at_most_once_message_of_a_lost_worker_is_not_reassigned():
 
 
 def test_least_loaded_worker_is_served_first():
-    dispatch = crew(a=4, b=4)
+    dispatch = dispatch_with(a=4, b=4)
     dispatch.workers[B].paused = True
     dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.workers[B].paused = False
     dispatch.table.add(1, batch_of(1), None)
-    assert given_to(dispatch.assign(1)[0], B) == [1]
+    assert assigned_to(dispatch.assign(1)[0], B) == [1]
 
 
-def test_large_ticket_is_split_into_several_units():
-    dispatch = crew(a=2000)
+def test_large_batch_is_split_into_several_units():
+    dispatch = dispatch_with(a=2000)
     dispatch.table.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
     assert [len(unit.messages.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
 
 def test_resent_message_is_repeated_to_the_same_worker():
     """This does not apply if it is queued, at-most-once or only just assigned."""
-    dispatch = crew(a=1)
+    dispatch = dispatch_with(a=1)
     dispatch.table.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
     assert dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=5) == []
-    assert given_to(dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=6), A) == [0]
+    assert assigned_to(dispatch.assignments_to_resend(HEADER, [0, 1, 2], cutoff=6), A) == [0]
     once = replace(OTHER, at_most_once=True)
     assert dispatch.assignments_to_resend(once, [0], cutoff=6) == []
     dispatch.on_answered(A, HEADER, [0])
     dispatch.table.add(2, batch_of(1, header=once), None)
     dispatch.drop(HEADER.job)
-    assert given_to(dispatch.assign(6)[0], A) == [1] and dispatch.assignments_to_resend(once, [1], cutoff=9) == []
+    assert assigned_to(dispatch.assign(6)[0], A) == [1] and dispatch.assignments_to_resend(once, [1], cutoff=9) == []
 
 
 def test_dropping_a_job_removes_only_its_messages():
     """`drop_queued` removes only the unassigned ones."""
     for dropped, left in (("drop", set()), ("drop_queued", {0})):
-        dispatch = crew(a=1)
+        dispatch = dispatch_with(a=1)
         dispatch.table.add(1, batch_of(0, 1), None)
         dispatch.assign(0)
         dispatch.table.add(2, batch_of(5, header=OTHER), None)
@@ -286,9 +286,9 @@ def test_dropping_a_job_removes_only_its_messages():
         assert dispatch.queued == 0
 
 
-def test_answers_free_the_worker_and_are_grouped_by_ticket():
+def test_answers_free_the_worker_and_are_grouped_by_invoke_id():
     """No state remains, including recorded deaths."""
-    dispatch = crew(a=4)
+    dispatch = dispatch_with(a=4)
     assert (
         not dispatch.has_waiting
         and dispatch.remove_worker(B, died=True) == ([], [], [])
@@ -307,34 +307,34 @@ def test_answers_free_the_worker_and_are_grouped_by_ticket():
     assert dispatch.table.unit_of == {} and dispatch.table.suspects.deaths == {}
     dispatch.table.add(3, batch_of(3, 4), None)
     dispatch.assign(2 * CRASH_WINDOW_NS)
-    assert dispatch.remove_worker(B, died=False) == ([], [], []), "who leaves by itself makes no suspects"
+    assert dispatch.remove_worker(B, died=False) == ([], [], []), "a graceful exit makes no message a suspect"
     dispatch.set_credit(A, 4)
     dispatch.assign(2 * CRASH_WINDOW_NS)
     assert dispatch.on_answered(A, HEADER, [3, 4]) == [(3, [0, 1])]
 
 
 def test_credit_limits_all_functions_together():
-    dispatch = crew(a=2)
+    dispatch = dispatch_with(a=2)
     dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.table.add(2, batch_of(10, 11, header=OTHER_FUNCTION), None)
-    assert given_to(dispatch.assign(0)[0], A) == [10]
+    assert assigned_to(dispatch.assign(0)[0], A) == [10]
 
 
 def test_message_with_reported_deaths_is_a_suspect_from_the_start():
     """This does not apply to the parts of such a message."""
     for header, given in ((HEADER, [0]), (PARTS, [0, 1, 2])):
-        dispatch = crew(a=4)
+        dispatch = dispatch_with(a=4)
         batch = batch_of(0, header=header)
         batch.deaths = tuple(Death(ROUTE[0].server, Peer(name * 16)) for name in "xy")
         dispatch.table.add(1, batch, None)
         dispatch.table.add(2, batch_of(1, 2, header=header), None)
-        assert given_to(dispatch.assign(CRASH_WINDOW_NS)[0], A) == given
+        assert assigned_to(dispatch.assign(CRASH_WINDOW_NS)[0], A) == given
 
 
 def test_bounced_messages_are_requeued():
     """They keep their order and are not suspects. A bounced repeat stays with the worker."""
-    dispatch = crew(a=2)
+    dispatch = dispatch_with(a=2)
     dispatch.table.add(1, batch_of(0, 1), None)
     dispatch.assign(5)
     dispatch.on_undelivered(A, HEADER, [0, 1], cutoff=6)
@@ -342,12 +342,12 @@ def test_bounced_messages_are_requeued():
     dispatch.on_undelivered(A, HEADER, [0, 1], cutoff=5)
     assert dispatch.remove_worker(A, died=True) == ([], [], [])
     dispatch.set_credit(B, 2)
-    assert given_to(dispatch.assign(6)[0], B) == [0, 1]
+    assert assigned_to(dispatch.assign(6)[0], B) == [0, 1]
 
 
 def test_answer_from_a_previous_worker_is_ignored():
     """Only the current worker's answer counts."""
-    dispatch = crew(a=1)
+    dispatch = dispatch_with(a=1)
     dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     dispatch.remove_worker(A, died=True)
@@ -360,7 +360,7 @@ def test_answer_from_a_previous_worker_is_ignored():
 
 def test_message_that_expired_in_the_queue_is_not_assigned():
     """It is reported as expired."""
-    dispatch = crew(a=1)
+    dispatch = dispatch_with(a=1)
     dispatch.table.add(1, batch_of(0), 5)
     given, expired = dispatch.assign(5)
     assert given == [] and [ended.sequences for ended in expired] == [[0]]
@@ -373,19 +373,19 @@ def test_slow_function_after_a_fast_one_starts_with_a_small_window():
     dispatch.table.add(1, batch_of(*range(100)), None)
     sizes = []
     while dispatch.queued:
-        given = given_to(dispatch.assign(0)[0], A)
+        given = assigned_to(dispatch.assign(0)[0], A)
         dispatch.on_answered(A, HEADER, given)
         sizes.append(len(given))
     assert sizes == [2, 9, 37, 50, 2]
     dispatch.table.add(2, batch_of(*range(100), header=Header(JOB, parse_route("one.slow"), 0)), None)
-    assert given_to(dispatch.assign(1)[0], A) == [0, 1]
+    assert assigned_to(dispatch.assign(1)[0], A) == [0, 1]
     dispatch.set_credit(B, 50)
-    assert given_to(dispatch.assign(1)[0], B) == [2, 3]
+    assert assigned_to(dispatch.assign(1)[0], B) == [2, 3]
 
 
 def test_duplicate_return_of_an_at_most_once_message_is_ignored():
     """The message has been sent to that worker again since, and may be running there."""
-    dispatch, once = crew(a=1), replace(HEADER, at_most_once=True)
+    dispatch, once = dispatch_with(a=1), replace(HEADER, at_most_once=True)
     dispatch.table.add(1, batch_of(0, header=once), None)
     dispatch.assign(0)
     dispatch.on_handed_back(A, once, 0, 1, None, 0)
@@ -407,7 +407,7 @@ class DispatchMachine(RuleBasedStateMachine):
         self.has: dict[Peer, set[int]] = {}
         self.limit: dict[Peer, int] = {}
         self.deaths: dict[int, int] = {}
-        self.needless: set[int] = set()
+        self.cancelled: set[int] = set()
 
     @rule(count=st.integers(1, 20))
     def add(self, count: int) -> None:
@@ -430,13 +430,13 @@ class DispatchMachine(RuleBasedStateMachine):
         assert expired == []
         for worker, unit in given:
             assert not any(set(unit.messages.sequences) & has for has in self.has.values()), (
-                "a message is with one worker"
+                "a message is assigned to only one worker"
             )
             self.has[worker].update(unit.messages.sequences)
             assert len(self.has[worker]) <= self.limit[worker]
         for has in self.has.values():
-            if any(self.deaths.get(sequence, 0) > 1 for sequence in has - self.needless):
-                assert len(has) == 1, "who was there twice is alone"
+            if any(self.deaths.get(sequence, 0) > 1 for sequence in has - self.cancelled):
+                assert len(has) == 1, "a message with two crashes runs alone"
 
     @precondition(lambda self: any(self.has.values()))
     @rule(data=st.data())
@@ -444,7 +444,7 @@ class DispatchMachine(RuleBasedStateMachine):
         worker = data.draw(st.sampled_from([one for one, has in self.has.items() if has]))
         some = data.draw(st.lists(st.sampled_from(sorted(self.has[worker])), min_size=1, unique=True))
         groups = self.dispatch.on_answered(worker, HEADER, some)
-        assert sum(len(indices) for _, indices in groups) == len(set(some) - self.needless)
+        assert sum(len(indices) for _, indices in groups) == len(set(some) - self.cancelled)
         self.has[worker].difference_update(some)
         self.open.difference_update(some)
         self.assign()
@@ -455,8 +455,8 @@ class DispatchMachine(RuleBasedStateMachine):
         worker = data.draw(st.sampled_from(sorted(self.has)))
         had = self.has.pop(worker)
         lost = self.dispatch.remove_worker(worker, died=died)
-        self.open -= had & self.needless
-        had -= self.needless
+        self.open -= had & self.cancelled
+        had -= self.cancelled
         given_up = {sequence for ended, _ in lost.dead_lettered for sequence in ended.sequences}
         for sequence in had if died else ():
             self.deaths[sequence] = self.deaths.get(sequence, 0) + 1
@@ -470,26 +470,26 @@ class DispatchMachine(RuleBasedStateMachine):
         """Cancel messages. Queued ones end, and assigned ones count against their worker until it answers."""
         some = data.draw(st.sets(st.sampled_from(sorted(self.open)), min_size=1))
         ended, workers = self.dispatch.cancel(HEADER.job, some)
-        assert sorted(one for each in ended for one in each.sequences) == sorted(some - self.needless)
+        assert sorted(one for each in ended for one in each.sequences) == sorted(some - self.cancelled)
         with_workers = {one for has in self.has.values() for one in has}
-        assert set(workers) == {worker for worker, has in self.has.items() if has & (some - self.needless)}
-        self.needless |= some & with_workers
+        assert set(workers) == {worker for worker, has in self.has.items() if has & (some - self.cancelled)}
+        self.cancelled |= some & with_workers
         self.open -= some - with_workers
         self.assign()
 
     @invariant()
-    def nothing_is_forgotten(self) -> None:
+    def every_open_message_is_tracked(self) -> None:
         rows = {sequence for row in self.dispatch.table.unit_of.values() for sequence in row}
         assert rows == self.open
 
     @invariant()
-    def what_workers_have_adds_up(self) -> None:
+    def worker_counts_match_the_model(self) -> None:
         for one, has in self.has.items():
             worker = self.dispatch.workers[one]
             assert worker.unfinished == len(has) == sum(one.in_flight for one in worker.destination.windows.values())
 
     @invariant()
-    def whoever_can_work_does(self) -> None:
+    def no_message_waits_while_all_workers_are_idle(self) -> None:
         if self.dispatch.has_waiting and any(self.limit[one] for one in self.has):
             assert any(self.has.values())
 
@@ -500,7 +500,7 @@ class DispatchMachine(RuleBasedStateMachine):
             self.limit[one] = 0
             self.dispatch.set_credit(one, 0)
             self.dispatch.remove_worker(one, died=False)
-            self.open -= self.has[one] & self.needless
+            self.open -= self.has[one] & self.cancelled
         self.has = {worker: set()}
         self.limit[worker] = 5
         self.dispatch.set_credit(worker, 5)
@@ -524,7 +524,7 @@ TestDispatchMachine.settings = settings(max_examples=60, stateful_step_count=40,
 
 def test_started_messages_go_before_new_ones():
     """Gathers come first, then parts, then new messages."""
-    dispatch = crew(a=1)
+    dispatch = dispatch_with(a=1)
     dispatch.table.add(1, batch_of(0, 1, header=HEADER.with_task(TaskKind.SCATTER, 0)), None)
     dispatch.table.add(2, batch_of(10, 11, header=PARTS), None)
     dispatch.table.add(3, batch_of(20, header=HEADER.with_task(TaskKind.GATHER, 0)), None)
@@ -563,19 +563,19 @@ def test_withdrawn_part_is_not_assigned():
 
 def test_withdrawn_part_counts_against_its_worker_until_it_is_answered():
     """So a hung worker does not get more and more."""
-    dispatch = crew(a=1)
+    dispatch = dispatch_with(a=1)
     dispatch.table.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
     dispatch.withdraw(PARTS, [0])
     dispatch.table.add(1, batch_of(1, header=PARTS), None)
     assert dispatch.assign(1)[0] == []
     assert dispatch.on_answered(A, PARTS, [0]) == []
-    assert given_to(dispatch.assign(2)[0], A) == [1]
+    assert assigned_to(dispatch.assign(2)[0], A) == [1]
 
 
 @pytest.mark.parametrize("died", [True, False])
 def test_withdrawn_part_is_not_reassigned_when_its_worker_is_lost(died: bool):
-    dispatch = crew(a=1)
+    dispatch = dispatch_with(a=1)
     dispatch.table.add(1, batch_of(0, header=PARTS), None)
     dispatch.assign(0)
     dispatch.withdraw(PARTS, [0])
@@ -586,21 +586,21 @@ def test_withdrawn_part_is_not_reassigned_when_its_worker_is_lost(died: bool):
 
 def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
     """Either it bounced, or the worker reports being idle."""
-    dispatch = crew(a=2)
+    dispatch = dispatch_with(a=2)
     dispatch.table.add(1, batch_of(0, 1, header=PARTS), None)
     dispatch.assign(100)
     dispatch.withdraw(PARTS, [0, 1])
     dispatch.on_undelivered(A, PARTS, [0])
     assert dispatch.workers[A].unfinished == 1
     dispatch.on_idle(A, cutoff=100)
-    assert dispatch.workers[A].unfinished == 1, "it may be on its way"
+    assert dispatch.workers[A].unfinished == 1, "the part may still be in transit"
     dispatch.on_idle(A, cutoff=101)
     assert dispatch.workers[A].unfinished == 0 and dispatch.table.unit_of == {}
 
 
 def test_bounced_repeat_stays_with_its_worker():
     """The first copy may have crashed the worker, which then counts as a death."""
-    dispatch = crew(a=1, b=1)
+    dispatch = dispatch_with(a=1, b=1)
     dispatch.table.add(1, batch_of(0), None)
     dispatch.assign(0)
     [[worker, _]] = dispatch.assignments_to_resend(HEADER, [0], cutoff=1)
@@ -613,7 +613,7 @@ def test_bounced_repeat_stays_with_its_worker():
 
 def test_deaths_under_an_earlier_leader_count():
     """After two earlier deaths, the next worker to die is the third."""
-    dispatch = crew(a=1, b=1)
+    dispatch = dispatch_with(a=1, b=1)
     batch = batch_of(0)
     earlier = [Peer("x" * 16), Peer("y" * 16)]
     batch.deaths = (*(Death(ROUTE[0].server, one) for one in earlier), Death("elsewhere", Peer("z" * 16)))
@@ -624,7 +624,7 @@ def test_deaths_under_an_earlier_leader_count():
     assert ended.sequences == [0] and deaths == [*earlier, worker]
     dispatch.table.record_deaths(HEADER, [0], batch.deaths)
     assert dispatch.table.unit_of == {} and dispatch.table.suspects.deaths == {}, (
-        "its client has not heard of the end yet"
+        "a dead-lettered message is not tracked again"
     )
 
 

@@ -1,5 +1,5 @@
 """The system state machine with leaders and workers: two stages whose leaders are elected by a model of the registry.
-The model keeps the registry's guarantees (one holder per key, expiring leases, increasing terms), but may deliver news
+The model keeps the registry's guarantees (one holder per key, expiring leases, increasing terms), but may deliver events
 arbitrarily late. A leader that is cut off from it may keep leading beside a new one. No message may be lost or
 delivered twice.
 """
@@ -70,10 +70,12 @@ class Groups(System):
                 case Send(_, batch) if (
                     batch.header.direction == Direction.TO_WORKER and at not in self.registry_unreachable
                 ):
-                    assert self.now < self.leads_until[batch.header.term], "it leads on after its lease"
+                    assert self.now < self.leads_until[batch.header.term], (
+                        "an instance acted as the leader after its lease expired"
+                    )
         super().perform(at, effects)
 
-    def vacate(self, server: str) -> None:
+    def expire_leader_key(self, server: str) -> None:
         """Delete the key if its holder is gone or its lease has expired. A live holder finds out later."""
         key = self.keys.get(server)
         if key is not None and (key.holder not in self.alive or key.until <= self.now):
@@ -95,7 +97,7 @@ class Groups(System):
     @rule(server=st.sampled_from(SERVERS), which=st.integers(0, 2))
     def campaign(self, server: str, which: int) -> None:
         """Elect an instance if there is no leader, or else renew the leader's lease."""
-        self.vacate(server)
+        self.expire_leader_key(server)
         here = [
             peer for peer, one in self.alive.items() if one.server == server and peer not in self.registry_unreachable
         ]

@@ -41,7 +41,7 @@ def test_leader_waits_for_a_registered_worker_and_then_works_itself(waits: int, 
     """It waits longer before running suspects."""
     assert assigned_workers(leading(expects_worker=True, deaths=deaths), BEGIN + waits - 1) == []
     assert assigned_workers(leading(expects_worker=True, deaths=deaths), BEGIN + waits) == [ME]
-    assert assigned_workers(leading(deaths=deaths), BEGIN) == [ME], "nobody else is there"
+    assert assigned_workers(leading(deaths=deaths), BEGIN) == [ME], "no worker is registered"
 
 
 def test_silent_worker_is_paused_and_then_lost_after_a_lease() -> None:
@@ -86,7 +86,7 @@ def test_recently_responsive_worker_leaves_no_suspects() -> None:
 
 
 @pytest.mark.parametrize("others", [[], [OTHER]])
-def test_messages_of_an_unable_worker_are_reassigned(others: list[Peer]) -> None:
+def test_messages_of_a_worker_that_cannot_run_functions_are_reassigned(others: list[Peer]) -> None:
     """They go to the leader if there is no other worker. At-most-once messages stay."""
     lead = leading()
     lead.enqueue(Invoke(1, batch_of(1, header=Header(JOB, FIRST, 0, at_most_once=True)), None))
@@ -119,7 +119,7 @@ def test_bounced_message_goes_to_another_worker_at_once() -> None:
     lead.on_undelivered(send.peer, send.batch, BEGIN + 1)
     lead.on_pull(OTHER, Pull(5, 4), BEGIN + 1)
     assert assigned_workers(lead, BEGIN + 1) == [OTHER]
-    assert lead.remove_worker(WORKER, BEGIN + 1, died=False) == ([], []), "it had nothing"
+    assert lead.remove_worker(WORKER, BEGIN + 1, died=False) == ([], []), "the worker held no messages"
 
 
 def test_lone_leader_is_unaffected_by_the_loss_of_a_non_worker() -> None:

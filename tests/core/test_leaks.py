@@ -129,7 +129,7 @@ def test_leader_keeps_nothing_of_answered_messages() -> None:
     """This holds even if separate batches are answered together."""
     node = ButterflyHarness()
     node.elect()
-    node.hire(4)
+    node.add_worker(4)
 
     def job(number: int) -> None:
         header = Header(JOB._replace(number=number), parse_route("one.f"), 0)

@@ -23,7 +23,7 @@ class Cut(ButterflyHarness):
         super().__init__()
         self.elect(term=5, seconds=LEASE_S)
         if worker:
-            self.hire()
+            self.add_worker()
 
     def live(self, seconds: float, *, in_touch: bool = False, silent: bool = False) -> None:
         """Advance time with failing lease renewals. `in_touch` says whether the worker reaches the registry."""
@@ -36,7 +36,7 @@ class Cut(ButterflyHarness):
     def hands_out(self, sequence: int) -> bool:
         self.forget()
         self.receive(sequence)
-        return self.legs() == [(WORKER, Direction.TO_WORKER, 5, [sequence])]
+        return self.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [sequence])]
 
 
 def test_leader_continues_while_no_instance_reaches_the_registry():

@@ -34,8 +34,8 @@ def over(
     return scatter.on_tasks_finished(HEADER.with_task(task, item), [item], [payload], [status], now)
 
 
-def part(sequence: int, place: int, count: int, fork: int = 7) -> Part:
-    return Part(sequence, (FanOut(0, fork, place, count),))
+def part(sequence: int, index: int, count: int, fork: int = 7) -> Part:
+    return Part(sequence, (FanOut(0, fork, index, count),))
 
 
 def scattered(scatter: Scatter, sequence: int, count: int, now: int = 0) -> list[int]:
@@ -45,10 +45,10 @@ def scattered(scatter: Scatter, sequence: int, count: int, now: int = 0) -> list
     return todo.batch.sequences
 
 
-def ends(turn: ScatterUpdate) -> list[tuple[int, Payload, int]]:
+def ends(update: ScatterUpdate) -> list[tuple[int, Payload, int]]:
     return [
         (sequence, payload, status)
-        for event in turn.ended
+        for event in update.ended
         for sequence, payload, status in zip(event.sequences, event.payloads, event.statuses or [], strict=True)
     ]
 
@@ -65,8 +65,8 @@ def test_message_goes_through_scatter_parts_and_gather() -> None:
     (gather,) = over(scatter, TaskKind.PART, part(3, 0, 2), b"first").new_tasks
     assert (gather.batch.header.task, gather.batch.sequences) == (TaskKind.GATHER, [3])
     assert gather.batch.payloads == [(b"first", b"second")]
-    turn = over(scatter, TaskKind.GATHER, 3, b"both")
-    assert [event.invoke_id for event in turn.ended] == [9] and ends(turn) == [(3, b"both", Status.OK)]
+    update = over(scatter, TaskKind.GATHER, 3, b"both")
+    assert [event.invoke_id for event in update.ended] == [9] and ends(update) == [(3, b"both", Status.OK)]
     assert len(scatter) == 0
 
 
@@ -101,10 +101,10 @@ def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
     item = Part(5, before)
     begun(scatter, item, header=HEADER.for_item(item))
     (parts,) = over(scatter, TaskKind.SCATTER, item, split(2), Status.MANY).new_tasks
-    assert parts.batch.sequences == [Part(5, (*before, FanOut(0, 7, place, 2))) for place in range(2)]
+    assert parts.batch.sequences == [Part(5, (*before, FanOut(0, 7, index, 2))) for index in range(2)]
     for one in parts.batch.sequences:
-        turn = over(scatter, TaskKind.PART, one, b"")
-    assert turn.new_tasks[0].batch.sequences == [item]
+        update = over(scatter, TaskKind.PART, one, b"")
+    assert update.new_tasks[0].batch.sequences == [item]
 
 
 def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -115,12 +115,12 @@ def test_thousands_of_parts_are_queued_in_chunks(monkeypatch: pytest.MonkeyPatch
     todo = over(scatter, TaskKind.SCATTER, 0, split(5), Status.MANY, 10).new_tasks
     todo += over(scatter, TaskKind.SCATTER, 1, split(3), Status.MANY, 11).new_tasks
     while scatter.deadline is not None:
-        assert scatter.deadline <= 12, "at once"
+        assert scatter.deadline <= 12, "the next chunk is due immediately"
         todo += scatter.tick(12).new_tasks
     sizes = [(int(one.batch.sequences[0]), one.batch.payloads) for one in todo]
     assert sizes == [(0, [b"0", b"1"]), (1, [b"0", b"1"]), (0, [b"2", b"3"]), (1, [b"2"]), (0, [b"4"])]
     parts = [part for one in todo for part in one.batch.sequences if int(part) == 0]
-    assert parts == [part(0, place, 5) for place in range(5)]
+    assert parts == [part(0, index, 5) for index in range(5)]
     (gather,) = [one for each in parts for one in over(scatter, TaskKind.PART, each, b"").new_tasks]
     assert gather.batch.payloads == [(b"",) * 5]
 
@@ -153,9 +153,9 @@ def test_failed_part_ends_its_message_at_once() -> None:
     """The error has the part's index, and the other results count as late."""
     scatter = Scatter(ScatterPolicy())
     first, second, third = scattered(scatter, 0, 3)
-    turn = over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
-    assert ends(turn) == [(0, RAISED._replace(text="part 1 of 3: no"), Status.FAILED)]
-    assert turn.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, first), [first, second, third])]
+    update = over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
+    assert ends(update) == [(0, RAISED._replace(text="part 1 of 3: no"), Status.FAILED)]
+    assert update.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, first), [first, second, third])]
     assert over(scatter, TaskKind.PART, first, b"").late_results == 1
     assert len(scatter) == 0
 
@@ -186,8 +186,8 @@ def test_message_fails_if_all_parts_are_skipped() -> None:
     scatter = Scatter(ScatterPolicy(partial="skip"))
     first, second = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
-    turn = over(scatter, TaskKind.PART, first, RAISED._replace(text="other"), Status.FAILED)
-    assert ends(turn) == [(0, RAISED._replace(text="part 1 of 2: no"), Status.FAILED)]
+    update = over(scatter, TaskKind.PART, first, RAISED._replace(text="other"), Status.FAILED)
+    assert ends(update) == [(0, RAISED._replace(text="part 1 of 2: no"), Status.FAILED)]
 
 
 def test_part_times_out_exactly_at_its_deadline() -> None:
@@ -197,11 +197,11 @@ def test_part_times_out_exactly_at_its_deadline() -> None:
     over(scatter, TaskKind.PART, first, b"a", now=1_050)
     assert scatter.deadline == 1_100
     assert scatter.tick(1_099).new_tasks == []
-    turn = scatter.tick(1_100)
-    results = turn.new_tasks[0].batch.payloads[0]
+    update = scatter.tick(1_100)
+    results = update.new_tasks[0].batch.payloads[0]
     assert isinstance(results, tuple) and results[0] == b"a"
     assert isinstance(results[1], PartFailed) and (results[1].part, results[1].reason) == (1, "TIMED_OUT")
-    assert turn.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, second), [second])]
+    assert update.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, second), [second])]
     assert over(scatter, TaskKind.PART, second, b"b").late_results == 1
     assert scatter.deadline is None
 
@@ -215,7 +215,7 @@ def test_timed_out_part_fails_its_message_by_default() -> None:
     assert isinstance(failure, Failure) and status == Status.FAILED
     assert (failure.reason, failure.text) == ("TIMED_OUT", "part 1 of 2: did not finish within 2 s of being scattered")
     scattered(scatter, 1, 3)
-    assert len(ends(scatter.tick(2_000_000_000))) == 1, "the first of them is enough"
+    assert len(ends(scatter.tick(2_000_000_000))) == 1, "the first timeout ends the message"
 
 
 def test_message_expires_with_any_of_its_tasks() -> None:
@@ -260,8 +260,8 @@ def test_unexpected_answer_is_ignored() -> None:
         (TaskKind.GATHER, 0),
         (TaskKind.PART, part(9, 0, 2)),
     ):
-        turn = over(scatter, task, item, b"")
-        assert (turn.late_results, turn.new_tasks, turn.ended) == (1, [], [])
+        update = over(scatter, task, item, b"")
+        assert (update.late_results, update.new_tasks, update.ended) == (1, [], [])
 
 
 def test_messages_can_be_dropped_by_job_or_all_at_once() -> None:
@@ -281,8 +281,8 @@ def test_message_is_returned_when_its_task_is() -> None:
     """Its parts at workers are no longer needed."""
     scatter = Scatter(ScatterPolicy())
     parts = scattered(scatter, 0, 2)
-    turn = over(scatter, TaskKind.PART, parts[0], b"", Status.CANCELLED)
-    assert ends(turn) == [(0, b"", Status.CANCELLED)] and [items for _, items in turn.cancelled_tasks] == [parts]
+    update = over(scatter, TaskKind.PART, parts[0], b"", Status.CANCELLED)
+    assert ends(update) == [(0, b"", Status.CANCELLED)] and [items for _, items in update.cancelled_tasks] == [parts]
 
 
 def test_ended_message_is_not_kept_until_its_part_deadline() -> None:
@@ -324,7 +324,7 @@ class ScatterMachine(RuleBasedStateMachine):
         items = list(range(self.next, self.next + count))
         self.next += count
         self.open |= set(items)
-        return self._asked([begun(self.scatter, *items)])
+        return self._record_task([begun(self.scatter, *items)])
 
     @rule(target=waiting, task=waiting, count=st.integers(0, 4), how=st.sampled_from(["ok", "none", "raise", "late"]))
     def end(self, task: tuple[Header, int, bytes], count: int, how: str) -> Any:
@@ -338,22 +338,22 @@ class ScatterMachine(RuleBasedStateMachine):
         elif header.task == TaskKind.SCATTER and count:
             self.fork += 1
             result, status = split(count, self.fork), Status.MANY
-        turn = self.scatter.on_tasks_finished(header, [item], [result], [status], self.now)
-        if turn.late_results:
-            assert (turn.new_tasks, turn.ended) == ([], [])
+        update = self.scatter.on_tasks_finished(header, [item], [result], [status], self.now)
+        if update.late_results:
+            assert (update.new_tasks, update.ended) == ([], [])
         elif header.task == TaskKind.SCATTER and isinstance(result, Split):
             self.given[item] = [b""] * count
         elif header.task == TaskKind.PART and int(item) in self.given:
             failed = PartFailed(path_of(item)[-1].position, RAISED.reason, RAISED.kind, RAISED.text)
             seen = {"ok": result, "none": None, "raise": failed, "late": failed}[how]
             self.given[int(item)][path_of(item)[-1].position] = seen  # type: ignore[call-overload]  # bytes where it is ok
-        return self._follow(turn)
+        return self._apply_update(update)
 
     @rule(target=waiting, passes=st.integers(1, 60))
     def tick(self, passes: int) -> Any:
         self.now += passes
-        turn = self.scatter.tick(self.now)
-        for header, items in turn.cancelled_tasks:
+        update = self.scatter.tick(self.now)
+        for header, items in update.cancelled_tasks:
             assert header.task == TaskKind.PART
             for item in items:
                 if int(item) in self.given:
@@ -361,26 +361,26 @@ class ScatterMachine(RuleBasedStateMachine):
                         path_of(item)[-1].position, "", "", ""
                     )
         assert self.scatter.deadline is None or self.scatter.deadline > self.now
-        return self._follow(turn)
+        return self._apply_update(update)
 
     @rule()
     def drop(self) -> None:
         assert {item for one in self.scatter.drop(JOB) for item in one.sequences} == self.open
         self.open, self.given = set(), {}
 
-    def _follow(self, turn: ScatterUpdate) -> Any:
-        for item, _, _ in ends(turn):
+    def _apply_update(self, update: ScatterUpdate) -> Any:
+        for item, _, _ in ends(update):
             assert item in self.open
             self.open.remove(item)
             self.given.pop(item, None)
-        return self._asked(turn.new_tasks)
+        return self._record_task(update.new_tasks)
 
-    def _asked(self, todos: list[Task]) -> Any:
+    def _record_task(self, todos: list[Task]) -> Any:
         tasks = []
         for todo in todos:
             batch = todo.batch
             for item, payload in zip(batch.sequences, batch.payloads, strict=True):
-                assert int(item) in self.open, "nothing is asked for a message that has ended"
+                assert int(item) in self.open, "no task is created for a message that has ended"
                 if batch.header.task == TaskKind.GATHER:
                     self._is_gathered(item, payload)
                 tasks.append((batch.header, item, payload if isinstance(payload, bytes) else b""))
@@ -399,7 +399,7 @@ class ScatterMachine(RuleBasedStateMachine):
                 assert one == other
 
     @invariant()
-    def what_is_open_is_known(self) -> None:
+    def open_messages_match_the_model(self) -> None:
         assert len(self.scatter) == len(self.open)
         for header, items in self.scatter.tasks_of(HEADER, sorted(self.open)):
             assert items and all(int(item) in self.open for item in items) and header.job.client == CLIENT

@@ -65,10 +65,10 @@ def test_who_has_is_answered_with_running_messages_only() -> None:
     server.receive(0, 1, 2)
     server.finish(1)
     server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0, 1, 2, 3))), ControlReceived(CLIENT, WhoHas(7, 2, (0,))))
-    assert [said for said in server.told(CLIENT) if isinstance(said, Has)] == [Has(7, 1, (0, 2))]
+    assert [control for control in server.told(CLIENT) if isinstance(control, Has)] == [Has(7, 1, (0, 2))]
     server.greet(OTHER_CLIENT)
     server.post(ControlReceived(OTHER_CLIENT, WhoHas(7, 1, (0, 1, 2, 3))))
-    assert not any(isinstance(said, Has) for said in server.told(OTHER_CLIENT))
+    assert not any(isinstance(control, Has) for control in server.told(OTHER_CLIENT))
 
 
 def test_results_waiting_for_the_next_server_count_as_held() -> None:
@@ -80,7 +80,7 @@ def test_results_waiting_for_the_next_server_count_as_held() -> None:
     assert server.told(CLIENT)[-1] == Has(7, 1, (0,))
     server.up("two")
     server.post(ControlReceived(CLIENT, WhoHas(7, 1, (0,))))
-    assert len([said for said in server.told(CLIENT) if isinstance(said, Has)]) == 1
+    assert len([control for control in server.told(CLIENT) if isinstance(control, Has)]) == 1
 
 
 def test_duplicate_within_one_batch_runs_once() -> None:
@@ -162,7 +162,7 @@ def test_failures_are_forwarded_without_running() -> None:
     server.receive(0, 1, header=CHAINED, payloads=[failure, b"x"], statuses=[Status.FAILED, Status.OK])
     assert server.invoked() == [1]
     assert server.sent_to(two) == [Item(0, failure, Status.FAILED)]
-    assert server.node.counters.failed == 0, "it failed elsewhere"
+    assert server.node.counters.failed == 0, "the message failed at an earlier stage"
 
 
 def test_unknown_function_fails_with_a_list_of_the_available_ones() -> None:
@@ -237,15 +237,15 @@ def test_server_over_its_limit_answers_busy() -> None:
 def test_last_quarter_is_reserved_for_clients_below_their_share() -> None:
     """An early client cannot lock others out, but a lone client may use everything."""
     server = Server(max_in_flight=100)
-    theirs = Header(JobId(OTHER_CLIENT, 1, 1), FIRST, 0)
+    other_header = Header(JobId(OTHER_CLIENT, 1, 1), FIRST, 0)
     server.greet(OTHER_CLIENT)
     server.receive(*range(110))
     assert server.node.in_flight == 100
     server.finish(*range(30))
-    server.receive(0, header=theirs, peer=OTHER_CLIENT)
+    server.receive(0, header=other_header, peer=OTHER_CLIENT)
     server.receive(*range(110, 120))
     assert server.node.in_flight == 75
-    server.receive(*range(1, 40), header=theirs, peer=OTHER_CLIENT)
+    server.receive(*range(1, 40), header=other_header, peer=OTHER_CLIENT)
     assert server.node.in_flight == 100
 
 

@@ -48,23 +48,23 @@ def test_unknown_peer_is_told_to_send_hello_and_nothing_runs() -> None:
     server = Server(linked=False)
     server.receive(0)
     server.post(ControlReceived(CLIENT, Ping(1)), LinkClosed(CLIENT))
-    assert server.told(CLIENT) == [Refused("STRANGER", "say Hello first")] * 2 and server.invoked() == []
+    assert server.told(CLIENT) == [Refused("STRANGER", "send a Hello message first")] * 2 and server.invoked() == []
 
 
 @pytest.mark.parametrize(
-    ("hello", "why", "said"),
+    ("hello", "why", "expected_text"),
     [
         (Hello(1, peer_of("old"), "palm", "x"), "NOT_ME", "not 'old-0-0000000000'"),
         (Hello(2, peer_of("one"), "palm", "x"), "VERSION", "you speak 2"),
         (Hello(1, peer_of("one"), "other", "x"), "CLUSTER", "'palm', not 'other'"),
     ],
 )
-def test_refused_peer_is_given_a_reason(hello: Control, why: str, said: str) -> None:
+def test_refused_peer_is_given_a_reason(hello: Control, why: str, expected_text: str) -> None:
     """The cases are a wrong peer id, protocol version or namespace."""
     server = Server(linked=False)
     server.post(ControlReceived(CLIENT, hello))
     [refused] = server.told(CLIENT)
-    assert isinstance(refused, Refused) and refused.why == why and said in refused.text
+    assert isinstance(refused, Refused) and refused.why == why and expected_text in refused.text
     server.receive(0)
     assert server.invoked() == []
 
@@ -87,10 +87,12 @@ def test_ping_is_answered_with_the_instances_status() -> None:
     server.advance(1)
     server.post(ControlReceived(CLIENT, Ping(11)))
     pong = server.told(CLIENT)[-1]
-    assert isinstance(pong, Pong) and pong.busy_us == 1_000_000, "not since it had nothing to do"
+    assert isinstance(pong, Pong) and pong.busy_us == 1_000_000, "idle time does not count"
     server.post(LongCallRunning("g", server.now - 5 * NS), ControlReceived(CLIENT, Ping(12)))
     pong = server.told(CLIENT)[-1]
-    assert isinstance(pong, Pong) and (pong.busy_in, pong.busy_us) == ("g", 5_000_000), "in a process of its own"
+    assert isinstance(pong, Pong) and (pong.busy_in, pong.busy_us) == ("g", 5_000_000), (
+        "the call runs in a child process"
+    )
 
 
 def test_call_duration_counts_from_the_end_of_the_previous_message() -> None:
@@ -118,7 +120,7 @@ def test_connected_peer_may_request_counts_give_back_and_leave() -> None:
     assert [report.peer for report in server.of(ActivityReport)] == [CLIENT]
     assert server.of(Abandon) == [Abandon(JOB, frozenset({0}), is_over=False)]
     assert server.of(DrainAndExit) == [DrainAndExit()]
-    assert server.told(OTHER_CLIENT) == [Refused("STRANGER", "say Hello first")] * 2
+    assert server.told(OTHER_CLIENT) == [Refused("STRANGER", "send a Hello message first")] * 2
 
 
 def test_leader_that_half_of_the_others_reach_keeps_leading() -> None:
@@ -139,8 +141,8 @@ def test_pong_reports_how_long_no_child_process_has_started() -> None:
         server.post(FunctionsUnavailable(frozenset({"f"} if why else ()), why))
         server.advance(1)
         server.post(ControlReceived(CLIENT, Ping(1)))
-    said = [(pong.busy_in, pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
-    first, second, able, third = said
+    control = [(pong.busy_in, pong.busy_us, pong.unable) for pong in server.told(CLIENT) if isinstance(pong, Pong)]
+    first, second, able, third = control
     assert first == ("ended with 1", 1_000_000, ("f",)) and second == ("ended with 2", 2_000_000, ("f",))
     assert able == ("", 0, ()) and third == ("ended with 3", 1_000_000, ("f",))
 
@@ -171,7 +173,7 @@ def test_next_server_is_watched_dialed_and_disconnected() -> None:
 # -- the end of a job -------------------------------------------------------------------------------------------------
 
 
-def test_over_drops_the_jobs_tables_and_queued_results() -> None:
+def test_end_of_job_drops_the_jobs_tables_and_queued_results() -> None:
     """Its unstarted messages are abandoned, and other jobs are unaffected."""
     server = Server()
     other = Header(JOB._replace(number=2), BOTH, 0)
@@ -185,10 +187,10 @@ def test_over_drops_the_jobs_tables_and_queued_results() -> None:
     two = server.up("two")
     assert len(server.sent_to(two)) == 1
     server.post(ControlReceived(CLIENT, Over(JOB.incarnation, 2)))
-    assert server.node._tables.jobs_of == {}, "who has no job here is not asked whether it is there"
+    assert server.node._tables.jobs_of == {}, "a client without jobs is no longer tracked"
 
 
-def test_late_duplicate_after_over_is_not_run() -> None:
+def test_late_duplicate_after_end_of_job_is_not_run() -> None:
     """It counts as stale."""
     server = Server()
     server.receive(0)
@@ -199,7 +201,7 @@ def test_late_duplicate_after_over_is_not_run() -> None:
     assert server.effects == [] and server.node.counters.stale == 2 and server.node.describe_leftovers() == []
 
 
-def test_result_after_over_is_dropped() -> None:
+def test_result_after_end_of_job_is_dropped() -> None:
     """Its capacity is freed."""
     server = Server()
     server.receive(0)
@@ -230,7 +232,7 @@ def test_caller_silent_for_30_seconds_is_forgotten_with_its_jobs() -> None:
     talk(server, 32, silent=True)
     assert server.node.describe_leftovers() == [] and server.of(Abandon) == [Abandon(JOB)]
     server.post(ControlReceived(CLIENT, Ping(1)))
-    assert server.told(CLIENT)[-1] == Refused("STRANGER", "say Hello first")
+    assert server.told(CLIENT)[-1] == Refused("STRANGER", "send a Hello message first")
 
 
 def test_leader_whose_only_callers_are_siblings_is_not_cut_off_from_clients() -> None:
@@ -243,12 +245,12 @@ def test_leader_whose_only_callers_are_siblings_is_not_cut_off_from_clients() ->
 
 def test_departed_callers_report_of_an_unreachable_leader_is_dropped() -> None:
     """The report counts only while the caller is connected and responding."""
-    for word in (LinkClosed(CLIENT), ControlReceived(CLIENT, Hello(1, "another", "palm", "x")), None):
+    for report in (LinkClosed(CLIENT), ControlReceived(CLIENT, Hello(1, "another", "palm", "x")), None):
         server = Server()
         server.post(ControlReceived(CLIENT, Ping(1, unheard=ONE)))
         assert server.node.leader_unreachable_by_client(server.now) == ONE
-        if word is not None:
-            server.post(word)
+        if report is not None:
+            server.post(report)
         else:
             talk(server, 2 * MINUTE, silent=True)
         assert server.node.leader_unreachable_by_client(server.now) == ""
@@ -299,7 +301,7 @@ def test_client_that_died_while_results_were_sent_to_it_is_forgotten() -> None:
     server.post(Bounced(CLIENT, send.batch, "unreachable"))
     talk(server, 2 * MINUTE, silent=True)
     assert server.node.describe_leftovers() == []
-    assert server.node.deadline is None, "nobody is left to be forgotten"
+    assert server.node.deadline is None, "no client is still tracked"
 
 
 def test_client_that_never_connected_is_forgotten() -> None:

@@ -40,11 +40,11 @@ class ServerMachine(RuleBasedStateMachine):
         """Check the node's effects against the model."""
         for effect in effects:
             if isinstance(effect, Invoke):
-                self.take_invoke(effect)
+                self.check_invoke(effect)
             elif isinstance(effect, Send):
-                self.take_send(effect)
+                self.check_send(effect)
 
-    def take_invoke(self, invoke: Invoke) -> None:
+    def check_invoke(self, invoke: Invoke) -> None:
         job = invoke.batch.header.job
         ran = self.invoked.setdefault(job, {})
         assert not self.draining and job.number not in self.ended
@@ -55,14 +55,14 @@ class ServerMachine(RuleBasedStateMachine):
         self.running[invoke.invoke_id] = invoke
         self.left[invoke.invoke_id] = set(invoke.batch.sequences)
 
-    def take_send(self, send: Send) -> None:
+    def check_send(self, send: Send) -> None:
         self.sent.append(send)
         header = send.batch.header
         assert (send.peer == CLIENT) == header.is_result
         for item in items(send.batch):
             if item.status == Status.OK:
                 assert item.payload == upper(b"%d" % item.sequence)
-                assert item.sequence in self.invoked[header.job], "an answer to what was never run"
+                assert item.sequence in self.invoked[header.job], "a message was answered but never ran"
             else:
                 assert item.status == (Status.AWAY if self.draining else Status.BUSY) and send.peer == CLIENT
 
@@ -112,7 +112,7 @@ class ServerMachine(RuleBasedStateMachine):
         self.check_effects(self.server.post(InstanceUp(instance) if up else InstanceDown("two", instance.peer)))
 
     @rule(index=st.integers(0, 1), in_flight=st.integers(0, 50))
-    def next_instance_beats(self, index: int, in_flight: int) -> None:
+    def next_instance_answers_heartbeat(self, index: int, in_flight: int) -> None:
         self.check_effects(self.server.post(ControlReceived(peer_of("two", index), Pong(1, in_flight=in_flight))))
 
     @precondition(lambda self: self.sent)
@@ -159,7 +159,7 @@ class ServerMachine(RuleBasedStateMachine):
     # -- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def in_flight_is_what_runs(self) -> None:
+    def in_flight_counts_the_running_messages(self) -> None:
         assert self.server.node.in_flight == sum(map(len, self.left.values())) <= BOUND
 
     @invariant()
@@ -170,14 +170,14 @@ class ServerMachine(RuleBasedStateMachine):
             if words[0] == "remembers":
                 held[int(words[-1])] += int(words[1])
             else:
-                assert 0 < int(words[1]) <= BOUND, "parked answers have a bound of their own"
+                assert 0 < int(words[1]) <= BOUND, "buffered results have a separate limit"
         for number in NUMBERS:
             ran = self.invoked.get(self.job(number), {})
             expected = 0 if number in self.ended else sum(1 for sequence in ran if sequence >= self.floor[number])
             assert held[number] == expected
 
     @invariant()
-    def drained_is_said_once_and_in_time(self) -> None:
+    def drained_is_emitted_once_and_on_time(self) -> None:
         drained = [effect for step in self.server.steps for effect in step.effects if isinstance(effect, Drained)]
         idle = self.server.node.in_flight == 0 and not any(
             "holds" in text for text in self.server.node.describe_leftovers()
@@ -191,7 +191,7 @@ class ServerMachine(RuleBasedStateMachine):
         self.server.welcoming = frozenset(peer_of("two", index) for index in (0, 1))
         self.next_instance(0, True)
         for index in (0, 1):
-            self.next_instance_beats(index, 0)
+            self.next_instance_answers_heartbeat(index, 0)
         for invoke_id in list(self.running):
             self.finish_items(invoke_id, sorted(self.left[invoke_id]))
         for number in NUMBERS:

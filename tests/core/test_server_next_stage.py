@@ -325,7 +325,7 @@ def test_ended_message_is_forwarded_with_its_remaining_time() -> None:
     assert not server.invoked()
 
 
-def test_dropped_results_free_their_room() -> None:
+def test_dropped_results_free_their_buffer_space() -> None:
     """Their client is gone, but may return."""
     held = replies.Replies(Callers(peer=peer_of("one"), server="one", cluster="palm"), 10)
     for _ in range(2):
@@ -338,7 +338,7 @@ def test_dropped_results_free_their_room() -> None:
 # -- results sent to dead instances -----------------------------------------------------------------------------------
 
 
-def sent_on(*sequences: int) -> Server:
+def server_that_forwarded(*sequences: int) -> Server:
     """A server that has run these and sent them on to the only instance of the second stage."""
     server = Server()
     server.receive(*sequences, header=Header(JOB, BOTH, 0))
@@ -349,20 +349,20 @@ def sent_on(*sequences: int) -> Server:
 
 def test_client_is_told_which_messages_went_to_a_dead_instance() -> None:
     """The report covers its own messages at or above the watermark."""
-    server = sent_on(0, 1, 2)
+    server = server_that_forwarded(0, 1, 2)
     server.receive(3, header=Header(JOB, BOTH, 0), watermark=1)
     server.post(Bounced(peer_of("two"), Batch(Header(JOB, BOTH, 1), 0, [], []), "unreachable"))
     server.post(InstanceDown("two", peer_of("two")))
-    [word] = [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
-    assert word == LostMessages(7, 1, "two", peer_of("two"), (1, 2), True)
+    [report] = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    assert report == LostMessages(7, 1, "two", peer_of("two"), (1, 2), True)
 
 
 def test_instance_that_only_lost_its_lease_is_not_reported_as_a_death() -> None:
     """Its messages are resent, but are not suspects."""
-    server = sent_on(0)
+    server = server_that_forwarded(0)
     server.post(InstanceDown("two", peer_of("two")))
-    [word] = [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
-    assert not word.suspect
+    [report] = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    assert not report.suspect
 
 
 @pytest.mark.parametrize("once", [False, True])
@@ -378,35 +378,37 @@ def test_client_is_told_what_a_silent_leader_held_once_it_is_replaced(once: bool
     server.receive(0, header=Header(JOB._replace(number=2), BOTH, 0))
     server.alive_at(10)
     server.post(InstanceUp(replace(instance_of("two", 1), role="leader", term=2)))
-    words = [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
-    assert words == ([] if once else [LostMessages(7, 1, "two", peer_of("two"), (0,), False)])
-    assert not [word for word in server.told(OTHER_CLIENT) if isinstance(word, LostMessages)], "it has no link"
+    reports = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    assert reports == ([] if once else [LostMessages(7, 1, "two", peer_of("two"), (0,), False)])
+    assert not [report for report in server.told(OTHER_CLIENT) if isinstance(report, LostMessages)], (
+        "the client is not connected"
+    )
 
 
 def test_messages_of_a_dead_leader_are_not_suspects() -> None:
     """Its workers ran them, and only their deaths count."""
-    server = sent_on(0)
+    server = server_that_forwarded(0)
     server.post(InstanceUp(replace(instance_of("two"), role="leader", term=1)))
     server.post(InstanceDown("two", peer_of("two"), died=True))
-    [word] = [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
-    assert not word.suspect
+    [report] = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    assert not report.suspect
 
 
 def test_drained_instance_is_not_reported() -> None:
     """It handed over all its messages."""
-    server = sent_on(0, 1, 2)
+    server = server_that_forwarded(0, 1, 2)
     server.up("two", draining=True)
     server.post(InstanceDown("two", peer_of("two")))
-    assert not [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
+    assert not [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
 
 
 def test_moved_result_counts_a_death_but_is_not_resent() -> None:
     """It has gone to another instance since, but may have crashed the first."""
-    server = sent_on(0, 1)
+    server = server_that_forwarded(0, 1)
     server.alive_at(3)
     other = server.up("two", 1)
     server.receive(0, header=Header(JOB, BOTH, 0), attempts=[2])
     assert [item.sequence for item in server.sent_to(other)] == [0]
     server.post(InstanceDown("two", peer_of("two")))
-    words = [word for word in server.told(CLIENT) if isinstance(word, LostMessages)]
-    assert [(word.sequences, word.kept) for word in words] == [((1,), False), ((0,), True)]
+    reports = [report for report in server.told(CLIENT) if isinstance(report, LostMessages)]
+    assert [(report.sequences, report.kept) for report in reports] == [((1,), False), ((0,), True)]

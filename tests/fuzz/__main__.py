@@ -15,7 +15,7 @@ from tempfile import TemporaryDirectory
 from tests.fuzz.corpus import first, save, saved
 from tests.fuzz.readers import READERS
 
-MOST_BYTES = 4096
+MAX_BYTES = 4096
 
 
 def main() -> int:
@@ -36,11 +36,20 @@ def fuzz(name: str, seconds: int) -> bool:
         known.mkdir()
         for number, one in enumerate([*saved(name), *first(name)]):
             (known / str(number)).write_bytes(one)
-        options = (f"-max_total_time={seconds}", f"-max_len={MOST_BYTES}", "-timeout=10", "-print_final_stats=1")
-        words = [sys.executable, "-m", "tests.fuzz.one", name, *options, f"-artifact_prefix={folder}/", new, known]
-        is_sound = not subprocess.run(words).returncode
+        options = (f"-max_total_time={seconds}", f"-max_len={MAX_BYTES}", "-timeout=10", "-print_final_stats=1")
+        command = [
+            sys.executable,
+            "-m",
+            "tests.fuzz.fuzz_reader",
+            name,
+            *options,
+            f"-artifact_prefix={folder}/",
+            new,
+            known,
+        ]
+        has_survived = not subprocess.run(command).returncode
         save(name, [*saved(name), *(file.read_bytes() for file in new.iterdir())])
-    return is_sound
+    return has_survived
 
 
 if __name__ == "__main__":

@@ -27,7 +27,7 @@ from tests.core.cast import BOTH, JOB, batch_of, instance_of, peer_of
 from tests.fuzz.readers import SCENARIOS
 
 FOLDER = Path(__file__).parent / "corpus"
-MOST_BYTES = 20_000
+MAX_BYTES = 20_000
 """The size limit of one reader's corpus, which keeps the quick tests fast."""
 
 
@@ -37,18 +37,18 @@ def saved(name: str) -> list[bytes]:
 
 
 def save(name: str, inputs: Iterable[bytes]) -> None:
-    """Save the shortest inputs, up to `MOST_BYTES` in total."""
+    """Save the shortest inputs, up to `MAX_BYTES` in total."""
     FOLDER.mkdir(exist_ok=True)
     lines, size = [], 0
     for one in sorted(set(inputs), key=lambda one: (len(one), one)):
         size += len(one)
-        if size > MOST_BYTES:
+        if size > MAX_BYTES:
             break
         lines.append(f"{one.hex()}\n")
     (FOLDER / f"{name}.txt").write_text("".join(lines))
 
 
-def filled(kind: type[Message], depth: int = 4) -> Iterator[Message]:
+def example_messages(kind: type[Message], depth: int = 4) -> Iterator[Message]:
     """Yield one message for each field of `kind`, and one with all fields set."""
     whole = kind()
     for field in kind.DESCRIPTOR.fields:
@@ -56,15 +56,15 @@ def filled(kind: type[Message], depth: int = 4) -> Iterator[Message]:
         if field.type == field.TYPE_BYTES:
             values = [b"a"]
         elif field.message_type is not None:
-            values = list(filled(GetMessageClass(field.message_type), depth - 1)) if depth else []
+            values = list(example_messages(GetMessageClass(field.message_type), depth - 1)) if depth else []
         for value in values:
             alone = kind()
             for message in (alone, whole):
-                there = getattr(message, field.name)
-                if hasattr(there, "append"):
-                    there.append(value)
+                field_value = getattr(message, field.name)
+                if hasattr(field_value, "append"):
+                    field_value.append(value)
                 elif field.message_type is not None:
-                    there.CopyFrom(value)
+                    field_value.CopyFrom(value)
                 else:
                     setattr(message, field.name, value)
             yield alone
@@ -74,8 +74,8 @@ def filled(kind: type[Message], depth: int = 4) -> Iterator[Message]:
 _PLAIN: dict[int, Any] = {FieldDescriptor.CPPTYPE_STRING: "one.f", FieldDescriptor.CPPTYPE_BOOL: True}
 
 
-def _said(*kinds: type[Message]) -> list[bytes]:
-    return [message.SerializeToString() for kind in kinds for message in filled(kind)]
+def _example_bodies(*kinds: type[Message]) -> list[bytes]:
+    return [message.SerializeToString() for kind in kinds for message in example_messages(kind)]
 
 
 def first(name: str) -> list[bytes]:
@@ -88,12 +88,14 @@ def first(name: str) -> list[bytes]:
             return [bytes([frame[3] - 1]) + unpack(frame)[1] for frame in frames] + [
                 bytes([kind]) + body
                 for kind, message in enumerate((palm_pb2.Control, palm_pb2.Single, palm_pb2.Table))
-                for body in _said(message)
+                for body in _example_bodies(message)
             ]
         case "envelope":
             return [pack(Body.CONTROL, hello)]
         case "handshake":
-            return [bytes([len(word)]) + word for word in (hello, *_said(palm_pb2.Control)) if len(word) < 256]
+            return [
+                bytes([len(word)]) + word for word in (hello, *_example_bodies(palm_pb2.Control)) if len(word) < 256
+            ]
         case "records":
             one = instance_of("one")
             led = replace(one, address=f"tcp://{'ab' * 32}@host:1", role="leader", term=3, join="order", every=2)
@@ -116,19 +118,21 @@ def first(name: str) -> list[bytes]:
             ]
             return [b"".join(map(encode_line, lines))]
         case "registry":
-            watches = [b"\1" + bytes([len(body)]) + body for body in _said(etcd.WatchRequest) if len(body) < 256]
+            watches = [
+                b"\1" + bytes([len(body)]) + body for body in _example_bodies(etcd.WatchRequest) if len(body) < 256
+            ]
             calls = [
                 bytes([2 * number, len(body)]) + body
                 for number, path in enumerate(CALLS)
-                for body in _said(etcd.METHODS[path].request)
+                for body in _example_bodies(etcd.METHODS[path].request)
                 if len(body) < 256
             ]
             return [*calls, watches[0] + b"".join(calls[:20])]
         case "workers":
-            bodies = _said(worker_pb2.FromWorker, worker_pb2.Ended)
+            bodies = _example_bodies(worker_pb2.FromWorker, worker_pb2.Ended)
             return [len(body).to_bytes(PREFIX_BYTES, "big") + body for body in bodies]
         case "gateway":
-            return _said(gateway_pb2.Up, gateway_pb2.Message)
-    return _said(
+            return _example_bodies(gateway_pb2.Up, gateway_pb2.Message)
+    return _example_bodies(
         store_pb2.StoreRequest, store_pb2.StoreReply, store_pb2.StoreWord, store_pb2.StoreAnswer, palm_pb2.Fold
     )

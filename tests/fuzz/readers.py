@@ -36,16 +36,16 @@ def wire_message(data: bytes) -> None:
     kind, body, payload = data[:1], data[1:], b"a payload in a part of its own"
     frame = pack(Body(1 + kind[0] % 3) if kind else Body.SINGLE, body)
     codec, me = Codec(), peer_of("one")
-    said = codec.decode((frame, payload) if kind and kind[0] > 127 else (frame,))
+    contents = codec.decode((frame, payload) if kind and kind[0] > 127 else (frame,))
     node = ServerNode(peer=me, server="one", functions=("f", "g"))
     node.handle(ControlReceived(CLIENT, Hello(1, me, "palm", "x")), 0)
-    if isinstance(said, list):
-        for batch in said:
+    if isinstance(contents, list):
+        for batch in contents:
             node.handle(BatchReceived(CLIENT, batch), 1)
-        list(codec.encode(said))
+        list(codec.encode(contents))
     else:
-        node.handle(ControlReceived(CLIENT, said), 1)
-        encode_control(said)
+        node.handle(ControlReceived(CLIENT, contents), 1)
+        encode_control(contents)
 
 
 def envelope(data: bytes) -> None:
@@ -57,8 +57,8 @@ def handshake(data: bytes) -> None:
     node, codec = ServerNode(peer=peer_of("one"), server="one", functions=("f",)), Codec()
     while data:
         length, data = data[0], data[1:]
-        word, data = codec.decode((pack(Body.CONTROL, data[:length]),)), data[length:]
-        node.handle(ControlReceived(CLIENT, word), 1)  # type: ignore[arg-type] this body decodes to a control message
+        control, data = codec.decode((pack(Body.CONTROL, data[:length]),)), data[length:]
+        node.handle(ControlReceived(CLIENT, control), 1)  # type: ignore[arg-type] this body decodes to a control message
 
 
 def registry_record(data: bytes) -> None:
@@ -68,7 +68,7 @@ def registry_record(data: bytes) -> None:
     instance = record.decode_instance(key, value)
     if instance is not None:
         public_key = without_key(instance.address)[1]
-        assert not public_key or is_key(public_key), "who dials it needs one"
+        assert not public_key or is_key(public_key), "dialing the instance needs a valid key"
         record.encode_instance(instance)
     client_record.decode_client(value)
     secure_record.decode_state(value)
@@ -117,7 +117,7 @@ def gateway_frames(data: bytes) -> None:
         _try(read, data)
 
 
-def store_words(data: bytes) -> None:
+def store_messages(data: bytes) -> None:
     for read in (store.read_request, store.read_reply, store.read_command, store.read_answer, fold.decode_tables):
         _try(read, data)
 
@@ -139,7 +139,7 @@ READERS: dict[str, tuple[Callable[[bytes], None], type[PalmError]]] = {
     "registry": (development_registry, BadRequest),
     "workers": (worker_frames, BadFrame),
     "gateway": (gateway_frames, BadFrame),
-    "store": (store_words, BadFrame),
+    "store": (store_messages, BadFrame),
 }
 """Each reader, with the errors that it may raise for invalid input."""
 

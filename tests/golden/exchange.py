@@ -59,7 +59,8 @@ SOURCE = [b"  a word ", b"two", b" three"]
 
 
 class Exchange:
-    """The exchange. `loses` is called for each frame of results, in order, and returns whether to drop it."""
+    """A client and two servers that run one job. `loses` is called for each frame of results, in order, and returns
+    whether to drop it."""
 
     def __init__(self, loses: Callable[[int], bool]) -> None:
         self.now = 0
@@ -102,25 +103,25 @@ class Exchange:
         harness = self._nodes[at]
         harness.now = self.now
         effects = harness.post(event)
-        self._note(NAMES[at], shown_event(event), [shown_effect(effect) for effect in effects])
+        self._add_lines(NAMES[at], describe_event(event), [describe_effect(effect) for effect in effects])
         for effect in effects:
             self._perform(at, effect)
 
-    def _note(self, who: str, event: str | None, effects: list[str | None]) -> None:
-        asked = [effect for effect in effects if effect is not None]
-        if event is None and not asked:
+    def _add_lines(self, name: str, event: str | None, effects: list[str | None]) -> None:
+        descriptions = [effect for effect in effects if effect is not None]
+        if event is None and not descriptions:
             return
-        stamp = f"{self.now // MS / 1000:7.3f} s  {who:<6}"
-        self.lines.append(f"{stamp} {event or 'its time has come'}")
-        self.lines += [f"{'':17} -> {effect}" for effect in asked]
+        stamp = f"{self.now // MS / 1000:7.3f} s  {name:<6}"
+        self.lines.append(f"{stamp} {event or 'timer fired'}")
+        self.lines += [f"{'':17} -> {effect}" for effect in descriptions]
 
     def _perform(self, at: Peer, effect: Effect) -> None:
         match effect:
             case Send(peer, batch):
                 for frame in self._codec.encode([batch]):
-                    said = self._codec.decode(frame)
-                    assert isinstance(said, list)
-                    self._carry(at, peer, said)
+                    contents = self._codec.decode(frame)
+                    assert isinstance(contents, list)
+                    self._transmit(at, peer, contents)
             case SendControl(peer, control):
                 heard = self._codec.decode((encode_control(control),))
                 assert not isinstance(heard, list)
@@ -141,12 +142,12 @@ class Exchange:
         self._post(at, InstanceUp(INSTANCES[server]))
         self._post(at, InstancesListed(server))
 
-    def _carry(self, src: Peer, dst: Peer, batches: list[Batch]) -> None:
+    def _transmit(self, src: Peer, dst: Peer, batches: list[Batch]) -> None:
         for batch in batches:
             if batch.header.is_result:
                 self._result_frames += 1
                 if self._loses(self._result_frames):
-                    self._note("wire", f"loses {shown_batch(batch)} from {NAMES[src]} to {NAMES[dst]}", [])
+                    self._add_lines("wire", f"loses {describe_batch(batch)} from {NAMES[src]} to {NAMES[dst]}", [])
                     continue
             self._later(MS, lambda batch=batch: self._post(dst, BatchReceived(src, batch)))  # type: ignore[misc] bound early
 
@@ -163,69 +164,69 @@ def run(invoke: Invoke) -> Finished:
 # -- as text ----------------------------------------------------------------------------------------------------------
 
 
-def shown_batch(batch: Batch) -> str:
+def describe_batch(batch: Batch) -> str:
     header = batch.header
     to = "results" if header.is_result else str(header.target)
     rows = []
     for item in items(batch):
         status = "" if item.status == Status.OK else f" {Status(item.status).name}"
         attempt = "" if item.attempt == 1 else f" attempt {item.attempt}"
-        shown = item.payload.decode() if isinstance(item.payload, bytes) else repr(item.payload)
-        rows.append(f"#{item.sequence} {shown!r}{status}{attempt}")
+        text = item.payload.decode() if isinstance(item.payload, bytes) else repr(item.payload)
+        rows.append(f"#{item.sequence} {text!r}{status}{attempt}")
     return f"{to} [{', '.join(rows)}], watermark {batch.watermark}"
 
 
-def shown_control(control: Control) -> str | None:
+def describe_control(control: Control) -> str | None:
     if isinstance(control, Ping | Pong):
         return None
     return type(control).__name__ + "(" + ", ".join(str(NAMES.get(each, each)) for each in control) + ")"
 
 
-def shown_event(event: Event) -> str | None:
+def describe_event(event: Event) -> str | None:
     match event:
         case BatchReceived(peer, batch):
-            return f"received from {NAMES[peer]}: {shown_batch(batch)}"
+            return f"received from {NAMES[peer]}: {describe_batch(batch)}"
         case ControlReceived(peer, control):
-            said = shown_control(control)
-            return None if said is None else f"heard from {NAMES[peer]}: {said}"
+            contents = describe_control(control)
+            return None if contents is None else f"received from {NAMES[peer]}: {contents}"
         case Tick():
             return None
         case InstanceUp(instance):
             return f"instance up: {instance.server}, with {', '.join(instance.functions)}"
         case InstancesListed(server):
-            return f"that is all of {server}"
+            return f"all instances of {server} are listed"
         case Opened():
             return f"job {event.number} opened: {' -> '.join(map(str, event.route))}, window {event.window}"
         case Offered(_, payloads):
             return f"offered {len(payloads)} payloads"
         case SourceEnded():
-            return "the source has no more"
+            return "the input has ended"
         case Consumed(_, outcomes, delivered, size):
-            return f"the caller took {outcomes} outcomes, {delivered} of them results, {size} bytes"
+            return f"the caller consumed {outcomes} outcomes, {delivered} of them results, {size} bytes"
         case Finished(invoke_id, sequences, _, _):
             return f"user code ended: invocation {invoke_id}, {', '.join(f'#{sequence}' for sequence in sequences)}"
     return type(event).__name__
 
 
-def shown_effect(effect: Effect) -> str | None:
+def describe_effect(effect: Effect) -> str | None:
     match effect:
         case Send(peer, batch):
-            return f"send to {NAMES[peer]}: {shown_batch(batch)}"
+            return f"send to {NAMES[peer]}: {describe_batch(batch)}"
         case SendControl(peer, control):
-            said = shown_control(control)
-            return None if said is None else f"tell {NAMES[peer]}: {said}"
+            contents = describe_control(control)
+            return None if contents is None else f"send to {NAMES[peer]}: {contents}"
         case Dial(peer, address):
             return f"dial {NAMES[peer]} at {address}"
         case WatchServer(server):
-            return f"follow {server}"
+            return f"watch the registry for {server}"
         case Invoke(invoke_id, batch, _):
-            return f"run {shown_batch(batch)} as invocation {invoke_id}"
+            return f"run {describe_batch(batch)} as invocation {invoke_id}"
         case Demand(_, count):
-            return f"ask the source for {count} more"
+            return f"read {count} more payloads"
         case Ready():
-            return "the whole route is there"
+            return "every server on the route is available"
         case Abandon():
-            return "what is queued for the job need not run"
+            return "cancel the job's queued messages"
         case Deliver(_, sequences, payloads, _):
             rows = zip(sequences, payloads, strict=True)
             return "deliver " + ", ".join(f"#{sequence} {payload!r}" for sequence, payload in rows)

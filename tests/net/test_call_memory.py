@@ -20,11 +20,11 @@ class Process:
     def __init__(self, path: Path) -> None:
         self._path = path
 
-    def read(self, place: int) -> int:
-        return int.from_bytes(self._path.read_bytes()[place * 8 : place * 8 + 8], sys.byteorder, signed=True)
+    def read(self, counter: int) -> int:
+        return int.from_bytes(self._path.read_bytes()[counter * 8 : counter * 8 + 8], sys.byteorder, signed=True)
 
-    def write(self, place: int, number: int) -> None:
-        self._write(place * 8, number.to_bytes(8, sys.byteorder, signed=True))
+    def write(self, counter: int, number: int) -> None:
+        self._write(counter * 8, number.to_bytes(8, sys.byteorder, signed=True))
 
     def tell(self, at: int, outcome: bytes) -> None:
         self._write(OUTCOMES + at, outcome)

@@ -18,7 +18,7 @@ from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.errors import BadRequest
 from palm.net.children import driver
-from palm.net.children import external as other_languages
+from palm.net.children import external as external
 from palm.net.children import process as children
 from palm.net.children.connection import Process
 from palm.net.children.external import SOCKET_VARIABLE, ExternalAdapter, start_process, start_worker
@@ -26,30 +26,30 @@ from palm.net.children.process import ChildProcess
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire.worker_messages import FunctionRequest
 
-DUTY = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
-GIVEN = ChildMessages(1, Batch(Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0), 0, [0], [b"x"]))
+CONFIG = ChildConfig("odd", Peer("odd"), ("echo",), False, 1 << 20, 1 << 20, False)
+MESSAGES = ChildMessages(1, Batch(Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0), 0, [0], [b"x"]))
 
 
-ODD = sys.executable, str(Path(__file__).with_name("odd_child.py"))
+MISBEHAVING = sys.executable, str(Path(__file__).with_name("misbehaving_child.py"))
 
 
-class Heard:
+class RecordingParent:
     """A `palm.ports.child.Parent` that records the child's events."""
 
     def __init__(self) -> None:
-        self.words: asyncio.Queue[str] = asyncio.Queue()
+        self.events: asyncio.Queue[str] = asyncio.Queue()
 
     def on_ready(self) -> None:
-        self.words.put_nowait("ready")
+        self.events.put_nowait("ready")
 
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
-        raise AssertionError("only Python's children say so")
+        raise AssertionError("only Python child processes send this event")
 
     def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        raise AssertionError("only Python's children say so")
+        raise AssertionError("only Python child processes send this event")
 
     def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
-        self.words.put_nowait(f"ended {len(outcomes)}{' over' * over}")
+        self.events.put_nowait(f"ended {len(outcomes)}{' over' * over}")
 
     def on_logged(self, record: LogRecord) -> None:
         raise AssertionError("it logs nothing")
@@ -58,7 +58,7 @@ class Heard:
         raise AssertionError("it marks nothing")
 
     def on_died(self, how: str) -> None:
-        self.words.put_nowait(how)
+        self.events.put_nowait(how)
 
 
 async def _answer(_: FunctionRequest) -> bytes:
@@ -66,13 +66,13 @@ async def _answer(_: FunctionRequest) -> bytes:
 
 
 def start(*command: str) -> tuple[ChildProcess, asyncio.Queue[str]]:
-    heard = Heard()
-    return ChildProcess(command, os.environ, ExternalAdapter(DUTY, _answer, "", None), heard), heard.words
+    parent = RecordingParent()
+    return ChildProcess(command, os.environ, ExternalAdapter(CONFIG, _answer, "", None), parent), parent.events
 
 
 def test_program_that_connects_but_stays_silent_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens if the program is stopped right after it connects."""
-    monkeypatch.setattr(other_languages, "START_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(external, "START_TIMEOUT_S", 0.1)
 
     def start(command: Sequence[str], environment: Mapping[str, str]) -> Process:
         silent.connect(environment[SOCKET_VARIABLE])
@@ -83,25 +83,26 @@ def test_program_that_connects_but_stays_silent_is_rejected(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(
-    ("does", "how"), [("leaves", "was ended: it had closed its socket"), ("fails", "did not start: no model")]
+    ("behaviour", "how"),
+    [("leaves", "was killed because it had closed its socket"), ("fails", "did not start: no model")],
 )
 def test_child_that_disconnects_or_fails_to_start_is_killed(
-    does: str, how: str, monkeypatch: pytest.MonkeyPatch
+    behaviour: str, how: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The child would otherwise keep running."""
     monkeypatch.setattr(children, "EXIT_TIMEOUT_S", 0.0)
 
     async def live() -> None:
-        _, words = start(*ODD, does)
-        assert await words.get() == how
+        _, events = start(*MISBEHAVING, behaviour)
+        assert await events.get() == how
 
     asyncio.run(asyncio.wait_for(live(), 30))
 
 
 def test_missing_child_program_is_reported() -> None:
     async def live() -> None:
-        _, words = start("/no/such/program")
-        assert await words.get() == "cannot be started: [Errno 2] No such file or directory: '/no/such/program'"
+        _, events = start("/no/such/program")
+        assert await events.get() == "cannot be started: [Errno 2] No such file or directory: '/no/such/program'"
 
     asyncio.run(asyncio.wait_for(live(), 30))
 
@@ -111,12 +112,12 @@ def test_child_that_reports_an_unstarted_call_is_killed(sizes: list[int] | None)
     """The reported call is not handed to another child."""
 
     async def live() -> None:
-        child, words = start(*ODD, "guesses")
-        assert await words.get() == "ready"
-        child.submit("echo", [GIVEN, GIVEN], sizes)
-        assert await words.get() == "ended 1"
+        child, events = start(*MISBEHAVING, "guesses")
+        assert await events.get() == "ready"
+        child.submit("echo", [MESSAGES, MESSAGES], sizes)
+        assert await events.get() == "ended 1"
         assert child.withdraw_unstarted() == 0
-        assert await words.get() == "was ended: it reported calls that it had not begun"
+        assert await events.get() == "was killed because it reported calls that it had not begun"
 
     asyncio.run(asyncio.wait_for(live(), 30))
 
@@ -126,19 +127,19 @@ def test_work_is_taken_back_from_a_frozen_child(monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(driver, "BEGIN_TIMEOUT_S", 0.1)
 
     async def live() -> None:
-        child, words = start(*ODD, "serves")
-        assert await words.get() == "ready"
+        child, events = start(*MISBEHAVING, "serves")
+        assert await events.get() == "ready"
         pid = int(child.name.removeprefix("process "))
         os.kill(pid, signal.SIGSTOP)
-        child.submit("echo", [GIVEN], None)
+        child.submit("echo", [MESSAGES], None)
         assert child.withdraw_unstarted() == 1
         os.kill(pid, signal.SIGCONT)
-        assert await words.get() == "ended 0 over"
+        assert await events.get() == "ended 0 over"
         os.kill(pid, signal.SIGSTOP)
-        child.submit("echo", [GIVEN], None)
+        child.submit("echo", [MESSAGES], None)
         while not child.withdraw_unstarted():
             await asyncio.sleep(0.01)
         child.kill()
-        assert await words.get() == "was killed by SIGKILL"
+        assert await events.get() == "was killed by SIGKILL"
 
     asyncio.run(asyncio.wait_for(live(), 30))

@@ -14,12 +14,12 @@ import pytest
 from palm.net.children.fork_server import ForkedProcess, ForkServer, environment_with_palm
 from tests.support.cluster import wait_gone
 
-DOES_AS_TOLD = """
+ECHO_PROGRAM = """
 import os, sys, time
 from palm.net.children.fork_server import run_fork_server
-told, says = run_fork_server(int(sys.argv[1]))
-word = os.read(told, 9)
-os.write(says, word)
+child_input, child_output = run_fork_server(int(sys.argv[1]))
+word = os.read(child_input, 9)
+os.write(child_output, word)
 if word == b"stay":
     time.sleep(600)
 sys.exit(len(word))
@@ -28,26 +28,26 @@ sys.exit(len(word))
 
 @pytest.fixture
 def server() -> Iterator[ForkServer]:
-    made = ForkServer([sys.executable, "-c", DOES_AS_TOLD])
+    made = ForkServer([sys.executable, "-c", ECHO_PROGRAM])
     yield made
     made.close()
 
 
-def told(server: ForkServer, word: bytes) -> ForkedProcess:
+def start_echo(server: ForkServer, word: bytes) -> ForkedProcess:
     """Start a child and wait until it has echoed `word`."""
-    (told, tells), (hears, says) = os.pipe(), os.pipe()
-    child = server.start([told, says])
-    os.write(tells, word)
-    os.close(says)
-    assert os.read(hears, 9) == word
-    for fd in (told, tells, hears):
+    (child_input, input_writer), (output_reader, child_output) = os.pipe(), os.pipe()
+    child = server.start([child_input, child_output])
+    os.write(input_writer, word)
+    os.close(child_output)
+    assert os.read(output_reader, 9) == word
+    for fd in (child_input, input_writer, output_reader):
         os.close(fd)
     return child
 
 
 def test_each_child_has_its_own_input_and_exit_code(server: ForkServer) -> None:
     """Children run concurrently, and repeated waits return the same code."""
-    stays, ends = told(server, b"stay"), told(server, b"go")
+    stays, ends = start_echo(server, b"stay"), start_echo(server, b"go")
     assert ends.wait() == ends.wait(0) == ends.returncode == 2
     assert stays.poll() is None
     with pytest.raises(TimeoutError):
@@ -60,7 +60,7 @@ def test_each_child_has_its_own_input_and_exit_code(server: ForkServer) -> None:
 
 def test_children_end_with_the_server(server: ForkServer) -> None:
     """This includes a frozen child."""
-    child = told(server, b"stay")
+    child = start_echo(server, b"stay")
     process = psutil.Process(child.pid)
     child.send_signal(signal.SIGSTOP)
     server.close()

@@ -207,7 +207,7 @@ def test_child_is_killed_a_second_after_its_call_is_abandoned(
         scene.invoker.abandon(JOB)
     scene.run(3)
     assert [when for command, when in child.commands if command == "kill"] == ([] if killed_s is None else [killed_s])
-    assert [line.endswith(": its result is no longer needed") for line in scene.warned] == [True] * bool(killed_s)
+    assert [line.endswith("its result is no longer needed") for line in scene.warned] == [True] * bool(killed_s)
 
 
 def test_child_that_finishes_while_being_killed_gets_no_more_work() -> None:
@@ -234,8 +234,8 @@ def test_startup_timeout_is_three_times_the_slowest_start() -> None:
     scene.run(200)
     assert [child.commands for child in scene.children[2:]] == [[("kill", 90)], [("kill", 210.5)], []]
     assert scene.warned[2:] == [
-        "one: child process 2 was not ready: it took 60 s and was ended; the next one starts in 0.5 s",
-        "one: child process 3 was not ready: it took 120 s and was ended; the next one starts in 1 s",
+        "one: child process 2 was not ready: it took 60 s and was killed; the next one starts in 0.5 s",
+        "one: child process 3 was not ready: it took 120 s and was killed; the next one starts in 1 s",
     ]
 
 

@@ -283,9 +283,9 @@ def test_function_in_a_child_must_return_exactly_one_result() -> None:
     scene = Scene(JoinsInChild)
     outcomes = scene.outcomes({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys"})
     assert [str(outcomes[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (1, 3, 4)] == [
-        "nothing, one result is needed",
-        "2 results, one result is needed",
-        "2 results, one result is needed",
+        "nothing, but exactly one result is needed",
+        "2 results, but exactly one result is needed",
+        "2 results, but exactly one result is needed",
     ]
 
 

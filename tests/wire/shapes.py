@@ -83,14 +83,15 @@ TABLES = st.lists(
     st.builds(FoldEntry, st.binary(max_size=8), st.binary(max_size=20), UINT64, st.booleans()), max_size=4
 )
 TIMES = st.integers(0, MAX_TIME_US).map(lambda us: us * 1_000)
-TRAVELLING = [*range(8), Status.FOLDED]
+WIRE_STATUSES = [*range(8), Status.FOLDED]
 
 
 @st.composite
 def batches(draw: st.DrawFn, header: Header | None = None, largest: int = 40, suspects: bool = True) -> Batch:
-    """Without `suspects`, the batch has no deaths and no tries, so it can share a frame with others."""
+    """Generate a batch. Without `suspects`, the batch has no deaths and no tries, so it can share a frame with
+    others."""
     count = draw(st.integers(1, 6))
-    statuses = draw(st.none() | st.lists(st.sampled_from(TRAVELLING), min_size=count, max_size=count))
+    statuses = draw(st.none() | st.lists(st.sampled_from(WIRE_STATUSES), min_size=count, max_size=count))
     payloads: list[Payload] = []
     sequences = draw(st.lists(UINT64, min_size=count, max_size=count))
     for index in range(count):

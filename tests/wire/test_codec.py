@@ -1,4 +1,4 @@
-"""Encoding batches as frames and decoding them: every kind, every limit, and failures."""
+"""Encoding batches as frames and decoding them: every kind of batch, every limit, and failures."""
 
 from __future__ import annotations
 
@@ -54,9 +54,9 @@ def decoded(frames: list[Frame]) -> list[Batch]:
     codec = Codec()
     found = []
     for frame in frames:
-        said = codec.decode(frame)
-        assert isinstance(said, list)
-        found += said
+        contents = codec.decode(frame)
+        assert isinstance(contents, list)
+        found += contents
     return found
 
 
@@ -81,7 +81,7 @@ def rows(given_batches: list[Batch]) -> list[Row]:
                 batch.header.effective_priority,
                 batch.tries,
                 batch.delay,
-            )  # equal headers may differ in urgency
+            )  # equal headers may differ in priority
             span = getattr(item.sequence, "count", 0)
             found.append((*shared, *scheduling, item.sequence, payload, item.status, item.attempt, span))
     return found
@@ -142,14 +142,14 @@ def test_small_messages_are_packed_2048_to_a_frame() -> None:
 def test_encoding_large_payloads_scans_the_batch_a_bounded_number_of_times() -> None:
     """With one scan per frame, 2,000 results of 100 KB with statuses would block a server for over a second."""
 
-    class Looked(list[Payload]):
+    class ScanCounter(list[Payload]):
         looks = 0
 
         def __iter__(self) -> Iterator[Payload]:
             self.looks += 1
             return super().__iter__()
 
-    payloads = Looked([bytes(MAX_TABLE_BYTES)] * 100)
+    payloads = ScanCounter([bytes(MAX_TABLE_BYTES)] * 100)
     batch = Batch(HEADER, 0, list(range(100)), payloads, statuses=[Status.OK] * 100)
     assert len(encoded([batch])) == 100
     assert payloads.looks < 10
@@ -157,7 +157,7 @@ def test_encoding_large_payloads_scans_the_batch_a_bounded_number_of_times() -> 
 
 def test_folded_messages_per_frame_stay_within_the_last_release_limit() -> None:
     """A frame with folded messages holds 128 items instead of 2,048."""
-    folded = Batch(HEADER, 0, [Span(place, 1) for place in range(100, 400)], [encode_table([])] * 300)
+    folded = Batch(HEADER, 0, [Span(index, 1) for index in range(100, 400)], [encode_table([])] * 300)
     folded.statuses = [Status.FOLDED] * 300
     frames = encoded([plain(*[b"x"] * 100), folded])
     assert [sum(map(len, decoded([frame]))) for frame in frames] == [128, 128, 128, 16]
@@ -223,8 +223,8 @@ def test_any_bytes_decode_to_a_failure(payload: bytes) -> None:
 
 @settings(max_examples=drawn(300))
 @given(CONTROLS)
-def test_control_messages_round_trip(word: Control) -> None:
-    assert Codec().decode((encode_control(word),)) == word
+def test_control_messages_round_trip(control: Control) -> None:
+    assert Codec().decode((encode_control(control),)) == control
 
 
 def test_cancel_looks_like_a_heartbeat_to_older_releases() -> None:
@@ -233,7 +233,7 @@ def test_cancel_looks_like_a_heartbeat_to_older_releases() -> None:
     control = palm_pb2.Control.FromString(body)
     assert control.WhichOneof("body") == "ping"
     control.ping.ClearField("cancel")
-    assert control.ping == palm_pb2.Ping(), "no job is over with it"
+    assert control.ping == palm_pb2.Ping(), "a cancellation ends no job"
 
 
 def test_headers_are_interned_by_their_bytes() -> None:
@@ -249,8 +249,8 @@ def test_header_interning_is_bounded() -> None:
     sender, receiver = Codec(), Codec()
     for number in range(MAX_CACHED_HEADERS + 50):
         header = Header(JobId(HEADER.job.client, 7, number), HEADER.route, 0)
-        said = receiver.decode(encoded([plain(b"x", header=header)], sender)[0])
-        assert isinstance(said, list) and said[0].header == header
+        contents = receiver.decode(encoded([plain(b"x", header=header)], sender)[0])
+        assert isinstance(contents, list) and contents[0].header == header
     assert len(sender._bytes_of) == len(receiver._header_of) == MAX_CACHED_HEADERS
 
 
@@ -266,7 +266,7 @@ def test_longest_route_round_trips(stages: int) -> None:
 
 @settings(max_examples=drawn(100), deadline=None)
 @given(batches(), st.booleans(), st.booleans())
-def test_lone_codec_agrees_with_the_general_one(batch: Batch, is_plain: bool, is_large: bool) -> None:
+def test_single_message_fast_path_agrees_with_the_general_codec(batch: Batch, is_plain: bool, is_large: bool) -> None:
     """The shortcuts for one message either decline, or give the same frame and the same batch."""
     batch = select_messages(batch, [0])
     if is_plain:

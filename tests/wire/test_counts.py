@@ -8,18 +8,18 @@ from palm.wire.control import decode_control, encode_control
 from palm.wire.frame import unpack
 
 
-def sent(word: Ping | Pong) -> object:
-    return decode_control(unpack(encode_control(word))[1])
+def round_trip(control: Ping | Pong) -> object:
+    return decode_control(unpack(encode_control(control))[1])
 
 
 def test_counts_round_trip() -> None:
-    assert sent(Ping(0, counts=True)) == Ping(0, counts=True)
+    assert round_trip(Ping(0, counts=True)) == Ping(0, counts=True)
     pong = Pong(
         0,
         handled=3,
         functions=(FunctionCounts("f", 3, 1, 2, 500, 100, (0, 1, 2), "ValueError: odd", 7), FunctionCounts("g")),
     )
-    assert sent(pong) == pong
+    assert round_trip(pong) == pong
 
 
 def test_oversized_counts_are_truncated() -> None:

@@ -23,7 +23,7 @@ from palm.wire.control import encode_control
 from palm.wire.frame import MAX_BODY_BYTES, VERSION, Body, pack, unpack
 from palm.wire.header import is_peer
 from tests.support.examples import drawn
-from tests.wire.shapes import CONTROLS, TRAVELLING, batches
+from tests.wire.shapes import CONTROLS, WIRE_STATUSES, batches
 
 GOOD = pb.Message(
     pipeline="1", client="client-000000000", stage=0, function="one.f", incarnation=7, route=["one.f", "two.g"]
@@ -39,19 +39,19 @@ def read(frame: Frame) -> list[Batch] | Control | None:
         return None
 
 
-def check(said: list[Batch] | Control | None) -> None:
+def check(contents: list[Batch] | Control | None) -> None:
     """Check the invariants of decoded batches, and that they can be forwarded unchanged."""
-    if not isinstance(said, list):
-        assert said is None or isinstance(said, Control)
-        if said is not None:
-            encode_control(said)
+    if not isinstance(contents, list):
+        assert contents is None or isinstance(contents, Control)
+        if contents is not None:
+            encode_control(contents)
         return
-    for batch in said:
+    for batch in contents:
         count = len(batch.sequences)
         assert 0 < count <= MAX_RECEIVED_ITEMS and len(batch.payloads) == count
         attempts, statuses = batch.attempts or [1] * count, batch.statuses or [0] * count
         assert len(attempts) == len(statuses) == count
-        assert all(1 <= attempt <= 1_000_000 for attempt in attempts) and set(statuses) <= set(TRAVELLING)
+        assert all(1 <= attempt <= 1_000_000 for attempt in attempts) and set(statuses) <= set(WIRE_STATUSES)
         assert all(isinstance(payload, bytes) for payload in batch.payloads)
         assert all(0 <= sequence < 2**64 for sequence in batch.sequences) and 0 <= batch.watermark < 2**64
         assert batch.remaining is None or 0 <= batch.remaining <= MAX_TIME_US * 1_000
@@ -59,7 +59,7 @@ def check(said: list[Batch] | Control | None) -> None:
         assert is_peer(header.job.client) and 0 <= header.stage <= len(header.route)
         assert header.route and all(is_name(stage.server) and is_name(stage.function) for stage in header.route)
         assert len(header.trace) in (0, 16)
-    list(Codec().encode(said))
+    list(Codec().encode(contents))
 
 
 def table(**fields: Any) -> pb.Table:
@@ -117,24 +117,24 @@ def test_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataObj
     bit = data.draw(st.integers(0, 8 * len(envelope) - 1))
     envelope[bit // 8] ^= 1 << bit % 8
     # The checksum does not cover the kind byte, so a flip there may give another valid kind of body.
-    said = read((bytes(envelope),))
-    assert said is None or bit // 8 == 3
-    check(said)
+    contents = read((bytes(envelope),))
+    assert contents is None or bit // 8 == 3
+    check(contents)
 
 
 @settings(max_examples=drawn(400), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
-def test_truncated_or_extended_frame_is_a_bad_frame(said: list[Batch] | Control, data: st.DataObject) -> None:
-    envelope = next(iter(Codec().encode(said)))[0] if isinstance(said, list) else encode_control(said)
+def test_truncated_or_extended_frame_is_a_bad_frame(contents: list[Batch] | Control, data: st.DataObject) -> None:
+    envelope = next(iter(Codec().encode(contents)))[0] if isinstance(contents, list) else encode_control(contents)
     cut = data.draw(st.integers(0, len(envelope) - 1))
     assert read((envelope[:cut],)) is None and read((envelope + b"x",)) is None
 
 
 @settings(max_examples=drawn(1_000), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
-def test_modified_body_with_a_valid_checksum_is_validated(said: list[Batch] | Control, data: st.DataObject) -> None:
+def test_modified_body_with_a_valid_checksum_is_validated(contents: list[Batch] | Control, data: st.DataObject) -> None:
     """An attacker who can compute checksums still cannot produce a batch that violates its invariants."""
-    envelope = next(iter(Codec().encode(said)))[0] if isinstance(said, list) else encode_control(said)
+    envelope = next(iter(Codec().encode(contents)))[0] if isinstance(contents, list) else encode_control(contents)
     kind, body = unpack(envelope)
     changed = bytearray(body)
     for _ in range(data.draw(st.integers(1, 3))):
@@ -259,14 +259,14 @@ def test_unknown_fields_are_ignored() -> None:
 def test_prefix_is_checked_before_the_body() -> None:
     """The magic, version, length and checksum each have their own error, and none quotes the bytes."""
     good = pack(Body.SINGLE, b"secret-bytes")
-    for envelope, why in (
+    for envelope, error_text in (
         (good[:5], "too short"),
         (b"XX" + good[2:], "not a PALM frame"),
         (good[:2] + bytes([VERSION + 1]) + good[3:], f"wire version {VERSION + 1}"),
         (good + b"x", "announces 12 bytes of body, but there are 13"),
         (good[:-1] + b"X", "checksum"),
     ):
-        with pytest.raises(BadFrame, match=why) as caught:
+        with pytest.raises(BadFrame, match=error_text) as caught:
             unpack(envelope)
         assert "secret" not in str(caught.value)
     assert unpack(good) == (Body.SINGLE, b"secret-bytes")

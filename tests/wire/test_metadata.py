@@ -26,7 +26,7 @@ from tests.wire.test_codec import HEADER, decoded, encoded, plain
 HEADERS = st.dictionaries(st.text(min_size=1, max_size=8), st.text(max_size=8), max_size=3)
 
 
-def seen(batches: list[Batch]) -> list[Metadata]:
+def metadata_after_round_trip(batches: list[Batch]) -> list[Metadata]:
     return [metadata_of(batch, index) for batch in decoded(encoded(batches)) for index in range(len(batch))]
 
 
@@ -39,7 +39,7 @@ def test_message_sees_its_own_headers_over_those_of_its_job(
     batch = plain(*[b""] * len(own), first=5, header=header)
     batch.metadata = {5 + index: encode_metadata(one) for index, one in enumerate(own) if one}
     expected = [job, *(job | (one or {}) for one in own)]
-    assert [one.headers for one in seen([plain(b"", header=header), batch])] == expected
+    assert [one.headers for one in metadata_after_round_trip([plain(b"", header=header), batch])] == expected
 
 
 def test_largest_metadata_fits_and_is_spread_over_frames() -> None:
@@ -47,14 +47,14 @@ def test_largest_metadata_fits_and_is_spread_over_frames() -> None:
     batch = plain(*[b""] * 100)
     batch.metadata = dict.fromkeys(range(100), encode_metadata(headers, trace=bytes(16), id="i" * MAX_ID_BYTES))
     assert max(len(frame[0]) for frame in encoded([batch])) < MAX_TABLE_BYTES + 1024
-    assert [one.headers for one in seen([batch])] == [headers] * 100
+    assert [one.headers for one in metadata_after_round_trip([batch])] == [headers] * 100
 
 
 @pytest.mark.parametrize("count", [1, 2])
 def test_oversized_metadata_is_a_bad_frame_and_malformed_metadata_is_ignored(count: int) -> None:
     batch = plain(*[b""] * count)
     batch.metadata = {0: b"\xff"}
-    assert [one.headers for one in seen([batch])] == [{}] * count
+    assert [one.headers for one in metadata_after_round_trip([batch])] == [{}] * count
     batch.metadata = {0: bytes(MAX_METADATA_BYTES + 1)}
     with pytest.raises(BadFrame, match="metadata"):
-        seen([batch])
+        metadata_after_round_trip([batch])

@@ -38,9 +38,9 @@ def test_parts_keep_their_paths(parts: list[int], branching: bool, plain: int) -
     batches.append(Batch(header, 3, list(parts), [b"y"] * len(parts), None, None, [Status.EMPTY] * len(parts)))
     receiver, found = Codec(), []
     for frame in Codec().encode(batches):
-        said = receiver.decode(frame)
-        assert isinstance(said, list)
-        found += said
+        contents = receiver.decode(frame)
+        assert isinstance(contents, list)
+        found += contents
     assert [item for batch in found if batch.header == header for item in batch.sequences] == parts
     assert sum(len(batch) for batch in found if batch.header == whole) == plain
 

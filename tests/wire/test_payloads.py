@@ -120,12 +120,14 @@ NO_JSON = [
 ]
 
 
-@pytest.mark.parametrize(("hint", "value", "said"), NO_JSON, ids=[f"{hint} {value!r}" for hint, value, _ in NO_JSON])
-def test_value_that_violates_its_hint_is_not_encoded(hint: Any, value: Any, said: str) -> None:
+@pytest.mark.parametrize(
+    ("hint", "value", "error_text"), NO_JSON, ids=[f"{hint} {value!r}" for hint, value, _ in NO_JSON]
+)
+def test_value_that_violates_its_hint_is_not_encoded(hint: Any, value: Any, error_text: str) -> None:
     """It would otherwise be silently written as null or text. Decoding enforces the same bounds."""
     codec = codec_of(hint)
     assert codec is not None
-    with pytest.raises((TypeError, ValueError), match=said):
+    with pytest.raises((TypeError, ValueError), match=error_text):
         codec.encode(value)
 
 

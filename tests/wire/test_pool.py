@@ -14,7 +14,7 @@ from palm.wire import codec, etcd, store
 )
 def test_user_schema_can_reuse_palm_file_and_message_names(name: str, package: str) -> None:
     assert codec and etcd and store  # importing these registers PALM's schemas
-    theirs = FileDescriptorProto(name=name, package=package)
-    theirs.message_type.add(name="Message")
-    made = descriptor_pool.Default().AddSerializedFile(theirs.SerializeToString())
+    user_file = FileDescriptorProto(name=name, package=package)
+    user_file.message_type.add(name="Message")
+    made = descriptor_pool.Default().AddSerializedFile(user_file.SerializeToString())
     assert list(made.message_types_by_name) == ["Message"]

@@ -171,7 +171,7 @@ class LeaderState:
         self.dispatch.on_idle(peer, now - REPEAT_AFTER_NS)
         lost = self.dispatch.drop_lost_in_transit(peer, now - LOST_IN_TRANSIT_AFTER_NS)
         return self._finish_outcomes(
-            [_unknown_fate(ended, "it or its answer was lost in transit") for ended in lost], now
+            [_unknown_fate(ended, "the message or its result was lost in transit") for ended in lost], now
         )
 
     def _on_worker_unable(self, peer: Peer, now: int, *, is_paced: bool) -> None:
@@ -488,11 +488,11 @@ def _outcomes_of(lost: LostWork) -> list[UnitOutcome]:
         text = f"{len(deaths)} instances of {server} died while they had this message: {', '.join(deaths)}"
         failure = _failure(ended, text, deaths[-1], len(deaths))
         outcomes.append(UnitOutcome(ended.invoke_id, ended.header, ended.sequences, [failure], Status.DEAD_LETTERED))
-    return outcomes + [_unknown_fate(ended, "its worker was lost") for ended in lost.unknown_fate]
+    return outcomes + [_unknown_fate(ended, "the message's worker was lost") for ended in lost.unknown_fate]
 
 
 def _unknown_fate(ended: RemovedMessages, cause: str) -> UnitOutcome:
-    failure = _failure(ended, f"{cause}, and it must not run twice: it may or may not have run", "", 1)
+    failure = _failure(ended, f"{cause}, and an at-most-once message is not retried: it may or may not have run", "", 1)
     payloads: list[Payload] = [failure] * len(ended.sequences)
     return UnitOutcome(ended.invoke_id, ended.header, ended.sequences, payloads, Status.UNKNOWN_FATE)
 

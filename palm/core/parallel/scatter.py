@@ -322,7 +322,9 @@ class Scatter:
         message.results[index] = result
         message.results_bytes += size
         if message.results_bytes > GATHER_BYTES:
-            text = f"the results of its parts are over {GATHER_BYTES} bytes in total: return less from each part"
+            text = (
+                f"the results of the message's parts exceed {GATHER_BYTES} bytes in total: return less from each part"
+            )
             self._end(message, _failure(message, "TOO_LARGE", "PayloadTooLarge", text, "gather"), Status.FAILED, update)
         elif len(message.results) == message.count:
             self._gather(message, update)

@@ -288,7 +288,7 @@ class Admission:
 
 def handshake_required(peer: Peer) -> SendControl:
     """Return the rejection for a peer that has sent a message without first completing the `Hello` handshake."""
-    return SendControl(peer, Refused("STRANGER", "say Hello first"))
+    return SendControl(peer, Refused("STRANGER", "send a Hello message first"))
 
 
 def returned_indices(batch: Batch) -> list[int]:

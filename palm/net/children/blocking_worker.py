@@ -277,4 +277,4 @@ class BlockingWorker:
         self._start_error = self._start_error or error
 
     def on_violation(self, violation: str) -> None:
-        self._violation = f"was ended: {violation}"
+        self._violation = f"was killed because {violation}"

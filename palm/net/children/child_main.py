@@ -113,7 +113,7 @@ class ChildMain:
         """
         self.channel.send(ServerDescription("", "", ()))
         init = next(self._commands)
-        assert init is not None, "the first order initializes the child"
+        assert init is not None, "the first command initializes the child"
         self._config, self._level, self.settings = pickle.loads(init[2])
 
     def fail(self, error: BaseException) -> int:

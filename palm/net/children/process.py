@@ -123,7 +123,7 @@ class ChildProcess:
         self._loop.call_later(EXIT_TIMEOUT_S, self.on_violation, "it had closed its socket")
 
     def on_violation(self, violation: str) -> None:
-        self._exit_reason = self._exit_reason or f"was ended: {violation}"
+        self._exit_reason = self._exit_reason or f"was killed because {violation}"
         self.kill()
 
 

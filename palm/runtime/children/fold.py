@@ -191,5 +191,5 @@ class FoldInChildren(RunningFold):
 
     def _bad_result(self, name: str, outcome: object) -> Failure:
         returned = f"{len(outcome.results)} results" if isinstance(outcome, Split) else "nothing"
-        refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {returned}, one result is needed")
+        refused = RefusedResult("BAD_RESULT", "TypeError", f"returned {returned}, but exactly one result is needed")
         return self._context.outcomes.exception_failure(name, refused, 1)

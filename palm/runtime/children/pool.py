@@ -235,7 +235,7 @@ class ChildPool:
             self._start_timeout_ns = max(
                 self._start_timeout_ns, 2 * timeout_ns
             )  # it may have been slow rather than stuck
-            member.kill_reason = f"took {timeout_ns / 1e9:.3g} s and was ended"
+            member.kill_reason = f"took {timeout_ns / 1e9:.3g} s and was killed"
             member.child.kill()
 
     def _end_backoff(self) -> None:
@@ -294,7 +294,7 @@ class ChildPool:
             self._return_waiting_work()
             return
         activity = f" while it ran {', '.join(sorted({work.function for work in assignments}))}" if assignments else ""
-        self._warn(f"{name} {cause}{activity}" + ", on purpose: its result is no longer needed" * member.was_killed)
+        self._warn(f"{name} {cause}{activity}" + ", because its result is no longer needed" * member.was_killed)
         if assignments and not self._members:
             self._start_child()  # for the remaining work
         member.withdraw_unstarted()

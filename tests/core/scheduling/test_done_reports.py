@@ -18,11 +18,11 @@ FLOW = HEADER.flow
 
 
 class Pair:
-    """A sender's link and an instance's receipts. The test decides what arrives."""
+    """A sender's link and an instance's `DoneReporter`. The test decides what arrives."""
 
     def __init__(self) -> None:
         self.is_backed_up = False
-        self.receipts = DoneReporter(lambda header: self.is_backed_up)
+        self.reporter = DoneReporter(lambda header: self.is_backed_up)
         self.link = Link(replace(instance_of("one"), slots=(1, 1)), BEGIN)
         self.window = self.link.window(HEADER)
         self.held: list[DoneCounter] = []
@@ -32,19 +32,19 @@ class Pair:
     def send(self, count: int, *, arrives: bool = True) -> None:
         self.window.record_sent(count, self.now)
         if arrives:
-            receipt = self.receipts.record_arrivals(CLIENT, HEADER, count)
-            receipt.held += count
-            self.held += [receipt] * count
+            counter = self.reporter.record_arrivals(CLIENT, HEADER, count)
+            counter.held += count
+            self.held += [counter] * count
 
     def finish(self, count: int) -> list[Done]:
         for _ in range(count):
-            receipt = self.held.pop()
-            receipt.succeeded += 1
-            self.receipts.record_finished(receipt, 1)
+            counter = self.held.pop()
+            counter.succeeded += 1
+            self.reporter.record_finished(counter, 1)
         return self.reports()
 
     def reports(self) -> list[Done]:
-        effects = self.receipts.due_reports(self.now)
+        effects = self.reporter.due_reports(self.now)
         assert all(isinstance(effect, SendControl) and effect.peer == CLIENT for effect in effects)
         return [effect.control for effect in effects]
 
@@ -55,7 +55,7 @@ class Pair:
     def ping(self) -> Pong:
         self._pings += 1
         self.link.record_ping(self._pings, self.now)
-        return Pong(number=self._pings, held=self.receipts.held_for(CLIENT))
+        return Pong(number=self._pings, held=self.reporter.held_for(CLIENT))
 
 
 def test_report_frees_the_window_only_when_messages_have_left() -> None:
@@ -71,7 +71,7 @@ def test_report_frees_the_window_only_when_messages_have_left() -> None:
 def test_message_that_is_not_held_is_reported_without_a_result() -> None:
     """A duplicate or a refused message frees the window, and says nothing about the function."""
     pair = Pair()
-    pair.receipts.record_arrivals(CLIENT, HEADER, 3)
+    pair.reporter.record_arrivals(CLIENT, HEADER, 3)
     assert pair.reports() == [Done(FLOW, 3)]
 
 
@@ -79,9 +79,9 @@ def test_reports_are_combined_unless_they_grow() -> None:
     pair = Pair()
     pair.send(10)
     assert [[done.messages for done in pair.finish(count)] for count in (2, 1, 1, 1, 1)] == [[2], [], [], [3], []]
-    assert pair.receipts.deadline == BEGIN + REPORT_INTERVAL_NS
+    assert pair.reporter.deadline == BEGIN + REPORT_INTERVAL_NS
     pair.now += REPORT_INTERVAL_NS
-    assert pair.reports() == [Done(FLOW, 1, succeeded=1)] and pair.receipts.deadline is None
+    assert pair.reports() == [Done(FLOW, 1, succeeded=1)] and pair.reporter.deadline is None
 
 
 def test_backpressure_withholds_reports_and_heartbeats_do_not_undo_it() -> None:
@@ -132,9 +132,9 @@ def test_duplicate_pong_is_not_counted_again() -> None:
 def test_each_sender_is_told_only_about_its_own_messages() -> None:
     pair = Pair()
     pair.send(2)
-    assert pair.receipts.held_for(CLIENT) == ((FLOW, 2),) and pair.receipts.held_for(OTHER_CLIENT) == ()
-    pair.receipts.forget(CLIENT)
-    assert pair.receipts.held_for(CLIENT) == ()
+    assert pair.reporter.held_for(CLIENT) == ((FLOW, 2),) and pair.reporter.held_for(OTHER_CLIENT) == ()
+    pair.reporter.forget(CLIENT)
+    assert pair.reporter.held_for(CLIENT) == ()
 
 
 @given(st.lists(st.tuples(st.sampled_from(["send", "finish", "beat"]), st.integers(1, 4), st.booleans()), max_size=30))

@@ -11,7 +11,7 @@ from palm.core.message import (
     Over,
     Status,
 )
-from palm.core.server import dedup_tables as memories
+from palm.core.server import dedup_tables as dedup_tables
 from palm.testing.harness import Item
 from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server
 
@@ -81,12 +81,12 @@ def test_only_the_latest_large_results_are_cached_for_a_client(
     at_most_once: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An evicted result is recomputed. At-most-once results are never evicted."""
-    monkeypatch.setattr(memories, "MAX_CACHED_BYTES", 3 * memories.LARGE_RESULT_BYTES)
+    monkeypatch.setattr(dedup_tables, "MAX_CACHED_BYTES", 3 * dedup_tables.LARGE_RESULT_BYTES)
     server = Server()
     header = Header(JOB, FIRST, 0, at_most_once=at_most_once)
     server.receive(*range(5), header=header)
     [invoke] = server.of(Invoke)
-    server.post(Finished(invoke.invoke_id, list(range(5)), [b"x" * memories.LARGE_RESULT_BYTES] * 5, None))
+    server.post(Finished(invoke.invoke_id, list(range(5)), [b"x" * dedup_tables.LARGE_RESULT_BYTES] * 5, None))
     server.forget()
     server.receive(0, 4, header=header)
     assert server.invoked() == ([] if at_most_once else [0])

@@ -27,7 +27,7 @@ from palm.core.store_data.rows import (
 )
 from palm.errors import BadFrame
 from palm.process.palm_command import environment
-from palm.wire import store as words
+from palm.wire import store as store_codec
 
 numbers = st.integers(0, (1 << 63) - 1)
 texts = st.text(st.characters(exclude_categories=("Cs",)), max_size=8)
@@ -74,16 +74,16 @@ states = st.builds(State, numbers, names, st.booleans(), positions, numbers, tex
 
 @given(requests, replies)
 def test_requests_and_replies_round_trip(request: Request, reply: Reply) -> None:
-    assert words.read_request(words.write_request(request)) == request
-    assert words.read_reply(words.write_reply(reply)) == reply
+    assert store_codec.read_request(store_codec.write_request(request)) == request
+    assert store_codec.read_reply(store_codec.write_reply(reply)) == reply
 
 
 @given(st.builds(TermRequest, numbers) | appends | images | fetches, images | states)
 def test_replication_messages_round_trip(
-    word: TermRequest | Append | SnapshotChunk | Fetch, answer: SnapshotChunk | State
+    command: TermRequest | Append | SnapshotChunk | Fetch, answer: SnapshotChunk | State
 ) -> None:
-    assert words.read_command(words.write_command(word)) == word
-    assert words.read_answer(words.write_answer(answer)) == answer
+    assert store_codec.read_command(store_codec.write_command(command)) == command
+    assert store_codec.read_answer(store_codec.write_answer(answer)) == answer
 
 
 @given(st.lists(rows, max_size=6))
@@ -92,22 +92,22 @@ def test_disk_rows_round_trip(
 ) -> None:
     """The last row for each key survives unless it was deleted, and keys are short enough for LMDB."""
     disk: dict[bytes, bytes] = {}
-    for key, value in words.disk_changes(changed):
+    for key, value in store_codec.disk_changes(changed):
         assert 1 <= len(key) <= 511
         if value is None:
             disk.pop(key, None)
         else:
             disk[key] = value
-    assert all(row in changed for row in words.DiskReader().rows(sorted(disk.items())))
+    assert all(row in changed for row in store_codec.DiskReader().rows(sorted(disk.items())))
 
 
 def test_long_store_keys_get_distinct_disk_keys() -> None:
     """The keys have 512 bytes and differ only in the last."""
     held = [KeyRow("k" * 511 + end, StoreItem(b"", 1)) for end in "ab"]
-    assert len({key for key, _ in words.disk_changes(held)}) == 2
+    assert len({key for key, _ in store_codec.disk_changes(held)}) == 2
 
 
-WRITE_MUCH = """
+WRITE_256_MIB = """
 from pathlib import Path
 from palm.core.store_data.items import StoreItem
 from palm.core.store_data.rows import KeyRow
@@ -126,13 +126,13 @@ print(peak_kib() - before)
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a process's own peak")
 def test_values_written_to_disk_are_released() -> None:
     """Writing 256 values of 1 MiB in sequence takes the memory of only a few."""
-    ran = subprocess.run([sys.executable, "-c", WRITE_MUCH], env=environment(), capture_output=True, check=True)
+    ran = subprocess.run([sys.executable, "-c", WRITE_256_MIB], env=environment(), capture_output=True, check=True)
     assert int(ran.stdout) < 32 * 1024
 
 
 @given(st.binary(max_size=40))
 def test_random_bytes_decode_or_raise_bad_frame(payload: bytes) -> None:
-    for read in (words.read_request, words.read_reply, words.read_command, words.read_answer):
+    for read in (store_codec.read_request, store_codec.read_reply, store_codec.read_command, store_codec.read_answer):
         try:
             read(payload)
         except BadFrame:
@@ -141,22 +141,22 @@ def test_random_bytes_decode_or_raise_bad_frame(payload: bytes) -> None:
 
 def test_messages_without_required_fields_are_bad_frames() -> None:
     """The missing fields are the operation, the body and the replica's name."""
-    for read in (words.read_request, words.read_command, words.read_answer):
+    for read in (store_codec.read_request, store_codec.read_command, store_codec.read_answer):
         with pytest.raises(BadFrame):
             read(b"")
     with pytest.raises(BadFrame, match="no valid name"):
-        words.read_answer(words.write_answer(State(1, "short", False, Position(), 0)))
+        store_codec.read_answer(store_codec.write_answer(State(1, "short", False, Position(), 0)))
 
 
 def test_invalid_store_record_decodes_to_none() -> None:
     """The cases are garbage, wrong types and invalid names."""
     record = StoreRecord(3, (StoreMember("copy-of-a-test-00", True, "p", "h"),))
-    assert words.decode_store(words.encode_store(record)) == record
+    assert store_codec.decode_store(store_codec.encode_store(record)) == record
     for value in (
         b"",
         b"[]",
         b"{}",
         b"x" * 70_000,
-        words.encode_store(StoreRecord(3, (StoreMember("x", True, "p", "h"),))),
+        store_codec.encode_store(StoreRecord(3, (StoreMember("x", True, "p", "h"),))),
     ):
-        assert words.decode_store(value) is None
+        assert store_codec.decode_store(value) is None

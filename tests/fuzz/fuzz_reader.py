@@ -1,4 +1,4 @@
-"""Fuzzes one reader until its time is up: `python -m tests.fuzz.one READER [libFuzzer options]`."""
+"""Fuzzes one reader until its time is up: `python -m tests.fuzz.fuzz_reader READER [libFuzzer options]`."""
 
 from __future__ import annotations
 

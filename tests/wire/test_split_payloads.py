@@ -39,41 +39,41 @@ forks = st.integers(0, 2**64 - 1)
 payloads = st.binary(max_size=20)
 splits = st.builds(Split, forks, st.lists(st.tuples(st.integers(2, 4), payloads), min_size=1, max_size=9).map(tuple))
 reasons = st.sampled_from(["HANDLER_RAISED", "TIMED_OUT"])
-words = st.text(max_size=200)  # longer texts are truncated
-failed = st.builds(PartFailed, st.integers(0, 65_535), reasons, words, words)
+texts = st.text(max_size=200)  # longer texts are truncated
+failed = st.builds(PartFailed, st.integers(0, 65_535), reasons, texts, texts)
 joined = st.lists(payloads | st.none() | failed, min_size=1, max_size=9).map(tuple)
 
 
-def there_and_back(header: Header, payloads: list[Payload], statuses: list[int] | None) -> list[Payload]:
+def round_trip(header: Header, payloads: list[Payload], statuses: list[int] | None) -> list[Payload]:
     receiver, found = Codec(), []
     for frame in Codec().encode([Batch(header, 0, list(range(len(payloads))), list(payloads), None, None, statuses)]):
-        said = receiver.decode(frame)
-        assert isinstance(said, list)
-        found += [payload for batch in said for payload in batch.payloads]
+        contents = receiver.decode(frame)
+        assert isinstance(contents, list)
+        found += [payload for batch in contents for payload in batch.payloads]
     return found
 
 
 @given(st.lists(splits, min_size=1, max_size=200))
 def test_multiple_results_keep_their_stages_and_execution(results: list[Split]) -> None:
     """This holds for both tables and singles."""
-    assert there_and_back(ANSWER, list(results), [Status.MANY] * len(results)) == results
+    assert round_trip(ANSWER, list(results), [Status.MANY] * len(results)) == results
 
 
 @given(st.lists(joined, min_size=1, max_size=20))
 def test_parts_keep_their_indexes_on_the_way_to_gather(messages: list[Joined]) -> None:
     """This covers parts with results, parts without, and failed parts."""
-    assert there_and_back(GATHER, list(messages), None) == messages
+    assert round_trip(GATHER, list(messages), None) == messages
 
 
 def test_large_multipart_message_round_trips() -> None:
     """The message gets its own frame."""
     large = Split(1, ((2, bytes(100_000)), (2, b"")))
-    assert there_and_back(ANSWER, [large], [Status.MANY]) == [large]
+    assert round_trip(ANSWER, [large], [Status.MANY]) == [large]
 
 
 def test_failed_part_text_is_truncated() -> None:
     """Every part of a message may fail, so each text must be short."""
-    (back,) = there_and_back(GATHER, [(PartFailed(0, "HANDLER_RAISED", "E", "x" * 9_999),)], None)
+    (back,) = round_trip(GATHER, [(PartFailed(0, "HANDLER_RAISED", "E", "x" * 9_999),)], None)
     assert back == (PartFailed(0, "HANDLER_RAISED", "E", "x" * 1_024),)
 
 
@@ -84,7 +84,7 @@ def test_leader_decodes_part_failures() -> None:
     (frame,) = Codec().encode([Batch(part, 0, [PART], [failure], None, None, [Status.FAILED])])
     (batch,) = Codec().decode(frame)  # type: ignore[misc]  # a frame of one batch
     assert batch.payloads == [failure]
-    assert isinstance(there_and_back(ANSWER, [failure], [Status.FAILED])[0], bytes)
+    assert isinstance(round_trip(ANSWER, [failure], [Status.FAILED])[0], bytes)
 
 
 def raw(split: bytes | pb.Split, header: Header = ANSWER, status: int = Status.MANY) -> Frame:
