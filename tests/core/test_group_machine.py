@@ -1,7 +1,8 @@
 """The system state machine with leaders and workers: two stages whose leaders are elected by a model of the registry.
-The model keeps the registry's guarantees (one holder per key, expiring leases, increasing terms), but may deliver events
-arbitrarily late. A leader that is cut off from it may keep leading beside a new one. No message may be lost or
-delivered twice.
+
+The model keeps the registry's guarantees (one holder per key, expiring leases, increasing terms), but may deliver
+events arbitrarily late. A leader that is cut off from the registry may keep leading while a new leader is elected. No
+message may be lost or delivered twice.
 """
 
 from __future__ import annotations

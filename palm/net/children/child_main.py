@@ -135,9 +135,8 @@ class ChildMain:
             child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=begins)
             lifecycle = lifecycle_of(server)
             _run_hook(lifecycle.on_start)
-            log_to_parent(
-                _ParentLogHandler(self.channel)
-            )  # replace handlers added by `on_start`; the parent has them too
+            # Replace any handlers that `on_start` has added, because the parent has them too.
+            log_to_parent(_ParentLogHandler(self.channel))
         except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return self.fail(error)
 

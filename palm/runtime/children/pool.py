@@ -232,9 +232,8 @@ class ChildPool:
                 f"{self._config.server}: child {member.child.name} is still starting after {timeout_ns / 1e9:g} s"
             )
         else:
-            self._start_timeout_ns = max(
-                self._start_timeout_ns, 2 * timeout_ns
-            )  # it may have been slow rather than stuck
+            # The child may have been slow rather than stuck, so the next child gets more time.
+            self._start_timeout_ns = max(self._start_timeout_ns, 2 * timeout_ns)
             member.kill_reason = f"took {timeout_ns / 1e9:.3g} s and was killed"
             member.child.kill()
 
