@@ -59,7 +59,7 @@ class ButterflyNode:
     detects duplicates. An instance remembers which messages it has answered even when its role changes, so a worker
     that becomes the leader does not run an answered message again.
 
-    This class redirects the actions that the `ServerNode` requests: to a `LeaderState` object while the instance is the
+    This class redirects the effects that the `ServerNode` requests: to a `LeaderState` object while the instance is the
     leader, and to a `LeaderLink` object while it is a worker. A `Leadership` object tracks the leader's lease and
     decides whether the instance may still act as the leader.
 
@@ -131,7 +131,7 @@ class ButterflyNode:
         once no user code is running either.
         """
         self._has_drained = False
-        """Whether this instance has already reported, with a `Drained` action, that its graceful shutdown is
+        """Whether this instance has already reported, with a `Drained` effect, that its graceful shutdown is
         complete.
         """
 
@@ -254,8 +254,8 @@ class ButterflyNode:
         return self._redirect(self.server.handle(event, now), now)
 
     def _redirect(self, effects: list[Effect], now: int) -> list[Effect]:
-        """Route the actions requested by the wrapped `ServerNode` through the leader or worker logic, and return the
-        actions that remain to be performed.
+        """Route the effects requested by the wrapped `ServerNode` through the leader or worker logic, and return the
+        effects that remain to be performed.
         """
         remaining: list[Effect] = []
         for effect in self.server.with_connection_effects(effects):

@@ -138,7 +138,7 @@ class Dispatch:
     ) -> list[tuple[int, list[int]]]:
         """Record that a worker has finished these messages.
 
-        Returns indices into `sequences`, grouped by the ID of the `Invoke` action with which each message was queued.
+        Returns indices into `sequences`, grouped by the ID of the `Invoke` effect with which each message was queued.
         Messages that have since been reassigned or cancelled are left out of the result.
         """
         unit_of = self.table.unit_of.get(header)
@@ -248,7 +248,7 @@ class Dispatch:
         """Remove and return the messages that have not been assigned to a worker yet.
 
         If `job` is given, only that job's messages are removed. If `invoke_id` is given, only the messages that were
-        queued by the `Invoke` action with that ID are removed.
+        queued by the `Invoke` effect with that ID are removed.
         """
         queued = (unit for unit in self._units() if unit.worker is None)
         units = (unit for unit in queued if job in (None, unit.header.job) and invoke_id in (None, unit.invoke_id))

@@ -59,7 +59,7 @@ the duration of a registry lease.
 class UnitOutcome(NamedTuple):
     """A group of messages that ended without a result, for example because they expired or were cancelled.
 
-    `invoke_id` is the ID of the `Invoke` action with which the messages were queued.
+    `invoke_id` is the ID of the `Invoke` effect with which the messages were queued.
     """
 
     invoke_id: int
@@ -463,7 +463,7 @@ class LeaderState:
         """Remove and return the messages that have not been assigned to a worker yet.
 
         If `job` is given, only that job's messages are removed. If `invoke_id` is given, only the messages that were
-        queued by the `Invoke` action with that ID are removed.
+        queued by the `Invoke` effect with that ID are removed.
         """
         ended = self.dispatch.drop_queued(job, invoke_id) if self.dispatch.has_waiting else []
         if self.scatter is not None:

@@ -60,7 +60,7 @@ class ScatterUpdate:
         self.late_results = 0
         """The number of results from workers that arrived too late to be used."""
         self._ended: dict[int, tuple[list[int], list[Payload], list[int]]] = {}
-        """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` action that
+        """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` effect that
         queued them.
         """
 
@@ -199,8 +199,8 @@ class Scatter:
         statuses: Sequence[int] | None,
         now: int,
     ) -> ScatterUpdate:
-        """Record the outcomes of finished scatter, part or gather tasks, and return the actions that follow from
-        them.
+        """Record the outcomes of finished scatter, part or gather tasks, and return the new tasks and ended messages
+        that follow from them.
         """
         update = ScatterUpdate()
         messages = self._open.get((header.job, header.stage), {})

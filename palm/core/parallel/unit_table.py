@@ -16,7 +16,7 @@ MAX_UNIT_MESSAGES = 512
 class RemovedMessages(NamedTuple):
     """A group of messages that have been removed from the leader's queue and that workers no longer need to process.
 
-    `invoke_id` is the ID of the `Invoke` action with which the messages were queued.
+    `invoke_id` is the ID of the `Invoke` effect with which the messages were queued.
     """
 
     invoke_id: int

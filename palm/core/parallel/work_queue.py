@@ -22,7 +22,7 @@ CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
 class WorkUnit:
     """A group of messages that is assigned to a worker as a whole, together with its scheduling state.
 
-    The messages are all or some of the batch of one `Invoke` action. `worker` is None while the work unit is still
+    The messages are all or some of the batch of one `Invoke` effect. `worker` is None while the work unit is still
     queued.
     """
 

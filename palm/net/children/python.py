@@ -13,8 +13,9 @@ import pickle
 import socket
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any
+
+from msgspec.structs import replace
 
 from palm.core.message import Peer, Status
 from palm.net.children.connection import ChildConnection

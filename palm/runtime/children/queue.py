@@ -10,9 +10,10 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import replace
 from itertools import compress
 from typing import Any
+
+from msgspec.structs import replace
 
 from palm.core.delivery.lost_messages import is_poison
 from palm.core.delivery.quarantine import suspect_room
