@@ -100,7 +100,7 @@ class JobInput:
     def _read_declarations(self) -> None:
         if self.engine is not None and self.number is not None:
             self.reduces = self.engine.reduces(self.number)
-            self._form = self.engine.directory.declared(self.route[0]).takes
+            self._form = self.engine.directory.declared(self.route[0]).argument
             if self.decoder is not None:
                 self.decoder.source_form = form_of_results(self.engine.directory, self.route)
 

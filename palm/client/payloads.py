@@ -96,7 +96,7 @@ def encoded_payload(value: object, limit_bytes: int, description: str, form: For
 def form_of_results(directory: Directory, route: Route) -> Form:
     """Return how the route encodes string results, or `OTHER` if its branches encode them differently."""
     forms = {
-        directory.declared(stage).gives
+        directory.declared(stage).result
         for index, stage in enumerate(route)
         if stage_after(route, index) == len(route) and not branches_after(route, index)
     }

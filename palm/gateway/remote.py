@@ -30,7 +30,7 @@ from palm.errors import BadRequest, FateUnknown, MessageFailed, PalmError
 from palm.gateway.headers import ForwardedHeaders
 from palm.gateway.memory import Reservation
 from palm.runtime.client.world import Offer
-from palm.wire.gateway import Begin, Several, encode_demand, encode_outcomes
+from palm.wire.gateway import Begin, MultipleResults, encode_demand, encode_outcomes
 
 BATCH_OUTCOMES = 2_048
 BATCH_BYTES = 1 << 18
@@ -320,7 +320,7 @@ class RemoteJob(JobRunner):
         payloads, statuses = outcomes.payloads, outcomes.statuses
         if statuses is not None and Status.MANY in statuses:
             payloads = [
-                Several.of(payload) if status == Status.MANY else payload  # type: ignore[arg-type]  # they are Results
+                MultipleResults.of(payload) if status == Status.MANY else payload  # type: ignore[arg-type]  # they are Results
                 for payload, status in zip(payloads, statuses, strict=True)
             ]
             statuses = [Status.OK if status == Status.MANY else status for status in statuses]

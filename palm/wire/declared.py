@@ -28,17 +28,17 @@ class Form(StrEnum):
 
 
 class Declared(NamedTuple):
-    """The way in which strings are encoded in one function's argument (`takes`) and in its result (`gives`).
+    """The way in which strings are encoded in one function's argument (`argument`) and in its result (`result`).
 
     `is_optional` is true if the function's return type hint allows None.
     """
 
-    takes: Form = Form.OTHER
-    gives: Form = Form.OTHER
+    argument: Form = Form.OTHER
+    result: Form = Form.OTHER
     is_optional: bool = False
 
     def __str__(self) -> str:
-        return f"{self.takes}{self.gives}{'?' * self.is_optional}"
+        return f"{self.argument}{self.result}{'?' * self.is_optional}"
 
 
 UNDECLARED = Declared()

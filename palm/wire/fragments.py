@@ -27,7 +27,7 @@ FAST_NS: Final = 1_000_000_000
 _REASSEMBLY_SUFFIX: Final = "-j"
 
 
-def joining(peer_id: str) -> Peer:
+def with_reassembly_flag(peer_id: str) -> Peer:
     """Add a suffix to a peer ID to show that the peer can reassemble payloads from fragments.
 
     The capability is encoded in the peer ID because the ID already appears in every handshake and registry record, and
@@ -36,7 +36,7 @@ def joining(peer_id: str) -> Peer:
     return Peer(peer_id + _REASSEMBLY_SUFFIX)
 
 
-def joins(peer: Peer) -> bool:
+def can_reassemble(peer: Peer) -> bool:
     """Whether `peer` can reassemble fragments. Older releases accept only whole payloads."""
     return peer.endswith(_REASSEMBLY_SUFFIX)
 

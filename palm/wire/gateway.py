@@ -54,7 +54,7 @@ class Up(NamedTuple):
     """The size of the encoded message in bytes."""
 
 
-class Several(bytes):
+class MultipleResults(bytes):
     """The results of a message that produced either no result or more than one.
 
     This class is a `bytes` subclass whose value is the concatenated results, so that `len()` gives their total size.
@@ -63,7 +63,7 @@ class Several(bytes):
     results: tuple[bytes, ...]
 
     @classmethod
-    def of(cls, results: tuple[bytes, ...]) -> Several:
+    def of(cls, results: tuple[bytes, ...]) -> MultipleResults:
         several = cls(b"".join(results))
         several.results = results
         return several
@@ -137,7 +137,7 @@ def encode_outcomes(job: int, indexes: Sequence[int], values: Sequence[bytes | P
         if isinstance(value, PalmError):
             down.outcome.append(pb.FAILED)
             down.payload.append(encode_error(value))
-        elif isinstance(value, Several):
+        elif isinstance(value, MultipleResults):
             down.outcome.append(pb.SEVERAL)
             down.payload.append(pb.Results(result=value.results).SerializeToString())
         else:

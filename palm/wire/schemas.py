@@ -59,7 +59,7 @@ def _has_file(pool: Any, name: str) -> bool:
 
 
 @contextmanager
-def side_by_side() -> Iterator[None]:
+def allow_schema_conflicts() -> Iterator[None]:
     """Allow code imported inside the block to define a different version of an already loaded schema."""
     get_default_pool = descriptor_pool.Default
     pool = _FallbackPool(get_default_pool(), descriptor_pool.DescriptorPool())

@@ -10,7 +10,7 @@ import zmq
 from palm.lab.planted import planted
 from palm.ports.transport import Peer
 from palm.real.proxy import Proxy
-from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, joins
+from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, can_reassemble
 from tests.conformance.ports.transport_world import PATIENCE_S, arrived
 from tests.support.zmq_world import ZmqWorld, new_peer
 
@@ -113,6 +113,6 @@ def test_older_release_gets_the_payload_unsplit() -> None:
                         server.transport.send(peer, (b"large", LARGE))
                         got = await asyncio.to_thread(socket.recv_multipart)
                         assert got[0] == b"large" and b"".join(got[1:]) == LARGE
-                        assert len(got) == parts and joins(peer) is (parts > 2)
+                        assert len(got) == parts and can_reassemble(peer) is (parts > 2)
 
     asyncio.run(run())

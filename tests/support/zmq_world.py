@@ -12,7 +12,7 @@ from palm.core.peers.address import with_key
 from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Address, Arrival, Arrived, Frame, Peer
-from palm.wire.fragments import joining
+from palm.wire.fragments import with_reassembly_flag
 from tests.conformance.ports.transport import Inbox, Member
 
 
@@ -107,7 +107,7 @@ class ZmqWorld:
 
 
 def new_peer(name: str) -> Peer:
-    return joining(f"{name}-{secrets.token_hex(8)}")
+    return with_reassembly_flag(f"{name}-{secrets.token_hex(8)}")
 
 
 class Siege:

@@ -155,7 +155,7 @@ class Segment:
     def _payloads(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[bytes]:
         engine, route = self._runner.engine, self._runner.route
         assert engine is not None, "only open jobs are read"
-        payload_form, self.form = engine.directory.declared(route[0]).takes, form_of_results(engine.directory, route)
+        payload_form, self.form = engine.directory.declared(route[0]).argument, form_of_results(engine.directory, route)
         while inputs is not None:
             numbering = _numbering(inputs, self._queued)
             if numbering is None:

@@ -123,7 +123,7 @@ class QueueSender:
         self._sent += len(claims)
         self._unfinished_bytes += sum(len(claim.payload) for claim in claims)
         engine.node.jobs[self._number].preferred_link = self._local_link()
-        payload_form = engine.directory.declared(self._route[0]).takes
+        payload_form = engine.directory.declared(self._route[0]).argument
         payloads = [convert(claim.payload, Form(claim.form), payload_form) for claim in claims]
         # Concatenating two encoded protobuf messages merges their fields.
         engine.offer(

@@ -13,7 +13,7 @@ import zmq
 from zmq.utils import z85
 
 from palm.core.message import Peer
-from palm.wire.fragments import joining
+from palm.wire.fragments import with_reassembly_flag
 
 DOMAIN: Final = b"palm"
 _ID_DIGITS: Final = 20
@@ -59,4 +59,4 @@ class KeyPair:
 
 def peer_of(key: str) -> Peer:
     """Return the peer ID for a public key."""
-    return joining(sha256(bytes.fromhex(key)).hexdigest()[:_ID_DIGITS])
+    return with_reassembly_flag(sha256(bytes.fromhex(key)).hexdigest()[:_ID_DIGITS])

@@ -24,7 +24,7 @@ from palm.net.zmq.port_probe import is_refused
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
-from palm.wire.fragments import Fragmenter, joins
+from palm.wire.fragments import Fragmenter, can_reassemble
 
 EXPIRY_BATCH_S: Final = 0.02
 """Frames that time out within this period are returned to the sender together, so a timeout can be this much late but
@@ -68,7 +68,7 @@ class ZmqLink:
         """Queued frames, oldest first, each with the loop time at which it times out."""
         self._queued_bytes = 0
         self._backlog = SendBacklog(settings.high_water_bytes)
-        self._fragmenter = Fragmenter() if joins(peer) else None
+        self._fragmenter = Fragmenter() if can_reassemble(peer) else None
         self._settings = settings
         self._counters = counters
         self._on_undeliverable = on_undeliverable

@@ -5,8 +5,8 @@ from __future__ import annotations
 from secrets import token_hex
 
 from palm.core.message import Peer
-from palm.wire.fragments import joining
+from palm.wire.fragments import with_reassembly_flag
 
 
 def new_peer() -> Peer:
-    return joining(token_hex(10))
+    return with_reassembly_flag(token_hex(10))

@@ -24,7 +24,7 @@ from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Address, Frame, MayJoin, Peer, Sink, TransportCounters
-from palm.wire.fragments import Fragmenter, joins
+from palm.wire.fragments import Fragmenter, can_reassemble
 
 _ID_PART: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
 MAX_ROUTES: Final = 4096
@@ -107,7 +107,7 @@ class RouterSocket:
                 self._send_state.clear()
             state = self._send_state[peer] = (
                 SendBacklog(self._settings.high_water_bytes),
-                Fragmenter() if joins(peer) else None,
+                Fragmenter() if can_reassemble(peer) else None,
             )
         # Once ZeroMQ has accepted the routing ID, it accepts the rest of the message. If the connection breaks in
         # between, the frame is lost.

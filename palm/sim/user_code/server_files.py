@@ -19,7 +19,7 @@ from palm.sim.services.service import directory_of
 from palm.sim.user_code import sandbox
 from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error, is_user_file
-from palm.wire.schemas import side_by_side
+from palm.wire.schemas import allow_schema_conflicts
 
 importlib.import_module("palm.public")
 """`palm.public` is imported before the sandbox is installed, because it would otherwise keep references to the patched
@@ -70,7 +70,7 @@ def _load(path: Path, name: str, seed: int, *, is_server: bool = False) -> Calla
     sys.modules[spec.name] = module
     before = sandbox.enter(ImportTimeEnvironment(seed, module_name, refuses=False))
     try:
-        with _importable_siblings(path.parent, root, package), side_by_side(), as_script(path):
+        with _importable_siblings(path.parent, root, package), allow_schema_conflicts(), as_script(path):
             spec.loader.exec_module(module)
     except (Exception, SystemExit) as error:  # whatever a user's file raises is shown as one error
         raise ScenarioError(f"{path} does not load: {describe_error(error, path)}") from error
