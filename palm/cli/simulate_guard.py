@@ -7,7 +7,7 @@ from dataclasses import asdict
 from typing import Iterable
 
 from palm.cli.output import print_text
-from palm.lab.guard import DeterminismChecker
+from palm.lab.determinism import DeterminismChecker
 from palm.lab.sweep import SweepTask
 
 EXIT_DETERMINISTIC, EXIT_NONDETERMINISTIC = 0, 3

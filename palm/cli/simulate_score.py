@@ -18,7 +18,7 @@ def run_score(root: Path, *, seeds: int, jobs: int, json_output: bool) -> int:
         text = "--score needs the directory of PALM's own scenarios (scenarios/ in its repository)"
         raise ScenarioError(f"{root}: {text}")
     bugs = [bug for bug in PLANTED if bug.caught_by]
-    breaks = {bug.name: bug.breaks for bug in bugs}
+    breaks = {bug.name: bug.description for bug in bugs}
     width = max(map(len, [CONTROL, *breaks]))
     detected, control_passed = 0, True
 

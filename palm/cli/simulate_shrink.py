@@ -45,7 +45,7 @@ def shrink_simulator_error(path: str, seed: int, *, jobs: int, seconds: int, jso
 
 def save_random_faults(path: str, result: Result) -> None:
     """Save the randomly generated faults of a failed run as a scenario file, without minimizing them."""
-    from palm.lab.shrink.found import write_random_faults
+    from palm.lab.shrink.saving import write_random_faults
     from palm.scenario.checks.verdict import Verdict
 
     if result.random_faults and result.verdict is Verdict.BROKEN:

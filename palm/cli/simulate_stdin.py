@@ -14,7 +14,7 @@ from collections.abc import Iterator
 
 from palm.errors import PalmError
 from palm.lab.report import FrameLog
-from palm.lab.report.story import summarize
+from palm.lab.report.summary import summarize
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 

@@ -95,7 +95,7 @@ def fit(samples: Iterable[int]) -> Fitted:
     if not ascending:
         raise ValueError("nothing was measured")
     candidates = [_score(kind, distribution, ascending) for kind, distribution in _candidates(ascending)]
-    candidates.sort(key=lambda one: one.ks)
+    candidates.sort(key=lambda candidate: candidate.ks)
     low, high = quantile(ascending, 0.01), quantile(ascending, 0.99)
     by_kind = {candidate.kind: candidate for candidate in candidates}
     if high - low <= CONSTANT_TOLERANCE * high:

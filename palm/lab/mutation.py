@@ -25,7 +25,7 @@ change.
 Node = TypeVar("Node", bound=ast.AST)
 
 
-def without(*names: str) -> Mutation:
+def remove_statements(*names: str) -> Mutation:
     """Return a mutation that removes the statements that mention all of `names`."""
 
     def mutate(function: Function) -> None:
@@ -34,7 +34,7 @@ def without(*names: str) -> Mutation:
     return mutate
 
 
-def never(*names: str) -> Mutation:
+def disable_condition(*names: str) -> Mutation:
     """Return a mutation that replaces every condition that mentions all of `names` with `False`. An operand of `and` or
     `or` counts as a condition.
     """
@@ -48,7 +48,7 @@ def never(*names: str) -> Mutation:
     return mutate
 
 
-def instead(name: str, expression: str) -> Mutation:
+def replace_name(name: str, expression: str) -> Mutation:
     """Return a mutation that replaces each read or call of `name` with `expression`. In `expression`, `{}` stands for
     the replaced code.
     """
@@ -64,7 +64,7 @@ def instead(name: str, expression: str) -> Mutation:
     return mutate
 
 
-def result(expression: str) -> Mutation:
+def replace_result(expression: str) -> Mutation:
     """Return a mutation that makes a function return `expression`, in which `{}` stands for the original return
     value.
     """
@@ -76,7 +76,7 @@ def result(expression: str) -> Mutation:
     return mutate
 
 
-def first(code: str) -> Mutation:
+def prepend(code: str) -> Mutation:
     """Return a mutation that inserts `code` at the beginning of a function."""
 
     def mutate(function: Function) -> None:
@@ -85,7 +85,7 @@ def first(code: str) -> Mutation:
     return mutate
 
 
-def caught(error: str, code: str) -> Mutation:
+def replace_handler(error: str, code: str) -> Mutation:
     """Return a mutation that replaces the body of a function's `except error` handlers with `code`."""
 
     def mutate(function: Function) -> None:

@@ -169,7 +169,7 @@ def _run_case(connection: Connection, path: str, name: str, seed: int) -> None:
         if bug is None:
             connection.send(_simulate(path, seed))
         else:
-            with bug.in_place():
+            with bug.applied():
                 connection.send(_simulate(path, seed))
     except (ValueError, ScenarioError) as error:
         connection.send(RunOutcome("no run", str(error)))

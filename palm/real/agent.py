@@ -16,10 +16,10 @@ from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.registry import ChangeKind, WatchEvent
 from palm.real.channel import Channel
 from palm.real.clock import RealClock
+from palm.real.config import ProcessConfig
 from palm.real.faults import Faults
-from palm.real.given_keys import PresetKeys
 from palm.real.host import RealHost
-from palm.real.orders import ProcessConfig
+from palm.real.keys import PresetKeys
 from palm.real.outbox import FLUSH_INTERVAL_S, Outbox, registration_of
 from palm.real.shim import ShimRegistry, ShimTransport
 from palm.runtime.driver import Instrument

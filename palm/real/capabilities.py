@@ -12,9 +12,9 @@ from palm.scenario import actions
 from palm.scenario.actions.links import Heal, Reset
 from palm.scenario.actions.processes import Crash, MarkFault, Upgrade
 from palm.scenario.actions.registry import ChangeLeader, DropWriteReplies, LoseQuorum, RejectPasswords
-from palm.scenario.names import RegistryMembers, registry_members_of
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step, When
+from palm.scenario.targets import RegistryMembers, registry_members_of
 from palm.sim.history import EntryKind
 
 PEER_PROXY_FAULTS = Reset

@@ -8,11 +8,11 @@ from typing import Any
 from palm.core.message import Peer
 from palm.errors import RegistryError
 from palm.real.agent import Agent
-from palm.real.orders import ClientSpec, clients_on
+from palm.real.config import ClientSpec, clients_on
 from palm.real.outbox import format_job_id, row_of
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.security.membership import Membership
-from palm.scenario.checks.judge import jobs_with_checked_results
+from palm.scenario.checks.evaluate import jobs_with_checked_results
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.store_load import StoreLoad

@@ -67,7 +67,7 @@ class HostClock:
         """Make the clock run fast by `ppm` parts per million from now on, or slow if `ppm` is negative."""
         self._local, self._since, self._ppm = self.now(), time.monotonic_ns(), ppm
 
-    def drift_more(self, ppm: int) -> None:
+    def add_drift(self, ppm: int) -> None:
         """Add `ppm` parts per million to the current drift."""
         self.drift(self._ppm + ppm)
 

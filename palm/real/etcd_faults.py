@@ -17,8 +17,8 @@ from palm.real.etcd import RealEtcd
 from palm.real.tokens import Tokens
 from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import AdminTask, administer
-from palm.scenario.names import RegistryMembers, SameAs, Target
 from palm.scenario.primitives import ActionResult, Undo
+from palm.scenario.targets import RegistryMembers, SameAs, Target
 from palm.sim.registry.server import Applied
 from palm.wire.record import instances_prefix
 

@@ -12,15 +12,15 @@ from typing import Callable
 
 from palm.real.capabilities import requirements_of
 from palm.real.clock import HostClock, RealClock
+from palm.real.config import ProcessConfig
 from palm.real.host import Slowdowns
-from palm.real.orders import ProcessConfig
 from palm.real.proxies import Proxies
 from palm.real.tokens import take_token
 from palm.scenario import actions
 from palm.scenario.actions.registry import DropWriteReplies
-from palm.scenario.names import LOCAL
 from palm.scenario.primitives import ActionResult, Undos, end_fault
 from palm.scenario.scenario import Scenario
+from palm.scenario.targets import LOCAL
 from palm.sim.draws import Distribution, DrawKey
 from palm.sim.network import Network, Rule
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY

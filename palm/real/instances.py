@@ -15,8 +15,8 @@ from palm.core.message import Peer
 from palm.errors import HarnessError
 from palm.net.children.fork_server import ForkServer
 from palm.real.channel import Channel
+from palm.real.config import ProcessConfig
 from palm.real.disk import set_disk_full
-from palm.real.orders import ProcessConfig
 from palm.sim.history import EntryKind
 from palm.sim.recorder import Recorder
 

@@ -24,7 +24,7 @@ from palm.net.threads.main_thread import MainThread
 from palm.real.agent import Agent
 from palm.real.channel import Channel
 from palm.real.client import ClientProcess
-from palm.real.orders import ProcessConfig, RunSettings
+from palm.real.config import ProcessConfig, RunSettings
 from palm.real.scale import load_scaled
 from palm.real.server import ServerProcess
 from palm.scenario.scenario import Scenario

@@ -18,7 +18,7 @@ from palm.real.instances import InstanceSlot
 from palm.real.scale import expand_chaos, scaled
 from palm.real.testbed import COMMAND, RealTestbed
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.judge import evaluate_checks, last_check_deadline, worst_verdict
+from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, worst_verdict
 from palm.scenario.expectations import Expect
 from palm.scenario.run.simulation import GRACE_PERIOD_NS, NS, SETTLE_NS, recovery_deadline
 from palm.scenario.run.steps import Script

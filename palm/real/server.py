@@ -17,8 +17,8 @@ from palm.real.agent import Agent
 from palm.real.child import Settings, class_of, start_child
 from palm.real.disk import FAILED_COMMITS, CountedDisk
 from palm.real.host import CallPadding
+from palm.real.mark_faults import MarkFaults
 from palm.real.outbox import format_job_id, parse_job_id
-from palm.real.points import MarkFaults
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.security.secure_listener import SecureListener

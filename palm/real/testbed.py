@@ -22,13 +22,13 @@ from palm.real.capabilities import requirements_of
 from palm.real.channel import Channel
 from palm.real.clock import RealClock
 from palm.real.collector import Collector
+from palm.real.config import ProcessConfig, RunSettings, client_machines, clients_on
 from palm.real.disk import FAILED_COMMITS, set_disk_full
 from palm.real.etcd import RealEtcd, local_etcd
 from palm.real.etcd_faults import EtcdFaults
-from palm.real.given_keys import PresetKeys, new_secret
 from palm.real.instances import InstanceSlot, RunProcess
-from palm.real.orders import ProcessConfig, RunSettings, client_machines, clients_on
-from palm.real.registered import RegistryMonitor
+from palm.real.keys import PresetKeys, new_secret
+from palm.real.registry_monitor import RegistryMonitor
 from palm.real.tokens import Tokens
 from palm.scenario import actions
 from palm.scenario.actions.processes import MarkFault

@@ -17,7 +17,7 @@ from palm.scenario import yaml_strict
 from palm.scenario.cpu import CLIENT_CPU, CPU
 from palm.scenario.distributions import DELAY
 from palm.scenario.files import find_at
-from palm.scenario.forms import TEXT, FieldKey, Parser, block_of, integer, map_of, parse_block
+from palm.scenario.parsers import TEXT, FieldKey, Parser, block_of, integer, map_of, parse_block
 from palm.scenario.world import LINKS, LinkBlock
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, node_at
 from palm.sim.draws import ZERO, Distribution

@@ -13,7 +13,7 @@ from types import MappingProxyType
 from typing import Annotated, Callable, Mapping, Sequence
 
 from palm.errors import did_you_mean
-from palm.scenario.forms import DURATION, FLAG, NAME, FieldKey, Parser, block_of, integer, list_of
+from palm.scenario.parsers import DURATION, FLAG, NAME, FieldKey, Parser, block_of, integer, list_of
 from palm.scenario.units import MS, S
 from palm.scenario.yaml_strict import Node, YamlMapping
 

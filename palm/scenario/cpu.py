@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import DURATION, FieldKey, Parser, parse_block, schema_of
+from palm.scenario.parsers import DURATION, FieldKey, Parser, parse_block, schema_of
 from palm.sim.draws import ZERO, Distribution
 from palm.sim.processor import Costs
 

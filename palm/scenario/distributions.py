@@ -10,7 +10,7 @@ from typing import Annotated, Any, Callable, Mapping
 from palm.errors import BadRequest
 from palm.scenario import units
 from palm.scenario.files import lines_at
-from palm.scenario.forms import (
+from palm.scenario.parsers import (
     DURATION,
     SIZE,
     TEXT,
@@ -128,9 +128,9 @@ def _empirical_schema() -> Mapping[str, Any]:
 
 KINDS: Mapping[str, Parser[Distribution]] = {
     "fixed": Parser(DURATION.expected, lambda node: Fixed(DURATION.read(node)), DURATION.schema),
-    "uniform": _distribution_parser(_UniformParameters, "uniform", lambda of: Uniform(of.low, of.high)),
-    "normal": _distribution_parser(_NormalParameters, "normal", lambda of: Normal(of.mean, of.deviation)),
-    "lognormal": _distribution_parser(_Quantiles, "lognormal", lambda of: LogNormal(of.p50, of.p99)),
+    "uniform": _distribution_parser(_UniformParameters, "uniform", lambda block: Uniform(block.low, block.high)),
+    "normal": _distribution_parser(_NormalParameters, "normal", lambda block: Normal(block.mean, block.deviation)),
+    "lognormal": _distribution_parser(_Quantiles, "lognormal", lambda block: LogNormal(block.p50, block.p99)),
     "mix": Parser("a list of weighted components", _read_mix, _mix_schema),
     "empirical": Parser("a list of times, or a file of them", _read_empirical, _empirical_schema),
 }
@@ -142,7 +142,7 @@ SIZES: Parser[Distribution] = choice(
     "a distribution of sizes",
     {
         "fixed": Parser(SIZE.expected, lambda node: Fixed(SIZE.read(node)), SIZE.schema),
-        "uniform": _distribution_parser(_SizeRange, "uniform", lambda of: Uniform(of.low, of.high)),
+        "uniform": _distribution_parser(_SizeRange, "uniform", lambda block: Uniform(block.low, block.high)),
     },
     bare="fixed",
 )

@@ -1,7 +1,7 @@
 """Defines the syntax of the checks and expected events in a scenario file's `expect` block. The package
 `palm.scenario.checks` evaluates the checks after a run.
 
-To add a check, write a class, list it in `CHECKS`, and add a case to `palm.scenario.checks.judge`.
+To add a check, write a class, list it in `CHECKS`, and add a case to `palm.scenario.checks.evaluate`.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Annotated, Any, ClassVar, Literal, Mapping
 from palm.errors import did_you_mean
 from palm.scenario.distributions import check_quantiles
 from palm.scenario.files import lines_at
-from palm.scenario.forms import (
+from palm.scenario.parsers import (
     DURATION,
     FLAG,
     NAME,

@@ -12,7 +12,8 @@ from palm.errors import BadRequest
 from palm.scenario.cpu import CLIENT_CPU
 from palm.scenario.distributions import DELAY, SIZES
 from palm.scenario.files import find_at, lines_at
-from palm.scenario.forms import (
+from palm.scenario.generators import GENERATORS
+from palm.scenario.parsers import (
     DURATION,
     FLAG,
     NAME,
@@ -27,7 +28,6 @@ from palm.scenario.forms import (
     one_of,
     scalar,
 )
-from palm.scenario.generators import GENERATORS
 from palm.scenario.sources import FUNCTION, CodeRef
 from palm.scenario.units import Rate
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, node_at

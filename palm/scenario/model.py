@@ -9,8 +9,8 @@ from palm.errors import did_you_mean
 from palm.scenario.actions.registry import EnableSecureMode
 from palm.scenario.chaos import CHAOS, Chaos
 from palm.scenario.expectations import Expect
-from palm.scenario.forms import NAME, TEXT, FieldKey, Parser, block_of
 from palm.scenario.jobs import LOAD, JobBlock
+from palm.scenario.parsers import NAME, TEXT, FieldKey, Parser, block_of
 from palm.scenario.programs import PROGRAMS, ProgramBlock
 from palm.scenario.script import SCRIPT, Step
 from palm.scenario.stores import STORES, StoreWorkload

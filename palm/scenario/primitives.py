@@ -11,8 +11,8 @@ from dataclasses import dataclass
 from typing import Callable, Hashable, Iterable, Protocol, Sequence, TypeVar
 
 from palm.scenario.administration import AdminTask
-from palm.scenario.names import Target
 from palm.scenario.sources import CodeRef
+from palm.scenario.targets import Target
 from palm.sim.draws import Distribution
 from palm.sim.network import Ends
 from palm.sim.registry.server import Applied
@@ -82,7 +82,7 @@ class SkewedClock(Protocol):
     wall_offset: int
     """The offset of the process's wall clock from the true time, in nanoseconds."""
 
-    def drift_more(self, ppm: int) -> None:
+    def add_drift(self, ppm: int) -> None:
         """Add `ppm` parts per million to the clock's current drift."""
         ...
 

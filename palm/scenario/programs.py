@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from palm.scenario.forms import DURATION, NAME, FieldKey, block_of, list_of
+from palm.scenario.parsers import DURATION, NAME, FieldKey, block_of, list_of
 from palm.scenario.sources import FUNCTION, CodeRef
 
 

@@ -26,7 +26,15 @@ from palm.scenario.actions.services import Intercept
 from palm.scenario.chaos import Chaos
 from palm.scenario.expectations import Bounded, Check, DeadlineHonest, ExpectedEvent, InOrder, PerKeyOrder
 from palm.scenario.model import Scenario
-from palm.scenario.names import (
+from palm.scenario.script import (
+    INSTANCE_EVENTS,
+    JOB_EVENTS,
+    After,
+    At,
+    Step,
+    When,
+)
+from palm.scenario.targets import (
     LOCAL,
     REGISTRY,
     HalfOf,
@@ -40,14 +48,6 @@ from palm.scenario.names import (
     Target,
     TriggeringInstance,
     registry_members_of,
-)
-from palm.scenario.script import (
-    INSTANCE_EVENTS,
-    JOB_EVENTS,
-    After,
-    At,
-    Step,
-    When,
 )
 from palm.scenario.units import format_duration
 from palm.scenario.world import ClockBlock

@@ -14,11 +14,11 @@ from typing import Any
 from palm.scenario import yaml_strict
 from palm.scenario.calibration import apply_calibration
 from palm.scenario.distributions import shared_schemas
-from palm.scenario.forms import parse_block, schema_of
 from palm.scenario.jobs import route_schema
 from palm.scenario.model import VERSION as VERSION
 from palm.scenario.model import Scenario as Scenario
 from palm.scenario.model import read_format, read_version
+from palm.scenario.parsers import parse_block, schema_of
 from palm.scenario.references import check_references
 from palm.scenario.yaml_strict import YamlMapping
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Annotated, Any, Mapping
 
 from palm.scenario.actions import ACTIONS, Action
-from palm.scenario.forms import (
+from palm.scenario.parsers import (
     DURATION,
     NAME,
     FieldKey,

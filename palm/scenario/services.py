@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.errors import BadRequest
-from palm.scenario.forms import FieldKey, block_of, map_of, scalar
+from palm.scenario.parsers import FieldKey, block_of, map_of, scalar
 from palm.scenario.sources import APP, CodeRef
 from palm.scenario.yaml_strict import Node, node_at
 from palm.sim.services.service import DEFAULT_PORTS, parse_url

@@ -10,7 +10,7 @@ from palm.core.kinds import KINDS
 from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
 from palm.scenario.files import Source, find_at, read_source
-from palm.scenario.forms import Parser
+from palm.scenario.parsers import Parser
 from palm.scenario.yaml_strict import Node, Text
 
 

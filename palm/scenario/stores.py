@@ -7,7 +7,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated
 
-from palm.scenario.forms import DURATION, FLAG, NAME, FieldKey, block_of, integer, list_of
+from palm.scenario.parsers import DURATION, FLAG, NAME, FieldKey, block_of, integer, list_of
 
 S = 1_000_000_000
 

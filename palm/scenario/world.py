@@ -16,7 +16,7 @@ from palm.errors import did_you_mean
 from palm.scenario import units
 from palm.scenario.cpu import CPU
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import (
+from palm.scenario.parsers import (
     BANDWIDTH,
     DURATION,
     FLAG,
@@ -35,9 +35,9 @@ from palm.scenario.forms import (
     scalar,
     schema_of,
 )
-from palm.scenario.names import LINK_PATTERN, LOCAL, parse_between
 from palm.scenario.services import ENV, SERVICES, ServiceBlock
 from palm.scenario.sources import RUN, CodeRef
+from palm.scenario.targets import LINK_PATTERN, LOCAL, parse_between
 from palm.scenario.yaml_strict import Node, Text, node_at
 from palm.sim import network
 from palm.sim.draws import ZERO, Distribution

@@ -79,7 +79,7 @@ class SimClock:
         self._local, self._since, self._ppm = self.now(), self._kernel.now, ppm
         self._offset = self._local - self._since
 
-    def drift_more(self, ppm: int) -> None:
+    def add_drift(self, ppm: int) -> None:
         """Increase the rate at which this clock drifts by `ppm` parts per million."""
         self.drift(self._ppm + ppm)
 

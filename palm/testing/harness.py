@@ -149,7 +149,7 @@ class Harness:
         """
         return [item for send in self.of(Send) for item in items(send.batch)]
 
-    def told(self, peer: Peer) -> list[Control]:
+    def controls_sent_to(self, peer: Peer) -> list[Control]:
         """List the control messages that the state machine sent to one peer.
 
         Args:
@@ -159,6 +159,17 @@ class Harness:
             The control messages, in order.
         """
         return [effect.control for effect in self.of(SendControl) if effect.peer == peer]
+
+    def told(self, peer: Peer) -> list[Control]:
+        """An older name for `controls_sent_to`.
+
+        Args:
+            peer: The recipient.
+
+        Returns:
+            The control messages, in order.
+        """
+        return self.controls_sent_to(peer)
 
     def invoked(self) -> list[int]:
         """List the messages for which the state machine requested a call of user code.

@@ -15,15 +15,23 @@ from palm.errors import BadRequest, ScenarioError, did_you_mean
 from palm.scenario import yaml_strict
 from palm.scenario.actions import ClientFault, ServiceFault
 from palm.scenario.actions.services import Intercept
-from palm.scenario.checks.judge import run_check
+from palm.scenario.checks.evaluate import run_check
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.distributions import format_distribution
 from palm.scenario.document import Tree, quote, to_flow_style, unquote
 from palm.scenario.expectations import CHECK, CHECKS
-from palm.scenario.forms import D, parse_block
 from palm.scenario.jobs import JobBlock, Messages
-from palm.scenario.names import HalfOf, InstanceOf, LeaderOf, OneOf, RegistryMembers, ServerOrHost, registry_members_of
+from palm.scenario.parsers import D, parse_block
 from palm.scenario.script import SCRIPT, Step
+from palm.scenario.targets import (
+    HalfOf,
+    InstanceOf,
+    LeaderOf,
+    OneOf,
+    RegistryMembers,
+    ServerOrHost,
+    registry_members_of,
+)
 from palm.scenario.units import format_duration
 from palm.sim.cluster import Cluster
 from palm.sim.history import History

@@ -13,7 +13,7 @@ import pytest
 
 from palm.cli.main import main
 from palm.lab.shrink import Target
-from palm.lab.shrink.found import write_found
+from palm.lab.shrink.saving import write_found
 from palm.process.palm_command import command, environment
 from tests.support.cluster import cluster, palm
 

@@ -10,9 +10,9 @@ import pytest
 from palm.errors import BadRecord, ScenarioError
 from palm.lab.calibrate import as_yaml, calibrate
 from palm.observe.record import CallEvent, FrameEvent, ProcessRecord, UsageSample
-from palm.scenario.names import LOCAL
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, parse
+from palm.scenario.targets import LOCAL
 from palm.sim.draws import Distribution, DrawKey, Fixed, LogNormal, Uniform
 
 US, MS = 1_000, 1_000_000

@@ -6,7 +6,16 @@ from functools import lru_cache
 
 import pytest
 
-from palm.lab.mutation import Mutation, caught, first, instead, mutant, never, result, without
+from palm.lab.mutation import (
+    Mutation,
+    disable_condition,
+    mutant,
+    prepend,
+    remove_statements,
+    replace_handler,
+    replace_name,
+    replace_result,
+)
 from palm.lab.planted import Planted
 
 MIN_COIN = 3
@@ -51,16 +60,16 @@ def put(mutation: Mutation, *coins: int) -> list[int]:
 @pytest.mark.parametrize(
     ("mutation", "expected"),
     [
-        (first("pass"), [0, 5, 0, -1, 13]),
-        (without("insert"), [0, 0, 0, 0, 0]),
-        (never("MIN_COIN"), [1, 6, 0, -1, 14]),
-        (never("MIN_COIN", "count"), [1, 6, 11, -1, 19]),
-        (instead("MIN_COIN", "{} + 3"), [0, 0, 0, -1, 8]),
-        (instead("sum", "100"), [0, 100, 0, -1, 100]),
-        (instead("count", "False"), [0, 5, 10, -1, 18]),
-        (result("{} + 1"), [1, 6, 1, 0, 14]),
-        (first("coin = 9"), [9, 0, 0, 0, 0]),
-        (caught("ZeroDivisionError", "return coin"), [0, 5, 0, 7, 13]),
+        (prepend("pass"), [0, 5, 0, -1, 13]),
+        (remove_statements("insert"), [0, 0, 0, 0, 0]),
+        (disable_condition("MIN_COIN"), [1, 6, 0, -1, 14]),
+        (disable_condition("MIN_COIN", "count"), [1, 6, 11, -1, 19]),
+        (replace_name("MIN_COIN", "{} + 3"), [0, 0, 0, -1, 8]),
+        (replace_name("sum", "100"), [0, 100, 0, -1, 100]),
+        (replace_name("count", "False"), [0, 5, 10, -1, 18]),
+        (replace_result("{} + 1"), [1, 6, 1, 0, 14]),
+        (prepend("coin = 9"), [9, 0, 0, 0, 0]),
+        (replace_handler("ZeroDivisionError", "return coin"), [0, 5, 0, 7, 13]),
     ],
     ids=["sound", "without", "never", "never both", "filled in", "called", "a method", "result", "first", "caught"],
 )
@@ -70,8 +79,8 @@ def test_mutation_changes_the_named_code(mutation: Mutation, expected: list[int]
 
 
 def test_properties_and_wrapped_functions_can_be_mutated() -> None:
-    assert mutant(f"{__name__}:Till.is_empty", first("return False"))[0].__name__ == "is_empty"
-    assert mutant(f"{__name__}:least", instead("MIN_COIN", "0"))[0] is least.__wrapped__
+    assert mutant(f"{__name__}:Till.is_empty", prepend("return False"))[0].__name__ == "is_empty"
+    assert mutant(f"{__name__}:least", replace_name("MIN_COIN", "0"))[0] is least.__wrapped__
 
 
 @pytest.mark.parametrize(
@@ -79,13 +88,21 @@ def test_properties_and_wrapped_functions_can_be_mutated() -> None:
     [
         (
             "core.delivery.dedup:DedupTable.took",
-            first("pass"),
+            prepend("pass"),
             "palm.core.delivery.dedup:DedupTable.took is not a function",
         ),
-        ("core.delivery.dedup:DedupTable.mark_running", without("frobnicate"), "nothing mentions frobnicate there"),
-        ("core.delivery.dedup:DedupTable.mark_running", without("sequence"), "nothing mentions sequence there"),
-        ("core.delivery.dedup:DedupTable.mark_running", caught("KeyError", "pass"), "has no such construct"),
-        ("core.delivery.dedup:DedupTable.mark_running", first("return number > 3"), "there is no number"),
+        (
+            "core.delivery.dedup:DedupTable.mark_running",
+            remove_statements("frobnicate"),
+            "nothing mentions frobnicate there",
+        ),
+        (
+            "core.delivery.dedup:DedupTable.mark_running",
+            remove_statements("sequence"),
+            "nothing mentions sequence there",
+        ),
+        ("core.delivery.dedup:DedupTable.mark_running", replace_handler("KeyError", "pass"), "has no such construct"),
+        ("core.delivery.dedup:DedupTable.mark_running", prepend("return number > 3"), "there is no number"),
     ],
     ids=["no function", "no such name", "a local variable", "no such handler", "what it does not know"],
 )
@@ -93,6 +110,6 @@ def test_planted_bug_that_matches_nothing_is_an_error(where: str, mutation: Muta
     """The error names the bug, location and reason, so stale entries cannot go unnoticed."""
     with (
         pytest.raises(ValueError, match=f"planted bug gone: .*{reason}"),
-        Planted("gone", where, mutation, "").in_place(),
+        Planted("gone", where, mutation, "").applied(),
     ):
         pass

@@ -16,7 +16,7 @@ from palm.cli.main import main
 from palm.lab.report import FrameLog, page
 from palm.lab.report.columns import columns
 from palm.lab.report.page import json_for_script
-from palm.lab.report.story import summarize
+from palm.lab.report.summary import summarize
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import Scenario, parse
 from palm.sim.history import EntryKind

@@ -13,14 +13,14 @@ import pytest
 
 from palm.errors import HarnessError
 from palm.lab import score as score_module
-from palm.lab.mutation import first
+from palm.lab.mutation import prepend
 from palm.lab.planted import PLANTED, Planted
 from palm.lab.score import CONTROL, score
 from palm.observe.machine import cores
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 
-NOWHERE = Planted("x", "", first("pass"), "", {"flow/zip": ""})
+NOWHERE = Planted("x", "", prepend("pass"), "", {"flow/zip": ""})
 
 pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 

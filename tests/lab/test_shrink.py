@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 
 from palm.errors import HarnessError, ScenarioError
 from palm.lab.planted import planted
-from palm.lab.shrink import Target, Trials, failed_targets, find, shrink, smaller
+from palm.lab.shrink import Target, Trials, failed_targets, find, shrink, variants
 from palm.lab.shrink.candidates import Candidate, TrialResult
 from palm.lab.shrink.ddmin import minimize
-from palm.lab.shrink.found import write_found
 from palm.lab.shrink.nearest import describe_entry
+from palm.lab.shrink.saving import write_found
 from palm.lab.shrink.script import removable_faults, with_fixed_times, with_only, with_relative_times
 from palm.scenario.actions.processes import Upgrade
 from palm.scenario.checks.verdict import Verdict
@@ -164,8 +164,8 @@ def test_relative_and_absolute_triggers_convert_without_changing_times() -> None
 @given(st.sampled_from(FILES), st.randoms(use_true_random=False))
 def test_every_reduction_strategy_terminates(path: Path, random: Random) -> None:
     """No sequence of reductions repeats a scenario, and each eventually runs out."""
-    simplifiers = [smaller.fewer_messages, smaller.fewer_nodes, smaller.fewer_settings]
-    simplifiers += [smaller.earlier_events, smaller.rounder_times, smaller.shorter_times]
+    simplifiers = [variants.fewer_messages, variants.fewer_nodes, variants.fewer_settings]
+    simplifiers += [variants.earlier_events, variants.rounder_times, variants.shorter_times]
     tree = read(path.read_text(), str(path))
     seen = {write(tree)}
     for _ in range(10_000):

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.errors import ScenarioError
-from palm.lab.shrink.found import write_random_faults
+from palm.lab.shrink.saving import write_random_faults
 from palm.scenario.actions import ACTIONS
 from palm.scenario.chaos import FAULT_GENERATORS, Budget, Chaos
 from palm.scenario.run.chaos import as_plain_script, generate_faults, with_chaos

@@ -29,7 +29,7 @@ from palm.scenario.checks.checkers import (
     sometimes,
 )
 from palm.scenario.checks.checkers import results as results_check
-from palm.scenario.checks.judge import evaluate_checks, run_check, worst_verdict
+from palm.scenario.checks.evaluate import evaluate_checks, run_check, worst_verdict
 from palm.scenario.expectations import CHECKS, ExpectedEvent
 from palm.scenario.sources import CodeRef
 from palm.scenario.units import Rate

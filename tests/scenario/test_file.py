@@ -16,7 +16,7 @@ from palm.errors import ScenarioError
 from palm.scenario import load, parse
 from palm.scenario.actions import ACTIONS
 from palm.scenario.expectations import CHECKS
-from palm.scenario.forms import keys_of
+from palm.scenario.parsers import keys_of
 from palm.scenario.payloads import payloads
 from palm.scenario.scenario import Scenario
 from palm.scenario.units import Rate

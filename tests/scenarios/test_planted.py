@@ -40,7 +40,7 @@ pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a bus
 @pytest.mark.parametrize("bug", PLANTED, ids=lambda bug: bug.name)
 def test_bug_still_has_code_to_change(bug: Planted) -> None:
     """This fails quickly when a change to PALM orphans a planted bug."""
-    with bug.in_place():
+    with bug.applied():
         pass
 
 
@@ -51,7 +51,7 @@ def test_scenario_breaks_with_the_bug(bug: Planted, file: str) -> None:
     broken: list[str] = []
     for seed in scenario.runs.seeds.pinned:
         try:
-            with bug.in_place():
+            with bug.applied():
                 result = run(scenario, seed)
         except HarnessError as error:
             broken.append(str(error))

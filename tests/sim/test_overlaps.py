@@ -71,11 +71,11 @@ def test_overlapping_clock_drifts_add_up() -> None:
     """When one ends, the other remains."""
     kernel = Kernel(1)
     clock = SimClock(kernel, 0, 0)
-    clock.drift_more(300)
-    clock.drift_more(-100)
+    clock.add_drift(300)
+    clock.add_drift(-100)
     kernel.run(10 * S)
     assert clock.now() == 10 * S + 10 * S * 200 // 10**6
-    clock.drift_more(100)
+    clock.add_drift(100)
     kernel.run(20 * S)
     assert clock.now() == 20 * S + 10 * S * (200 + 300) // 10**6
 

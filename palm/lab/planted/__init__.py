@@ -43,4 +43,4 @@ PLANTED = (
 def planted(name: str) -> AbstractContextManager[None]:
     """Return a context manager that plants the named bug for the duration of the block."""
     [bug] = [bug for bug in PLANTED if bug.name == name]
-    return bug.in_place()
+    return bug.applied()

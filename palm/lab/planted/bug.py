@@ -12,29 +12,29 @@ from palm.lab.mutation import Mutation, mutant
 
 @dataclass(frozen=True, slots=True)
 class Planted:
-    """A bug made by applying `mutation` to the function `where` ("module:Class.function", relative to `palm`).
+    """A bug made by applying `mutation` to `function` ("module:Class.function", relative to `palm`).
 
-    `breaks` describes the resulting misbehaviour.
+    `description` describes the resulting misbehaviour.
     """
 
     name: str
-    where: str
+    function: str
     mutation: Mutation
-    breaks: str
+    description: str
     caught_by: Mapping[str, str] = field(default_factory=dict)
     """The scenarios that must detect the bug, by path relative to the scenario directory, each with the check that
     fails or the run's error. The first is the fastest, and CI runs it. A bug without a scenario is covered by a test.
     """
 
     @contextmanager
-    def in_place(self) -> Iterator[None]:
+    def applied(self) -> Iterator[None]:
         """Plant the bug for the duration of the block. Raises ValueError if the mutation finds nothing to change."""
         try:
-            function, code = mutant(f"palm.{self.where}", self.mutation)
+            function, code = mutant(f"palm.{self.function}", self.mutation)
         except ValueError as error:
             raise ValueError(f"planted bug {self.name}: {error}") from error
-        sound, function.__code__ = function.__code__, code
+        original, function.__code__ = function.__code__, code
         try:
             yield
         finally:
-            function.__code__ = sound
+            function.__code__ = original

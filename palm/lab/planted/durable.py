@@ -2,42 +2,42 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import first, result
+from palm.lab.mutation import prepend, replace_result
 from palm.lab.planted.bug import Planted
 
 BUGS = (
     Planted(
         "restart-skips-unfinished-messages",
         "client.durable.reader:Reader._resume",
-        first("self._shared.open_chunks.clear()"),
+        prepend("self._shared.open_chunks.clear()"),
         "a restarted job continues at the source's position, and forgets the messages that were in flight",
         {"durable/batch": "program"},
     ),
     Planted(
         "commit-repeated-after-a-lost-reply",
         "client.durable.commit:Commit._fence",
-        result("True"),
+        replace_result("True"),
         "a commit whose reply was lost is applied twice",
         {"durable/batch": "program"},
     ),
     Planted(
         "acknowledged-before-the-commit",
         "client.durable.commit:ackable_position",
-        result("(claim.sent, claim.position)"),
+        replace_result("(claim.sent, claim.position)"),
         "the source is acknowledged when its records have been read, and not when they have ended",
         {"durable/batch": "program"},
     ),
     Planted(
         "former-owner-commits",
         "client.durable.commit:Commit._fence",
-        first("return True"),
+        prepend("return True"),
         "a client keeps committing after another has taken over its job",
         {"durable/takeover": "program"},
     ),
     Planted(
         "watermark-lost-at-a-restart",
         "client.durable.streams.stages:_StatefulServer.read_settings",
-        result("NO_WATERMARK"),
+        replace_result("NO_WATERMARK"),
         "a restarted stream forgets its watermark, and opens closed windows again",
         {"durable/stream": "program"},
     ),

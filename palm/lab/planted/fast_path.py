@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import first, instead, without
+from palm.lab.mutation import prepend, remove_statements, replace_name
 from palm.lab.planted.bug import Planted
 
 BUGS = (
     Planted(
         "lone-result-not-cached",
         "core.server.fast_path:ServerFastPath.end_unrecorded",
-        without("add_result"),
+        remove_statements("add_result"),
         "a message that ran on the fast path runs again when it is resent",
         {"calls/one-at-a-time": "at-most-once"},
     ),
     Planted(
         "lone-call-never-booked",
         "runtime.fast_path:IdleFastPath.record_running",
-        first("return"),
+        prepend("return"),
         "a duplicate runs if it arrives while the message is running on the fast path",
         {"calls/one-at-a-time": "at-most-once"},
     ),
     Planted(
         "lone-call-without-timeout",
         "core.client.fast_path:ClientFastPath.finish_bookkeeping",
-        instead("start_one", "NEVER_NS"),
+        replace_name("start_one", "NEVER_NS"),
         "a message that was sent on the fast path is never resent",
         {"calls/one-at-a-time": "drained"},
     ),

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import first, instead, never, result, without
+from palm.lab.mutation import disable_condition, prepend, remove_statements, replace_name, replace_result
 from palm.lab.planted.bug import Planted
 
 BUGS = (
@@ -10,7 +10,7 @@ BUGS = (
     Planted(
         "poison-for-ever",
         "core.delivery.lost_messages:is_poison",
-        first("return False"),
+        prepend("return False"),
         "a message that kills its worker is given to the next one, forever",
         {
             "poison/first-stage": "drained",
@@ -22,7 +22,7 @@ BUGS = (
     Planted(
         "poison-of-a-later-stage",
         "core.server.losses:LossReporter.on_instance_down",
-        first("return []"),
+        prepend("return []"),
         "the messages held by a later stage's instance are not reported when it dies",
         {"poison/later-stage": "drained"},
     ),
@@ -30,33 +30,33 @@ BUGS = (
     Planted(
         "shares-rounded",
         "core.delivery.parts:PartTree.add",
-        instead("parts", "{} - 1"),
+        replace_name("parts", "{} - 1"),
         "a message counts as complete while one of its parts is missing",
         {"flow/fan-out": "results"},
     ),
     Planted(
         "executions-mixed",
         "core.delivery.parts:PartTree.add",
-        instead("fork", "0"),
+        replace_name("fork", "0"),
         "parts from two different executions of one message are joined",
     ),
     Planted(
         "filtered-without-a-word",
         "core.server.results:ResultSender.forward",
-        first("if statuses is not None and Status.EMPTY in statuses: return []"),
+        prepend("if statuses is not None and Status.EMPTY in statuses: return []"),
         "the client is not told that a message was filtered out",
         {"flow/filter": "exactly-once"},
     ),
     Planted(
         "nothing-is-no-result",
         "runtime.user_code.results:ResultRouter.collect",
-        instead("EMPTY", "Status.CANCELLED"),
+        replace_name("EMPTY", "Status.CANCELLED"),
         "the client is not told that a function returned no result",
     ),
     Planted(
         "torn-results",
         "runtime.user_code.results:ResultRouter.collect",
-        first(
+        prepend(
             "def until_it_raises(results):\n"
             "    try:\n"
             "        yield from results\n"
@@ -71,21 +71,21 @@ BUGS = (
     Planted(
         "begun-anew-for-the-caller",
         "client.streamed_results:StreamedResults.filter_partial",
-        first("early = early._replace(first=len(self._delivered))"),
+        prepend("early = early._replace(first=len(self._delivered))"),
         "a caller gets duplicate results when another instance reruns a generator",
         {"calls/stream": "exactly-once"},
     ),
     Planted(
         "early-results-at-the-end",
         "core.server.replies:Replies.send_early",
-        first("return []"),
+        prepend("return []"),
         "a message's results are delivered only when its function has finished",
         {"calls/stream": "exactly-once"},
     ),
     Planted(
         "sink-meets-anywhere",
         "core.server.forwarder:Forwarder._windows_of",
-        instead(
+        replace_name(
             "sink_instance_for",
             "max(self._links.for_server(server).values(), key=lambda link: link.last_received_at, default=None)",
         ),
@@ -95,42 +95,42 @@ BUGS = (
     Planted(
         "order-lost-in-quarantine",
         "core.delivery.quarantine:Quarantine.add",
-        instead("heappush", "self._waiting.insert(0, sequence)"),
+        replace_name("heappush", "self._waiting.insert(0, sequence)"),
         "the messages of a dead instance are retried out of order",
         {"flow/ordered-sink-dies": "exactly-once"},
     ),
     Planted(
         "kept-by-who-goes",
         "core.server.node:ServerNode.handle",
-        without("reject_moved"),
+        remove_statements("reject_moved"),
         "a draining sink keeps the messages that are waiting for their turn",
         {"flow/ordered-sink-drains": "exactly-once"},
     ),
     Planted(
         "job-stays-at-the-old-sink",
         "core.server.siblings:Siblings.job_moved_elsewhere",
-        first("return False"),
+        prepend("return False"),
         "a sink keeps a job that has moved to a new instance",
         {"flow/ordered-sink-moves": "latency"},
     ),
     Planted(
         "last-waits-for-ever",
         "core.server.node:ServerNode._on_control",
-        instead("advance_ordered", "[]"),
+        replace_name("advance_ordered", "[]"),
         "an ordered sink does not notice that the message it is waiting for has completed",
         {"flow/last-in-order": "exactly-once"},
     ),
     Planted(
         "overlapping-partials",
         "core.client.reduction_pipeline:ReductionPipeline._absorb_table",
-        never("count"),
+        disable_condition("count"),
         "a partial result is accepted although it overlaps with another one",
         {"reduce/ran-twice": "results"},
     ),
     Planted(
         "folded-while-busy",
         "core.client.reduction:Reduction.pop_finished_groups",
-        never("is_busy"),
+        disable_condition("is_busy"),
         "a group is completed while a part of it is still being folded",
         {"reduce/two-rounds": "results"},
     ),
@@ -138,39 +138,39 @@ BUGS = (
     Planted(
         "drained-at-once",
         "runtime.server_instance:ServerInstance.drain",
-        first("self.driver.post(DrainRequested()); return True"),
+        prepend("self.driver.post(DrainRequested()); return True"),
         "a draining server drops the messages that it has accepted",
         {"restart/rolling": "never redelivered job text"},
     ),
     Planted(
         "expired-and-run",
         "core.server.admission:_expiry_of",
-        result("None"),
+        replace_result("None"),
         "user code runs for messages whose deadline has passed",
     ),
     Planted(
         "works-for-who-is-away",
         "core.peers.presence:Presence.abandon_departed",
-        instead("pop_departed", "[]"),
+        replace_name("pop_departed", "[]"),
         "a server keeps working for an unreachable client while others wait",
         {"ends/client-away": "latency"},
     ),
     Planted(
         "given-up-and-run",
         "core.server.node:ServerNode._on_cancel",
-        first("return []"),
+        prepend("return []"),
         "calls that their caller has abandoned still run",
     ),
     Planted(
         "cancelled-and-run",
         "core.server.node:ServerNode._forget_job",
-        result("[]"),
+        replace_result("[]"),
         "the messages of a cancelled job still run",
     ),
     Planted(
         "no-second-try",
         "runtime.user_code.retries:Retries.decide",
-        first("return failure"),
+        prepend("return failure"),
         "a function with `retries` is not retried",
         {"functions/retries": "exactly-once"},
     ),

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import Function, first, instead, never, result, without
+from palm.lab.mutation import Function, disable_condition, prepend, remove_statements, replace_name, replace_result
 from palm.lab.planted.bug import Planted
 
 
 def _trust_every_return(function: Function) -> None:
     """Remove both tests for a duplicate: the instance that has the message now, and the attempt."""
-    instead("last_sent_to", "peer")(function)
-    instead("at_most_once", "False")(function)
+    replace_name("last_sent_to", "peer")(function)
+    replace_name("at_most_once", "False")(function)
 
 
 BUGS = (
@@ -17,21 +17,21 @@ BUGS = (
     Planted(
         "turns-are-free",
         "core.scheduling.fair_queue:FairQueue.charge",
-        first("return"),
+        prepend("return"),
         "the client that came first keeps its turn for as long as it has messages",
         {"load/fairness": "custom"},
     ),
     Planted(
         "calls-queue-like-jobs",
         "core.message:effective_priority_of",
-        result("2 * priority"),
+        replace_result("2 * priority"),
         "a single call takes turns with batch jobs instead of going first",
         {"load/calls-first": "latency"},
     ),
     Planted(
         "low-priority-starves",
         "core.scheduling.fair_queue:FairQueue.next_queue",
-        never("MAX_SKIPPED_TURNS"),
+        disable_condition("MAX_SKIPPED_TURNS"),
         "a job gets no turn while a more urgent one has messages",
         {"load/priority": "custom"},
     ),
@@ -39,21 +39,21 @@ BUGS = (
     Planted(
         "referrals-ignored",
         "core.peers.pool:LinkPool.on_referrals",
-        first("return"),
+        prepend("return"),
         "a client does not connect to the instance of a later stage that has its result",
         {"load/subsets": "exactly-once"},
     ),
     Planted(
         "subset-never-grows",
         "core.peers.subset:Subset._needed_for",
-        result("MIN_SUBSET"),
+        replace_result("MIN_SUBSET"),
         "a burst of messages stays on three instances while the others are idle",
         {"load/subsets": "goodput"},
     ),
     Planted(
         "sends-before-the-handshake",
         "core.server.forwarder:Forwarder._without_connecting",
-        first("return windows"),
+        prepend("return windows"),
         "a result goes to an instance that failed while its connection was closed",
         {"load/frozen-while-idle": "latency"},
     ),
@@ -61,28 +61,28 @@ BUGS = (
     Planted(
         "work-waits-at-the-instance",
         "core.instance:Instance.slots_for",
-        result("0"),
+        replace_result("0"),
         "a sender gives a whole job to the instances that are running, so new ones get nothing",
         {"load/scale-out": "goodput"},
     ),
     Planted(
         "round-trip-ignored",
         "core.scheduling.send_window:SendWindow.record_finished",
-        first("self.destination.rtt_ns = 0"),
+        prepend("self.destination.rtt_ns = 0"),
         "a send window is too small for a link with a long round trip",
         {"load/long-link": "goodput"},
     ),
     Planted(
         "backpressure-across-stages",
         "core.server.forwarder:Forwarder.is_backed_up",
-        result("bool(self.outbox.count)"),
+        replace_result("bool(self.outbox.count)"),
         "a stage withholds its reports because of an earlier stage's results, so a route that returns to it stalls",
         {"load/twice": "exactly-once"},
     ),
     Planted(
         "rate-per-instance",
         "runtime.scheduler:Scheduler.on_registry_event",
-        without("interval"),
+        remove_statements("interval"),
         "each instance uses the whole rate limit of its server",
         {"load/rate-limit": "custom"},
     ),
@@ -90,28 +90,28 @@ BUGS = (
     Planted(
         "drain-returns-nothing",
         "core.server.rejections:Rejections.withdraw",
-        result("[]"),
+        replace_result("[]"),
         "a draining instance runs its whole queue instead of returning it",
         {"load/drain-first-stage": "custom"},
     ),
     Planted(
         "returned-and-dropped",
         "core.server.forwarder:Forwarder.on_returned",
-        without("_requeue"),
+        remove_statements("_requeue"),
         "a stage drops the messages that the next stage returns",
         {"load/drain-later-stage": "exactly-once"},
     ),
     Planted(
         "leader-ignores-returns",
         "core.parallel.dispatch:Dispatch.on_handed_back",
-        first("return"),
+        prepend("return"),
         "a leader believes that a worker still has the messages that it has returned",
         {"load/drain-parallel": "exactly-once"},
     ),
     Planted(
         "attempt-used-twice",
         "core.server.node:ServerNode.raise_attempts",
-        first("return"),
+        prepend("return"),
         "a message that a leader has returned is resent with an attempt that a worker has already refused",
         {"load/drain-leader": "exactly-once"},
     ),
@@ -125,7 +125,7 @@ BUGS = (
     Planted(
         "lost-between-leader-and-worker",
         "core.parallel.dispatch:Dispatch.drop_lost_in_transit",
-        result("[]"),
+        replace_result("[]"),
         "a leader waits forever for an at-most-once message that was lost on its way to a worker",
         {"load/lost-once-parallel": "drained"},
     ),
@@ -133,21 +133,21 @@ BUGS = (
     Planted(
         "nothing-is-shed",
         "core.scheduling.throughput:Throughput.excessive_wait",
-        first("return None"),
+        prepend("return None"),
         "calls that cannot meet their deadline wait in a queue until they expire",
         {"load/overload": "custom"},
     ),
     Planted(
         "outlier-stays-in",
         "core.scheduling.outliers:Health.is_outlier",
-        result("False"),
+        replace_result("False"),
         "an instance that fails every message at once gets most of a job",
         {"load/outlier": "custom"},
     ),
     Planted(
         "retry-stays-at-the-instance",
         "core.server.rejections:Rejections.sender_handles_retries",
-        result("False"),
+        replace_result("False"),
         "a message is retried on the broken instance until it has no retries left",
         {"load/outlier-with-retries": "exactly-once"},
     ),

@@ -2,28 +2,28 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import instead, without
+from palm.lab.mutation import remove_statements, replace_name
 from palm.lab.planted.bug import Planted
 
 BUGS = (
     Planted(
         "refused-and-not-started-again",
         "sim.cluster:Cluster._start_serving",
-        without("call_at"),
+        remove_statements("call_at"),
         "an instance that could not register is not restarted",
         {"registry/disk-full": "registered"},
     ),
     Planted(
         "client-outlives-its-process",
         "sim.host:Host.crash",
-        instead("_attached", "()"),
+        replace_name("_attached", "()"),
         "a client inside a crashed process keeps running",
         {"calls/nested": "exactly-once"},
     ),
     Planted(
         "failed-use-lives-on",
         "sim.portal:SimWorld.begin",
-        without("call_soon"),
+        remove_statements("call_soon"),
         "a client that failed to start keeps its process, which makes the next attempt fail",
         {"calls/first-use": "exactly-once"},
     ),

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
-from palm.lab.mutation import first
+from palm.lab.mutation import prepend
 from palm.lab.planted.bug import Planted
 
 BUGS = (
     Planted(
         "tasks-of-a-dead-dispatcher-stay-running",
         "client.tasks.claims:Claims.take_over",
-        first("return 0"),
+        prepend("return 0"),
         "no dispatcher takes over the running tasks of one that has died",
         {"durable/tasks": "program"},
     ),
     Planted(
         "task-claimed-by-a-commit-without-a-reply",
         "client.tasks.claims:Claims.requeue",
-        first("return"),
+        prepend("return"),
         "a dispatcher that got no reply to its commit never sends the tasks that the commit claimed",
         {"durable/tasks": "program"},
     ),

@@ -8,13 +8,13 @@ from typing import Any, Iterable, Sequence
 
 from palm.core.message import Batch, Direction
 from palm.errors import BadFrame
-from palm.lab.report.story import describe_fault
+from palm.lab.report.summary import describe_fault
 from palm.scenario import actions
-from palm.scenario.names import RegistryMembers, registry_members_of
 from palm.scenario.run.frame_log import BROKEN, FrameLog, LoggedFrame
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step
+from palm.scenario.targets import RegistryMembers, registry_members_of
 from palm.sim.history import ENDS, Entry, EntryKind
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 from palm.wire.codec import Codec

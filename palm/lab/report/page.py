@@ -14,7 +14,7 @@ from importlib.resources import files
 from typing import Mapping
 
 from palm.lab.report.columns import columns
-from palm.lab.report.story import Sentence, summarize
+from palm.lab.report.summary import Sentence, summarize
 from palm.observe.ledger import Ledger
 from palm.scenario.run.frame_log import FrameLog
 from palm.scenario.run.simulation import Result
@@ -23,7 +23,7 @@ from palm.scenario.units import format_seconds
 from palm.sim.timeline import page as user_code
 from palm.sim.timeline.explain import explain
 
-_SCRIPTS = ("data.js", "words.js", "view.js", "canvas.js", "diagram.js", "plots.js", "page.js")
+_SCRIPTS = ("data.js", "text.js", "view.js", "canvas.js", "diagram.js", "plots.js", "page.js")
 CONTEXT_NS = 250_000_000
 """How much time the report's diagram shows before and after an event that the reader selects."""
 _PLACEHOLDER = re.compile(r"\{\{(\w+)\}\}")

@@ -8,8 +8,8 @@ from typing import Callable
 
 from palm.errors import HarnessError
 from palm.lab.shrink.candidates import Target, Trials, failed_targets
-from palm.lab.shrink.found import write_found
 from palm.lab.shrink.nearest import Nearest, nearest
+from palm.lab.shrink.saving import write_found
 from palm.lab.shrink.search import Shrunk, shrink
 from palm.scenario import yaml_strict
 from palm.scenario.run.chaos import as_plain_script

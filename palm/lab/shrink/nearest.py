@@ -40,7 +40,7 @@ def nearest(text: str, neighbours: Iterable[tuple[str, str]], file: str, seed: i
         passing = _run(neighbour, file, seed)
         if failing is not None and isinstance(passing, Result) and target not in failed_targets(passing):
             candidates.append(_compare(change, failing.history.entries, passing.history.entries))
-    return max(candidates, key=lambda one: one.common_events, default=None)
+    return max(candidates, key=lambda candidate: candidate.common_events, default=None)
 
 
 def _run(text: str, file: str, seed: int) -> Result | RunFailed | None:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Any, Collection, Iterator, Mapping
 
 from palm.scenario.document import Tree, quote, unquote
-from palm.scenario.names import covers, parse_link
+from palm.scenario.targets import covers, parse_link
 from palm.scenario.units import format_duration
 
 Step = dict[str, Any]  # a tree: the keys of one step

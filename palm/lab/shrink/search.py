@@ -2,8 +2,8 @@
 
 Faults are removed first, because that makes every later run cheaper. The search then reduces the number of messages,
 simplifies the faults' triggers, removes processes and shortens times. All of the simplifications are repeated until the
-scenario stops shrinking. The module `candidates` defines what counts as the same failure, and the modules `smaller` and
-`script` generate smaller scenarios.
+scenario stops shrinking. The module `candidates` defines what counts as the same failure, and the modules `variants`
+and `script` generate smaller scenarios.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ import time
 from dataclasses import dataclass
 from typing import Callable, Iterable, Iterator, Sequence
 
-from palm.lab.shrink import smaller
+from palm.lab.shrink import variants
 from palm.lab.shrink.candidates import JOB_EVENTS, SERVER_EVENTS, Candidate, TrialResult, Trials, TriggerEvent
 from palm.lab.shrink.ddmin import minimize
 from palm.lab.shrink.script import (
@@ -109,7 +109,7 @@ def shrink(
 
 
 def _size(tree: Tree) -> Size:
-    messages, processes = smaller.count_messages_and_processes(tree)
+    messages, processes = variants.count_messages_and_processes(tree)
     return Size(faults=len(removable_faults({**tree, "expect": {}})), messages=messages, processes=processes)
 
 
@@ -127,12 +127,12 @@ class _Search:
         self._needs_control_run = False
 
     def run(self) -> None:
-        self._try([smaller.only_check(self.tree, self._trials.target.check)])
-        self._apply_repeatedly(smaller.fewer_checks)
+        self._try([variants.only_check(self.tree, self._trials.target.check)])
+        self._apply_repeatedly(variants.fewer_checks)
         # If the scenario also fails without any faults, remove all of its faults.
         self._needs_control_run = bool(removable_faults(self.tree)) and not self._try([without_faults(self.tree)])
         for _ in range(_INITIAL_HALVINGS):
-            if not self._try([smaller.half_the_messages(self.tree)]):
+            if not self._try([variants.half_the_messages(self.tree)]):
                 break
         self._try([with_fixed_times(self.tree, self.result.started)])
         while not self._trials.is_exhausted:
@@ -141,17 +141,17 @@ class _Search:
             self._try([with_relative_times(self.tree, self.result.started)])
             self._use_event_triggers("at")
             for simplify in (
-                smaller.earlier_events,
-                smaller.fewer_messages,
-                smaller.fewer_nodes,
-                smaller.fewer_settings,
+                variants.earlier_events,
+                variants.fewer_messages,
+                variants.fewer_nodes,
+                variants.fewer_settings,
             ):
                 self._apply_repeatedly(simplify)
             self._use_event_triggers("after")
-            self._apply_repeatedly(smaller.earlier_events)
-            self._apply_repeatedly(smaller.rounder_times)
+            self._apply_repeatedly(variants.earlier_events)
+            self._apply_repeatedly(variants.rounder_times)
             if self._trials.target.check != CUSTOM:
-                self._apply_repeatedly(smaller.shorter_times)
+                self._apply_repeatedly(variants.shorter_times)
             if write(self.tree) == size:
                 break
 

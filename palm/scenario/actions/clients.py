@@ -9,8 +9,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import ReportText
-from palm.scenario.forms import DURATION, NAME, FieldKey
+from palm.scenario.actions.report_text import ReportText
+from palm.scenario.parsers import DURATION, NAME, FieldKey
 from palm.scenario.primitives import ActionResult
 from palm.sim.journal import SimJournal
 from palm.sim.portal import SimWorld

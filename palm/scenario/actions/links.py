@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import ReportText
+from palm.scenario.actions.report_text import ReportText
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import BANDWIDTH, DURATION, PROBABILITY, FieldKey, scalar
-from palm.scenario.names import (
-    LINK_PATTERN,
-    parse_link,
-)
+from palm.scenario.parsers import BANDWIDTH, DURATION, PROBABILITY, FieldKey, scalar
 from palm.scenario.primitives import (
     ActionResult,
     ConnectionFaults,
+)
+from palm.scenario.targets import (
+    LINK_PATTERN,
+    parse_link,
 )
 from palm.sim import network
 from palm.sim.draws import Distribution

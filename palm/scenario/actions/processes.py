@@ -6,15 +6,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Annotated, ClassVar, Sequence
 
-from palm.scenario.actions.told import ReportText
+from palm.scenario.actions.report_text import ReportText
 from palm.scenario.distributions import DELAY
-from palm.scenario.forms import DURATION, NAME, SIGNED_DURATION, FieldKey, integer, one_of, scalar
-from palm.scenario.names import (
-    TARGET_PATTERN,
-    RegistryMembers,
-    Target,
-    parse_target,
-)
+from palm.scenario.parsers import DURATION, NAME, SIGNED_DURATION, FieldKey, integer, one_of, scalar
 from palm.scenario.primitives import (
     A,
     ActionResult,
@@ -25,6 +19,12 @@ from palm.scenario.primitives import (
     UserCode,
 )
 from palm.scenario.sources import RUN, CodeRef
+from palm.scenario.targets import (
+    TARGET_PATTERN,
+    RegistryMembers,
+    Target,
+    parse_target,
+)
 from palm.sim.draws import Distribution
 
 MAX_DRIFT_PPM = 100_000
@@ -143,8 +143,8 @@ class Drift:
     for_ns: Annotated[int | None, FieldKey("for", DURATION)] = None
 
     def inject(self, process: ProcessFaults) -> ActionResult:
-        process.clock.drift_more(self.ppm)
-        return ActionResult.with_count(int(self.ppm != 0), (partial(process.clock.drift_more, -self.ppm),))
+        process.clock.add_drift(self.ppm)
+        return ActionResult.with_count(int(self.ppm != 0), (partial(process.clock.add_drift, -self.ppm),))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

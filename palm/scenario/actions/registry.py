@@ -5,16 +5,16 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import ReportText
+from palm.scenario.actions.report_text import ReportText
 from palm.scenario.administration import disable_secure_mode, enable_secure_mode
-from palm.scenario.forms import DURATION, FieldKey, integer, one_of
-from palm.scenario.names import (
-    RegistryMembers,
-)
+from palm.scenario.parsers import DURATION, FieldKey, integer, one_of
 from palm.scenario.primitives import (
     ActionResult,
     ConnectionFaults,
     RegistryFaults,
+)
+from palm.scenario.targets import (
+    RegistryMembers,
 )
 from palm.sim.registry.server import Applied
 

@@ -9,8 +9,8 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Annotated, ClassVar
 
-from palm.scenario.actions.told import ReportText
-from palm.scenario.forms import DURATION, NAME, TEXT, FieldKey, integer, one_of
+from palm.scenario.actions.report_text import ReportText
+from palm.scenario.parsers import DURATION, NAME, TEXT, FieldKey, integer, one_of
 from palm.sim.services.service import Service
 
 REQUEST_FAULTS = ("refuse", "lose-reply")

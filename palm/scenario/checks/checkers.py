@@ -2,7 +2,7 @@
 decided.
 
 The checks do not depend on the simulator or on scenario files, so they also work for runs on real processes. The module
-`palm.scenario.checks.judge` calls the checks that a scenario asks for.
+`palm.scenario.checks.evaluate` calls the checks that a scenario asks for.
 """
 
 from __future__ import annotations

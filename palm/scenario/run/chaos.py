@@ -12,9 +12,9 @@ from typing import Sequence
 from palm.scenario import yaml_strict
 from palm.scenario.chaos import FAULT_GENERATORS, Chaos, FaultTargets, RandomFault
 from palm.scenario.document import read, write
-from palm.scenario.names import REGISTRY
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import SCRIPT
+from palm.scenario.targets import REGISTRY
 from palm.scenario.units import MS
 from palm.scenario.world import WorldBlock
 from palm.sim.draws import DrawKey

@@ -12,8 +12,8 @@ from typing import Callable
 from palm.core.message import Peer
 from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import AdminTask, administer
-from palm.scenario.names import RegistryMembers, SameAs, Target, registry_members_of
 from palm.scenario.primitives import ActionResult, Undo
+from palm.scenario.targets import RegistryMembers, SameAs, Target, registry_members_of
 from palm.sim.cluster import Cluster
 from palm.sim.draws import Distribution
 from palm.sim.host import Host, SimClock, Slowdown

@@ -12,7 +12,7 @@ from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
 from palm.scenario.primitives import ActionResult
 from palm.scenario.run.faults import SimConnections, SimProcess, SimRegistryFaults, resolve_leader
-from palm.scenario.run.points import MarkFaults
+from palm.scenario.run.mark_faults import MarkFaults
 from palm.scenario.run.server_classes import class_of
 from palm.scenario.run.services import Interceptor, fail_service
 from palm.scenario.sources import CodeRef

@@ -21,10 +21,9 @@ from palm.observe.log_ring import without_printing
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.user_code.functions import Function
 from palm.scenario.checks.checkers import CheckResult, Verdict
-from palm.scenario.checks.judge import evaluate_checks, jobs_with_checked_results, last_check_deadline, worst_verdict
+from palm.scenario.checks.evaluate import evaluate_checks, jobs_with_checked_results, last_check_deadline, worst_verdict
 from palm.scenario.expectations import Converged, Goodput, Latency
 from palm.scenario.jobs import JobBlock
-from palm.scenario.names import LOCAL
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.job_load import JobLoad
 from palm.scenario.run.program_load import ProgramLoad
@@ -34,6 +33,7 @@ from palm.scenario.run.sim_testbed import SimTestbed
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
+from palm.scenario.targets import LOCAL
 from palm.scenario.world import RegistryBlock
 from palm.server.dispatching import start_dispatcher
 from palm.sim.cluster import Cluster, RegistryShape, ServerSpec

@@ -11,7 +11,10 @@ from palm.scenario import actions
 from palm.scenario.actions.links import Heal
 from palm.scenario.actions.processes import Crash, MarkFault, Restart
 from palm.scenario.actions.registry import DropWriteReplies
-from palm.scenario.names import (
+from palm.scenario.primitives import A, ActionResult, Undos, end_fault
+from palm.scenario.run.testbed import Testbed
+from palm.scenario.script import After, At, Step, When
+from palm.scenario.targets import (
     HalfOf,
     InstanceOf,
     InZone,
@@ -24,9 +27,6 @@ from palm.scenario.names import (
     TriggeringInstance,
     covers,
 )
-from palm.scenario.primitives import A, ActionResult, Undos, end_fault
-from palm.scenario.run.testbed import Testbed
-from palm.scenario.script import After, At, Step, When
 from palm.sim.draws import DrawKey
 from palm.sim.history import Entry, EntryKind, Interval, belongs_to_job
 

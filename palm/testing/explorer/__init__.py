@@ -2,5 +2,5 @@
 
 The module `decorator` holds the public API. The module `search` chooses the random seed and faults of the next test
 run, and `runner` executes that run while `injector` injects the faults. If the test raises an exception, the module
-`excuses` decides whether the exception is a bug or an acceptable consequence of the injected faults.
+`expected_errors` decides whether the exception is a bug or an acceptable consequence of the injected faults.
 """

@@ -12,11 +12,11 @@ from dataclasses import dataclass, field
 from palm.errors import HarnessError
 from palm.sim.timeline.explain import Explanation, explain, has_mixed_versions, idle_instances
 from palm.sim.timeline.model import Step
+from palm.testing.explorer.descriptions import describe_faults
 from palm.testing.explorer.injector import Limits
 from palm.testing.explorer.plan import Plan
 from palm.testing.explorer.runner import Run, Runner
 from palm.testing.explorer.search import Coverage, Search, longest_function_ns
-from palm.testing.explorer.wording import describe_faults
 
 MIN_RUNS = 3
 """The minimum number of times that a test is rerun after its fault-free run, however small the time budget is."""

@@ -50,7 +50,7 @@ class Plan(NamedTuple):
     @classmethod
     def parse(cls, text: str) -> Plan:
         seed, *parts = text.split("/")
-        matches = [match for word in parts if (match := _POINT.fullmatch(word))]
+        matches = [match for part in parts if (match := _POINT.fullmatch(part))]
         if not (seed.isascii() and seed.isdecimal()) or len(matches) < len(parts):
             raise BadRequest(
                 f"{text!r:.200} is not a valid replay token; a failed test prints one, such as 0/kill-after:http:2"

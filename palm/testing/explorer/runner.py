@@ -11,7 +11,7 @@ from typing import Any
 
 from palm.sim.timeline.model import Step, Timeline
 from palm.sim.user_code.file_backups import files_restored
-from palm.testing.explorer.excuses import is_expected_error
+from palm.testing.explorer.expected_errors import is_expected_error
 from palm.testing.explorer.injector import InjectedFault, Injector, Limits, Opportunity
 from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.plan import Plan

@@ -3,7 +3,14 @@
 from __future__ import annotations
 
 from palm.scenario.checks.checkers import Verdict
-from palm.scenario.checks.promises import at_most_once, converged, deadline_honest, goodput, per_key_order, stale_route
+from palm.scenario.checks.guarantees import (
+    at_most_once,
+    converged,
+    deadline_honest,
+    goodput,
+    per_key_order,
+    stale_route,
+)
 from palm.scenario.units import Rate
 from palm.sim.history import OVERLOADED, Entry, EntryKind, History, Interval
 

@@ -17,8 +17,8 @@ from palm.real.channel import Channel
 from palm.real.clock import HostClock, HostTimer, RealClock
 from palm.real.etcd import Ports, local_etcd
 from palm.real.host import CallPadding, PaddedExecutor, Slowdowns
+from palm.real.mark_faults import MarkFaults
 from palm.real.outbox import Outbox, format_job_id
-from palm.real.points import MarkFaults
 from palm.real.tokens import Tokens, take_token
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.primitives import PointReached

@@ -11,8 +11,8 @@ import pytest
 
 from palm.cli.main import main
 from palm.errors import HarnessError
-from palm.lab.guard import DeterminismChecker, check_determinism
-from palm.lab.witness import Inspection, TraceLogger, stable_repr
+from palm.lab.determinism import DeterminismChecker, check_determinism
+from palm.lab.trace_logger import Inspection, TraceLogger, stable_repr
 
 SERVERS = """
 import ctypes

@@ -10,8 +10,8 @@ import pytest
 from palm.errors import ScenarioError
 from palm.real.capabilities import Requirements, ignored_settings, requirements_of, unsupported_parts
 from palm.real.clock import RealClock
+from palm.real.config import ProcessConfig
 from palm.real.faults import Faults
-from palm.real.orders import ProcessConfig
 from palm.real.run import run_real
 from palm.real.scale import scaled
 from palm.scenario.actions.processes import MarkFault

@@ -7,7 +7,7 @@ from typing import Iterator
 
 import pytest
 
-from palm.lab.guard import DeterminismChecker
+from palm.lab.determinism import DeterminismChecker
 from palm.scenario.scenario import load
 
 ROOT = Path(__file__).parents[2]

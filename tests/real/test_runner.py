@@ -11,7 +11,7 @@ from palm.real.clock import RealClock
 from palm.real.collector import Collector
 from palm.real.etcd import RealEtcd
 from palm.real.etcd_faults import EtcdFaults
-from palm.scenario.names import RegistryMembers, SameAs
+from palm.scenario.targets import RegistryMembers, SameAs
 from palm.sim.history import EntryKind
 from palm.sim.network import Cut, Ends, Rule
 from palm.sim.recorder import Recorder

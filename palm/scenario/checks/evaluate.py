@@ -26,7 +26,7 @@ from palm.scenario.checks.checkers import (
     sometimes,
     store_linearizable,
 )
-from palm.scenario.checks.promises import (
+from palm.scenario.checks.guarantees import (
     at_most_once,
     converged,
     deadline_honest,

@@ -115,8 +115,8 @@ class DeterminismChecker:
 
 
 class _ProcessPair:
-    """The two child processes (`palm.lab.witness`) that run the same simulation for comparison. The processes start one
-    second apart, receive the same requests, and answer in order.
+    """The two child processes (`palm.lab.trace_logger`) that run the same simulation for comparison. The processes
+    start one second apart, receive the same requests, and answer in order.
     """
 
     def __init__(self) -> None:
@@ -130,7 +130,7 @@ class _ProcessPair:
                 time.sleep(1.0)  # makes the real clocks differ by a second
             with self._stderr_file(number).open("w") as errors:  # a pipe could fill up with user output
                 process = subprocess.Popen(
-                    [sys.executable, "-m", "palm.lab.witness", *(["--used"] if number else [])],
+                    [sys.executable, "-m", "palm.lab.trace_logger", *(["--used"] if number else [])],
                     env={**os.environ, **environment, "PYTHONPATH": os.pathsep.join(filter(None, sys.path))},
                     stdin=subprocess.PIPE,
                     stdout=subprocess.PIPE,

@@ -1,5 +1,5 @@
-"""The child process that `palm.lab.guard` starts twice to check that simulations are deterministic. The process runs
-scenarios and logs everything that could differ between runs.
+"""The child process that `palm.lab.determinism` starts twice to check that simulations are deterministic. The process
+runs scenarios and logs everything that could differ between runs.
 
 Each log line is a trace event or a result of user code, and starts with a running hash so that two logs can be compared
 by bisection. On request, the process also captures the stack that produced one event. The process can also log every
