@@ -1,8 +1,8 @@
 """All of PALM's exceptions.
 
 A failure is *definite* if the operation did not happen and never will, and *indefinite* if it may have happened. PALM
-retries only indefinite failures. Messages are shown to users unchanged, so each gives the offending value, the limit
-and how to fix the problem.
+retries only indefinite failures. Error messages are shown to users unchanged, so each gives the offending value, the
+limit and how to fix the problem.
 """
 
 from __future__ import annotations

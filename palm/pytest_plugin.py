@@ -44,7 +44,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--palm-budget", type=float, metavar="SECONDS", help="CPU time for each @explore test (default: 10)"
     )
-    group.addoption("--palm-replay", metavar="RUN", help="repeat one run of an @explore test, as its failure names it")
+    group.addoption("--palm-replay", metavar="RUN", help="replay the run that a failed @explore test reported")
     group.addoption("--palm-debug", action="store_true", help="with --palm-replay, open pdb just before each fault")
     group.addoption("--palm-seeds", type=int, default=1, metavar="N", help="run palm_sim tests with seeds 0 to N-1")
     group.addoption("--palm-seed", type=int, metavar="N", help="run simulations and scenarios with this seed only")
@@ -197,8 +197,10 @@ def pytest_terminal_summary(terminalreporter: Any) -> None:
             lines.append(f"{report.nodeid}: {report.palm_coverage}")
         if hasattr(report, "palm_warnings"):
             test = re.sub(r"\[seed-\d+\]|seed-\d+-|-seed-\d+", "", report.nodeid)
-            warnings[test] = [one for one in warnings.get(test, report.palm_warnings) if one in report.palm_warnings]
-    weak = [f"warning: {test} proved little: {'; '.join(found)}" for test, found in warnings.items() if found]
+            warnings[test] = [
+                warning for warning in warnings.get(test, report.palm_warnings) if warning in report.palm_warnings
+            ]
+    weak = [f"warning: {test} proved little: {'; '.join(reasons)}" for test, reasons in warnings.items() if reasons]
     if len(weak) > MAX_WARNINGS_SHOWN and terminalreporter.verbosity < 1:
         weak[MAX_WARNINGS_SHOWN:] = [f"({len(weak) - MAX_WARNINGS_SHOWN} more warnings are shown with -v)"]
     if lines or weak:
@@ -219,8 +221,8 @@ def pytest_collect_file(file_path: Path, parent: pytest.Collector) -> ScenarioFi
     with open(file_path, encoding="utf-8", errors="replace") as file:
         if not _SCENARIO.search(file.read(_HEAD_CHARS)):
             return None
-    found: ScenarioFile = ScenarioFile.from_parent(parent, path=file_path)
-    return found
+    collector: ScenarioFile = ScenarioFile.from_parent(parent, path=file_path)
+    return collector
 
 
 class ScenarioFile(pytest.File):
@@ -241,10 +243,10 @@ class ScenarioFile(pytest.File):
 class ScenarioFailed(Exception):
     """A scenario run failed one of its checks, or was inconclusive."""
 
-    def __init__(self, result: Result, found: str) -> None:
+    def __init__(self, result: Result, shrink_report: str) -> None:
         super().__init__(result.verdict.value)
         self.result = result
-        self.shrink_report = found
+        self.shrink_report = shrink_report
         """A description of the minimized failing scenario, for the test report. Empty if the run was not minimized."""
 
 
@@ -288,7 +290,7 @@ class ScenarioItem(pytest.Item):
         if isinstance(error, ScenarioFailed):
             result = error.result
             lines.append(f"{result.verdict.value.upper()}  {result.scenario}, seed {self.seed}: {self.scenario.about}")
-            lines += [f"  {one.verdict.value:>12}  {one.check}: {one.why}" for one in result.checks]
+            lines += [f"  {check.verdict.value:>12}  {check.check}: {check.why}" for check in result.checks]
             lines += [f"ledger  {result.ledger}", f"trace   {result.trace_hash}"]
             lines += [error.shrink_report] if error.shrink_report else []
             return "\n".join(lines)

@@ -1,4 +1,7 @@
-"""Control messages, which concern a connection or a job and carry no payloads to process."""
+"""Control messages, which concern a connection or a job and carry no payloads to process.
+
+The class and field names follow `protos/palm.proto`, because most fields are encoded by name.
+"""
 
 from __future__ import annotations
 

@@ -92,7 +92,9 @@ class Abandon(Struct):
     sequences: frozenset[int] | None = None
     """The messages to skip, or None for the whole job."""
     is_over: bool = True
-    """Whether the job has ended for good. The job is not over if the client is only disconnected and may reconnect."""
+    """Whether the job has ended permanently. The value is False if the client is only disconnected and may
+    reconnect.
+    """
 
 
 class WatchClient(Struct):
@@ -193,7 +195,7 @@ class Ready(Struct):
 
 
 class Demand(Struct):
-    """Request up to `count` more payloads from the job's input."""
+    """Request up to `count` more payloads from the input of the job with this `number`."""
 
     number: int
     count: int

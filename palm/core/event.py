@@ -156,7 +156,7 @@ class Deposed(Struct):
 
 
 class RegistryReachable(Struct):
-    """This instance may consider the registry reachable until the time `until`. A value of 0 means that the registry is
+    """This instance may consider the registry reachable until the time `until`. If `until` is 0, the registry is
     unreachable.
     """
 

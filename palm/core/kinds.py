@@ -130,7 +130,7 @@ def _max_payload_bytes(server: object) -> int:
     if not isinstance(limit, int) or isinstance(limit, bool) or not 1 <= limit <= PAYLOAD_CEILING_BYTES:
         raise BadRequest(
             f"class {type(server).__name__} has max_payload_bytes = {limit!r:.80}; "
-            f"a whole number from 1 to {PAYLOAD_CEILING_BYTES} is needed"
+            f"expected a whole number from 1 to {PAYLOAD_CEILING_BYTES}"
         )
     return limit
 
@@ -215,10 +215,12 @@ def kind_named(name: str) -> Kind:
 
 
 def kind_of(server: object) -> Kind:
+    """Return the kind of a server object."""
     return kind_named(getattr(server, "kind", type(server).__name__))
 
 
 def traits_of(server: object) -> Traits:
+    """Validate the class attributes of a server object and return them. Raises `BadRequest` if one is invalid."""
     kind = kind_of(server)
     return kind.read(kind, server)._replace(max_payload_bytes=_max_payload_bytes(server))
 

@@ -184,7 +184,7 @@ def build_route(stages: Sequence[Stage], shape: str = "") -> Route:
     Raises `BadRequest` if the shape does not match the stages.
     """
     if not 1 <= len(stages) <= MAX_STAGES:
-        raise BadRequest(f"a route has 1 to {MAX_STAGES} stages, this one has {len(stages)}")
+        raise BadRequest(f"a route must have 1 to {MAX_STAGES} stages, but this one has {len(stages)}")
     if "[" not in shape:
         return tuple(stages)
     return _Reader(stages, shape).route()
@@ -230,10 +230,10 @@ class _Reader:
         self._within: dict[int, int] = {}
 
     def route(self) -> Branching:
-        ends = self._sequence(0, None)
+        last_stages = self._sequence(0, None)
         if self._index != len(self._shape) or self._stage != len(self._stages):
             raise BadRequest(f"the shape {self._shape!r:.200} does not match {len(self._stages)} stages")
-        assert all(self._after[end] == len(self._stages) for end in ends), "the last stages lead to the caller"
+        assert all(self._after[end] == len(self._stages) for end in last_stages), "the last stages lead to the caller"
         route = Branching(self._stages)
         route.after = tuple(self._after)
         route.branches = self._branches
@@ -266,8 +266,8 @@ class _Reader:
                 continue
             if len(last) != 1 or split is not None:
                 raise BadRequest(
-                    "branches of a route need a stage before them: a stage that splits at the start of the route, "
-                    "or a stage that joins between two forks"
+                    "a list of branches must follow a stage: start the route with a stage that splits, "
+                    "and put a stage that joins between two lists of branches"
                 )
             split = last[0]
             last = self._fork(split, depth)
@@ -280,11 +280,11 @@ class _Reader:
         if depth >= MAX_BRANCH_DEPTH:
             raise BadRequest(f"branches of a route can be nested at most {MAX_BRANCH_DEPTH} deep")
         branches: list[Branch] = []
-        ends: list[int] = []
+        last_stages: list[int] = []
         while True:
             first = self._stage
             name = self._name()
-            ends += self._sequence(depth + 1, split)
+            last_stages += self._sequence(depth + 1, split)
             branches.append(Branch(name or str(self._stages[first]), first))
             if self._index >= len(self._shape) or self._shape[self._index] not in "|]":
                 raise BadRequest(f"the branches in the shape {self._shape!r:.200} are not closed")
@@ -297,7 +297,7 @@ class _Reader:
         self._branches[split] = tuple(
             Branch(branch.name if names.count(branch.name) == 1 else "", branch.first) for branch in branches
         )
-        return ends
+        return last_stages
 
     def _name(self) -> str:
         """Read the branch's explicit name, or return "" if it has none."""

@@ -10,7 +10,7 @@ from typing import Generic, NamedTuple, TypeVar
 
 from palm.errors import BadRequest
 
-MICROSECONDS = 1_000_000
+US_PER_S = 1_000_000
 
 MAX_TIME_S = 4e12
 """The limit on event times and window sizes, in seconds. The sum of an event time and a window size, in microseconds,
@@ -103,7 +103,7 @@ class WindowSpec(NamedTuple):
     @classmethod
     def of(cls, window: Window) -> WindowSpec:
         lengths = window.size, window.step or window.size, window.late
-        size_us, step_us, late_us = (round(seconds * MICROSECONDS) for seconds in lengths)
+        size_us, step_us, late_us = (round(seconds * US_PER_S) for seconds in lengths)
         return cls(size_us, step_us, late_us, window.idle)
 
     def ends_of(self, time_us: int) -> range:

@@ -6,6 +6,8 @@ from typing import NamedTuple, Self
 
 
 class Columns(NamedTuple):
+    """The tuple fields of `Ledger`. `cancelled` is not a field, so that a ledger still unpacks into six values."""
+
     sent: int = 0
     delivered: int = 0
     failed: int = 0

@@ -20,6 +20,8 @@ MAX_TEXT_LENGTH = 4_096
 
 
 class LogLine(NamedTuple):
+    """One stored log record."""
+
     at_ms: int
     """Unix time in milliseconds, by the instance's wall clock."""
     level: int

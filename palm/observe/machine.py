@@ -1,4 +1,4 @@
-"""Facts about the machine that each operating system exposes differently."""
+"""The number of CPU cores and the boot id, which each operating system reports differently."""
 
 from __future__ import annotations
 

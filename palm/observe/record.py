@@ -132,7 +132,7 @@ def read(files: Mapping[str, Iterable[bytes]]) -> list[ProcessRecord]:
             if entry.palm:
                 processes[entry.process] = _new_process(name, number, entry)
             elif entry.process not in processes:
-                raise BadRecord(f"{name}:{number}: process {entry.process!r:.80} is unknown: the beginning is missing")
+                raise BadRecord(f"{name}:{number}: process {entry.process!r:.80} is unknown: its first line is missing")
             else:
                 _append_rows(processes[entry.process], entry, f"{name}:{number}")
         if len(processes) == before:

@@ -52,18 +52,18 @@ class Parent(Protocol):
         """Called just before the function runs for this message, but only if `ChildConfig.reports_starts` is set."""
         ...
 
-    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], duration_ns: int, *, is_idle: bool) -> None:
         """Called when more of the child's calls have finished, with one outcome per message, in order.
 
-        `took` is the total run time of those calls (ns), or 0 if unknown. `over` is true if the child is ready for more
-        work.
+        `duration_ns` is the total run time of those calls (ns), or 0 if unknown. `is_idle` is true if the child is
+        ready for more work.
         """
         ...
 
-    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
         """Called when the function has yielded a result for this message and is still running.
 
-        `place` is the index of the result, from 0. This callback is used only if `header` asks for results to be
+        `index` counts the message's results from 0. This callback is used only if `header` asks for results to be
         streamed as they are yielded.
         """
         ...
@@ -76,10 +76,10 @@ class Parent(Protocol):
         """Called when user code has reached the fault injection point `mark(name)` while handling this message."""
         ...
 
-    def on_died(self, how: str) -> None:
+    def on_died(self, cause: str) -> None:
         """Called when the child process has exited. Its unfinished work is lost, and no further callbacks are made.
 
-        `how` describes the exit for a log message, as a phrase such as "was killed by SIGSEGV".
+        `cause` describes the exit for a log message, as a phrase such as "was killed by SIGSEGV".
         """
         ...
 

@@ -119,10 +119,10 @@ class SerialChild:
             return
         outcomes, self._outcomes = self._outcomes, []
         if self._calls:
-            self._parent.on_ended(outcomes, elapsed_ns, over=False)
+            self._parent.on_ended(outcomes, elapsed_ns, is_idle=False)
             self._start_next()
         else:
-            self._parent.on_ended(outcomes, elapsed_ns, over=True)  # may call `submit` again immediately
+            self._parent.on_ended(outcomes, elapsed_ns, is_idle=True)  # may call `submit` again immediately
 
     # -- Parent -------------------------------------------------------------------------------------------------------
 
@@ -133,15 +133,15 @@ class SerialChild:
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         """Do nothing, because only Python child processes report that a call has begun."""
 
-    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        self._parent.on_yielded(header, sequence, place, result)
+    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
+        self._parent.on_yielded(header, sequence, index, result)
 
-    def on_ended(self, outcomes: Sequence[Any], elapsed_ns: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], duration_ns: int, *, is_idle: bool) -> None:
         self._outcomes += outcomes
-        if over:
+        if is_idle:
             loop = asyncio.get_running_loop()
-            padding = loop.run_in_executor(None, self._pad_call, elapsed_ns)
-            padding.add_done_callback(lambda _: self._on_padded(elapsed_ns))
+            padding = loop.run_in_executor(None, self._pad_call, duration_ns)
+            padding.add_done_callback(lambda _: self._on_padded(duration_ns))
 
     def on_logged(self, record: LogRecord) -> None:
         self._parent.on_logged(record)
@@ -149,6 +149,6 @@ class SerialChild:
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         self._parent.on_marked(name, header, sequence)
 
-    def on_died(self, how: str) -> None:
+    def on_died(self, cause: str) -> None:
         self._has_died = True
-        self._parent.on_died(how)
+        self._parent.on_died(cause)

@@ -34,8 +34,8 @@ async def execute_request(server: object, request: FunctionRequest) -> bytes:
     except PalmError as error:
         return encode_refusal(request.number, error)
     except Exception as error:  # always reply, or the requesting function would wait forever
-        log.exception("%s failed for a function", request.op.name)
-        return encode_refusal(request.number, PalmError(f"PALM failed: {type(error).__name__}: {error}"))
+        log.exception("a function's %s request failed", request.op.name)
+        return encode_refusal(request.number, PalmError(f"internal error in PALM: {type(error).__name__}: {error}"))
 
 
 def call_result(result: bytes | None) -> RequestResult:
@@ -51,8 +51,8 @@ def execute_blocking(store: Store, request: FunctionRequest) -> RequestResult:
     try:
         _execute(AsyncStore(store._operations, perform), request).send(None)
     except StopIteration as done:
-        found: RequestResult = done.value
-        return found
+        result: RequestResult = done.value
+        return result
     raise AssertionError("the coroutine never suspends, because its store blocks instead")
 
 

@@ -22,9 +22,9 @@ def server_class(offers: ServerDescription) -> type[RegisteredServer]:
     invalid.
     """
     if offers.kind not in CLASSES:
-        raise BadRequest(f"a server cannot be a {offers.kind!r}; it can be {', '.join(CLASSES)}")
+        raise BadRequest(f"unknown kind of server {offers.kind!r}; expected one of {', '.join(CLASSES)}")
     if not offers.functions:
-        raise BadRequest("the program serves no function")
+        raise BadRequest("the program declares no functions")
     functions = {
         declared.name: _function(declared, reduces=KINDS[offers.kind].reduces) for declared in offers.functions
     }
@@ -35,10 +35,10 @@ def server_class(offers: ServerDescription) -> type[RegisteredServer]:
 
 def _function(declared: FunctionDescription, *, reduces: bool) -> Any:
     def remote_function(self: object, payload: bytes) -> bytes:
-        raise AssertionError("it runs in a worker process")
+        raise AssertionError("this stub is never called, because the function runs in a worker process")
 
     def remote_reducer(self: object, left: bytes, right: bytes) -> bytes:
-        raise AssertionError("it runs in a worker process")
+        raise AssertionError("this stub is never called, because the function runs in a worker process")
 
     stub: Any = remote_reducer if reduces and declared.name not in _NON_REDUCING_HOOKS else remote_function
     stub.__name__, stub.__module__ = declared.name, "__main__"

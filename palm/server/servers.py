@@ -435,7 +435,7 @@ class ReduceServer(ButterflyServer):
 
     Each function is a `def` method that takes two payloads and returns one of the same type. The function must be
     associative, `f(f(a, b), c) == f(a, f(b, c))`, because PALM keeps the order of messages but groups them freely.
-    `palm.testing.check_reduction` tests associativity. The payload of a lone message is returned unchanged. If an
+    `palm.testing.check_reduction` tests associativity. The payload of a single message is returned unchanged. If an
     instance dies, its messages are combined again and still count only once.
 
     Attributes:

@@ -55,9 +55,7 @@ def _operations(server: object) -> StoreOperations:
 
 
 class _MemoryCore:
-    """A substitute for the network client (`ClientCore`) that a `Store` uses. The substitute answers requests from
-    memory.
-    """
+    """An in-memory substitute for the network client (`ClientCore`) that a `Store` uses."""
 
     timeout = None
 

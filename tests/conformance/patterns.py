@@ -105,7 +105,10 @@ def invalid_route_is_rejected_before_sending(client: Client) -> None:
     declared outputs.
     """
     for route, said in (
-        (["work.tag", [["work.tag"], ["work.odd"]]], "branches start after work.tag, which is a RegisteredServer"),
+        (
+            ["work.tag", [["work.tag"], ["work.odd"]]],
+            "branches cannot start after work.tag, which is a RegisteredServer",
+        ),
         (["split.copy", [["work.tag"], ["work.odd"]], "work.tag"], "branches cannot join at work.tag"),
         (["split.copy", [["work.tag"], ["ordered.each", "work.tag"]]], "ordered.each joins in order, but is inside a"),
         (

@@ -54,8 +54,8 @@ def test_route_without_branches_is_a_plain_tuple() -> None:
 @pytest.mark.parametrize(
     ("route", "said"),
     [
-        ([[["a.f"], ["b.g"]]], "need a stage before them"),
-        (["a.f", [["b.g"], ["c.h"]], [["b.g"], ["c.h"]]], "need a stage before them"),
+        ([[["a.f"], ["b.g"]]], "must follow a stage"),
+        (["a.f", [["b.g"], ["c.h"]], [["b.g"], ["c.h"]]], "must follow a stage"),
         (["a.f", [["b.g"]]], "2 to 64 branches, this one has 1"),
         (["a.f", [["b.g"], []]], "a branch of the route has no stage"),
         (["a.f", ["b.g", "c.h"]], "a list of stages, not 'b.g'"),

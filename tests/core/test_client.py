@@ -50,7 +50,7 @@ def test_branches_after_a_server_that_cannot_split_are_rejected() -> None:
     client.up("one")
     client.open(["one.f", [["one.f"], ["one.g"]]])  # type: ignore[list-item]
     [ended] = client.of(Ended)
-    assert "branches start after one.f, which is a RegisteredServer" in str(ended.error)
+    assert "branches cannot start after one.f, which is a RegisteredServer" in str(ended.error)
 
 
 def test_job_waits_for_a_server_that_is_not_running_yet() -> None:
@@ -465,8 +465,8 @@ def test_hostile_records_do_not_break_a_client() -> None:
             "its source has not produced the next message",
         ),
         (lambda client: client.answer(0, 1), "2 results are ready, but the caller is not reading them"),
-        (lambda client: client.alive(1, ONE, in_flight=2), "is idle, last heard"),
-        (lambda client: client.advance(4), "was last heard 4.0 s ago"),
+        (lambda client: client.alive(1, ONE, in_flight=2), "is idle, and last responded"),
+        (lambda client: client.advance(4), "has not responded for 4.0 s"),
         (
             lambda client: client.post(ControlReceived(ONE, Pong(1, 3, busy_us=2_000_000, busy_in="f"))),
             "is busy in f for 2.0 s",
@@ -491,7 +491,7 @@ def test_description_counts_messages_in_flight() -> None:
     assert said.startswith("1 of 2 messages in flight; ")
     client.down("one", 0), client.down("one", 1), client.down("one", 2)
     client.up("one", 3)
-    assert client.node.describe(1, client.now).startswith("1 of 2 messages in flight, 2 sent again; ")
+    assert client.node.describe(1, client.now).startswith("1 of 2 messages in flight, 2 resent; ")
 
 
 def test_description_leaves_out_instances_without_messages_of_the_job() -> None:

@@ -38,7 +38,7 @@ def test_impossible_payload_limit_is_rejected(most: object) -> None:
     class Wrong(RegisteredServer):
         max_payload_bytes = most
 
-    with pytest.raises(BadRequest, match="max_payload_bytes = .*; a whole number from 1 to 66060288"):
+    with pytest.raises(BadRequest, match="max_payload_bytes = .*; expected a whole number from 1 to 66060288"):
         traits_of(Wrong())
 
 

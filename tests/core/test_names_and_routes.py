@@ -49,7 +49,7 @@ def test_invalid_stage_raises_only_bad_request(text: str) -> None:
 @pytest.mark.parametrize("length", [0, MAX_STAGES + 1])
 def test_route_has_1_to_256_stages(length: int) -> None:
     """The error gives both limits."""
-    with pytest.raises(BadRequest, match=f"256 stages, this one has {length}"):
+    with pytest.raises(BadRequest, match=f"256 stages, but this one has {length}"):
         parse_route(["a.b"] * length)
     assert len(parse_route(["a.b"] * MAX_STAGES)) == MAX_STAGES
 

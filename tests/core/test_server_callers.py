@@ -55,7 +55,7 @@ def test_unknown_peer_is_told_to_send_hello_and_nothing_runs() -> None:
     ("hello", "why", "expected_text"),
     [
         (Hello(1, peer_of("old"), "palm", "x"), "NOT_ME", "not 'old-0-0000000000'"),
-        (Hello(2, peer_of("one"), "palm", "x"), "VERSION", "you speak 2"),
+        (Hello(2, peer_of("one"), "palm", "x"), "VERSION", "the caller uses 2"),
         (Hello(1, peer_of("one"), "other", "x"), "CLUSTER", "'palm', not 'other'"),
     ],
 )

@@ -121,7 +121,7 @@ class StoreMachine(RuleBasedStateMachine):
         if sequence < 0:
             return
         answer = self.store.saved_reply(CALLERS[caller], sequence)
-        assert answer == ("through" if back > 4 else self.said[caller, sequence])
+        assert answer == ("obsolete" if back > 4 else self.said[caller, sequence])
 
     @rule(to=st.sampled_from(["another instance", "its next life"]))
     def rebuild(self, to: str) -> None:

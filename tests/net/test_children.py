@@ -45,11 +45,11 @@ class RecordingParent:
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         raise AssertionError("only Python child processes send this event")
 
-    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
+    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
         raise AssertionError("only Python child processes send this event")
 
-    def on_ended(self, outcomes: Sequence[Any], took: int, *, over: bool) -> None:
-        self.events.put_nowait(f"ended {len(outcomes)}{' over' * over}")
+    def on_ended(self, outcomes: Sequence[Any], duration_ns: int, *, is_idle: bool) -> None:
+        self.events.put_nowait(f"ended {len(outcomes)}{' over' * is_idle}")
 
     def on_logged(self, record: LogRecord) -> None:
         raise AssertionError("it logs nothing")
@@ -57,8 +57,8 @@ class RecordingParent:
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
         raise AssertionError("it marks nothing")
 
-    def on_died(self, how: str) -> None:
-        self.events.put_nowait(how)
+    def on_died(self, cause: str) -> None:
+        self.events.put_nowait(cause)
 
 
 async def _answer(_: FunctionRequest) -> bytes:

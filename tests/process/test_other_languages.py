@@ -39,6 +39,6 @@ def test_function_gets_an_error_reply_if_palm_fails_internally(caplog):
     assert (word.answer.number, error.name, error.text) == (
         7,
         "PalmError",
-        "PALM failed: RuntimeError: no client to be had",
+        "internal error in PALM: RuntimeError: no client to be had",
     )
-    assert "CALL failed for a function" in caplog.text
+    assert "a function's CALL request failed" in caplog.text

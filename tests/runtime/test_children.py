@@ -61,7 +61,7 @@ class Process:
     def finish(self, took: int = 0, outcome: object = None) -> None:
         """Finish all current work after `took` ns, using the payloads as results."""
         given, self.messages = self.payloads, ()
-        self.parent.on_ended(given if outcome is None else [outcome] * len(given), took, over=True)
+        self.parent.on_ended(given if outcome is None else [outcome] * len(given), took, is_idle=True)
 
 
 class Scene:

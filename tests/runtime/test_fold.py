@@ -83,7 +83,7 @@ class Process:
             return
         child_context = copy_context()  # a separate context, as in another process
         outcomes = [child_context.run(self._server.run, function, [item])[0] for item in items]
-        self._scene.host.call_at(self._scene.host.now() + 1, lambda: self._parent.on_ended(outcomes, 0, over=True))
+        self._scene.host.call_at(self._scene.host.now() + 1, lambda: self._parent.on_ended(outcomes, 0, is_idle=True))
 
     def withdraw_unstarted(self) -> int:
         return 0

@@ -35,14 +35,12 @@ def _branch_error(route: Branching, links: Links) -> PalmError | None:
     """
     split = {kind.name for kind in KINDS.values() if kind.splits}
     join = {kind.name for kind in KINDS.values() if kind.is_sink or kind.reduces or kind.stateful}
-    requirements = [(stage, "SourceServer", split, "branches start after") for stage in route.branches]
+    requirements = [(stage, "SourceServer", split, "branches cannot start after") for stage in route.branches]
     requirements += [(stage, "SinkServer", join, "branches cannot join at") for stage in route.joins]
     for stage, wanted, suitable_kinds, problem in sorted(requirements):
         kinds = {link.instance.kind for link in links.for_server(route[stage].server).values()}
         if not kinds & suitable_kinds:
-            return BadRequest(
-                f"{problem} {route[stage]}, which is a {', '.join(sorted(kinds))}: a {wanted} is needed there"
-            )
+            return BadRequest(f"{problem} {route[stage]}, which is a {', '.join(sorted(kinds))}: use a {wanted} there")
     for stage in sorted({*route.within, *route.branches}):
         instances = [link.instance for link in links.for_server(route[stage].server).values()]
         text = next(filter(None, (branch_mismatch(route, stage, instance) for instance in instances)), "")

@@ -34,7 +34,7 @@ def explain(job: JobState, links: Links, now: int, is_up: Callable[[Peer], bool]
     if not job.open_messages and job.usage.unconsumed:
         return f"{job.usage.unconsumed} results are ready, but the caller is not reading them"
     in_flight = [f"{len(job.open_messages)} of {job.sent} messages in flight"] if counts else []
-    resent = [f"{job.counts.retries} sent again"] if job.counts.retries else []
+    resent = [f"{job.counts.retries} resent"] if job.counts.retries else []
     parts = [", ".join(in_flight + resent)] if in_flight or resent else []
     if job.phase is not None:
         parts.append(f"{job.phase.absorbed} in {job.phase.reduction.partial_count} partial results or in later stages")

@@ -199,12 +199,12 @@ class JobLifecycle:
         effects: list[Effect] = []
         for member in (job, *self.pipeline.internal_jobs(job)):
             member.ended = True
-            over = Over(member.id.incarnation, member.id.number)
+            notice = Over(member.id.incarnation, member.id.number)
             servers = {stage.server for stage in member.route}
             if not member.endless:
                 self._pool.connect_for_job_end(servers, member.opened_at, now)
             peers = [link.instance.peer for link in self._links.open_links() if link.instance.server in servers]
-            effects += [SendControl(peer, over) for peer in peers]
+            effects += [SendControl(peer, notice) for peer in peers]
             if member.parent is not None:
                 self.close(member.id.number)
         return effects + [Ended(number)] if job.parent is None else effects

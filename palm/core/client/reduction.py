@@ -144,7 +144,7 @@ class Reduction:
         """Whether the reduction's results for all of the job's messages have been returned."""
         return self._message_count is not None and self._next >= self._message_count
 
-    # -- rounds -------------------------------------------------------------------------------------------------------
+    # -- merges -------------------------------------------------------------------------------------------------------
 
     def start_rounds(self) -> list[Round]:
         """Return the merges of partial results that should start now. The caller must report the outcome of each merge
@@ -160,10 +160,10 @@ class Reduction:
 
     def _start_round(self, covered: _Range, start: int, stop: int) -> Round:
         merged = covered.partials[start:stop]
-        partial = Partial(None, max(one.level for one in merged) + 1)
+        partial = Partial(None, max(item.level for item in merged) + 1)
         covered.partials[start:stop] = [partial]
         self.partial_count -= len(merged) - 1
-        return Round(partial, [chunk for one in merged for chunk in one.table or ()])
+        return Round(partial, [chunk for item in merged for chunk in item.table or ()])
 
     def on_merged(self, partial: Partial, table: list[bytes]) -> None:
         partial.table = table
@@ -203,7 +203,7 @@ class Reduction:
             return covered.stop == covered.first + self.every or covered.stop == self._message_count
         return covered.first == 0 and covered.stop == self._message_count
 
-    # -- runs ---------------------------------------------------------------------------------------------------------
+    # -- ranges -------------------------------------------------------------------------------------------------------
 
     def _add(self, covered: _Range) -> None:
         """Add a range of finished messages, and merge it with adjacent ranges that contribute to the same result."""
@@ -239,13 +239,13 @@ class Reduction:
 
 def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[int, int]]:
     """Yield the index ranges of adjacent partial results that should be merged, in order."""
-    if len(partials) < (2 if ignore_levels else FAN_IN) or any(one.failure is not None for one in partials):
+    if len(partials) < (2 if ignore_levels else FAN_IN) or any(item.failure is not None for item in partials):
         return
-    levels = sorted({one.level for one in partials})
+    levels = sorted({item.level for item in partials})
     for level in levels[-1:] if ignore_levels else levels:
         has_yielded = False
         for start, stop in _idle_ranges(partials, level):
-            if ignore_levels or sum(one.level == level for one in partials[start:stop]) >= FAN_IN:
+            if ignore_levels or sum(item.level == level for item in partials[start:stop]) >= FAN_IN:
                 for pair in _split(start, stop):
                     has_yielded = True
                     yield pair
@@ -255,8 +255,8 @@ def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[i
 
 def _idle_ranges(partials: list[Partial], level: int) -> Iterator[tuple[int, int]]:
     start: int | None = None
-    for index, one in enumerate(partials):
-        if one.is_busy or one.level > level:
+    for index, item in enumerate(partials):
+        if item.is_busy or item.level > level:
             if start is not None:
                 yield start, index
             start = None

@@ -65,7 +65,7 @@ class ReductionPipeline:
 
     @property
     def _codec(self) -> TableCodec:
-        assert self._table_codec is not None, "a client that runs reductions can decode tables"
+        assert self._table_codec is not None, "a client that runs reductions needs a table codec"
         return self._table_codec
 
     # -- the route ----------------------------------------------------------------------------------------------------
@@ -89,7 +89,7 @@ class ReductionPipeline:
         """Split the job's route after each reduce server. The job itself keeps the first section of the route, and an
         internal job is opened for each later section.
         """
-        stage = next((at for at in range(len(job.route)) if self._reduces(job.route, at)), None)
+        stage = next((index for index in range(len(job.route)) if self._reduces(job.route, index)), None)
         if stage is None:
             return
         every = max(
@@ -136,7 +136,7 @@ class ReductionPipeline:
         self._jobs[number] = job
         return job
 
-    # -- tables in ----------------------------------------------------------------------------------------------------
+    # -- partial results ----------------------------------------------------------------------------------------------
 
     def absorb_tables(self, job: JobState, batch: Batch) -> tuple[list[Effect], Batch]:
         """Store the partial results that a batch of answers contains. Return the resulting effects, and a batch with
@@ -171,56 +171,58 @@ class ReductionPipeline:
         phase.reduction.absorb(span, table)
         return [] if job.parent is not None else [Absorbed(job.id.number, int(span), span.count)]
 
-    # -- outcomes in --------------------------------------------------------------------------------------------------
+    # -- outcomes -----------------------------------------------------------------------------------------------------
 
     def on_outcomes(
         self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> list[Effect]:
         """Record the outcomes of a reduction's messages or merges, and deliver those that the caller should see."""
-        ends = [int(Status.OK)] * len(sequences) if statuses is None else list(statuses)
+        final_statuses = [int(Status.OK)] * len(sequences) if statuses is None else list(statuses)
         if _is_merge_job(job):
-            self._on_merge_outcomes(job, sequences, payloads, ends)
+            self._on_merge_outcomes(job, sequences, payloads, final_statuses)
             return []
         effects: list[Effect] = []
         keys: dict[int, bytes] = {}
         if job.parent is not None and job.parent.phase is not None:
-            failed = [sequence for sequence, end in zip(sequences, ends, strict=True) if end not in DELIVERED]
+            failed = [sequence for sequence, end in zip(sequences, final_statuses, strict=True) if end not in DELIVERED]
             keys = job.parent.phase.keys_of(failed)
-            effects += self._on_results_finished(job.parent, sequences, ends)
+            effects += self._on_results_finished(job.parent, sequences, final_statuses)
         if job.phase is None:
-            return effects + self._deliver(job, sequences, payloads, ends, emitted=True, in_order=True, keys=keys)
+            return effects + self._deliver(
+                job, sequences, payloads, final_statuses, emitted=True, in_order=True, keys=keys
+            )
         for sequence in sequences:
             job.phase.reduction.record_gap(sequence)
         if job.parent is None:
-            for status in ends:
+            for status in final_statuses:
                 count_outcomes(job.counts, status)
-        bad = [i for i, status in enumerate(ends) if status not in DELIVERED]
-        good = [sequences[i] for i, status in enumerate(ends) if status in DELIVERED]
+        failed_indices = [i for i, status in enumerate(final_statuses) if status not in DELIVERED]
+        succeeded = [sequences[i] for i, status in enumerate(final_statuses) if status in DELIVERED]
         if job.parent is None:
-            effects += [Absorbed(job.id.number, sequence, 1) for sequence in good]
-            effects += [Settled(job.id.number, len(good), Status.OK)] if good else []
+            effects += [Absorbed(job.id.number, sequence, 1) for sequence in succeeded]
+            effects += [Settled(job.id.number, len(succeeded), Status.OK)] if succeeded else []
         return effects + self._deliver(
             job,
-            [sequences[i] for i in bad],
-            [payloads[i] for i in bad],
-            [ends[i] for i in bad],
+            [sequences[i] for i in failed_indices],
+            [payloads[i] for i in failed_indices],
+            [final_statuses[i] for i in failed_indices],
             emitted=job.parent is not None,
             in_order=False,
             keys=keys,
         )
 
     def _on_merge_outcomes(
-        self, job: JobState, sequences: Sequence[int], payloads: list[Payload], ends: list[int]
+        self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
     ) -> None:
-        assert job.parent is not None and job.parent.phase is not None, "a rounds job belongs to a phase"
+        assert job.parent is not None and job.parent.phase is not None, "a merge job belongs to a phase"
         phase = job.parent.phase
-        for sequence, payload, status in zip(sequences, payloads, ends, strict=True):
+        for sequence, payload, status in zip(sequences, payloads, statuses, strict=True):
             partial, merge, index = phase.merge_requests.pop(sequence)
             if status == Status.FOLDED and isinstance(payload, bytes):
                 if merge.record_answer(index, payload):
                     phase.next_steps.append((partial, merge))
             elif status in DELIVERED:
-                text = f"{job.route[0]} returned an unexpected result when asked to fold partial results"
+                text = f"{job.route[0]} returned an unexpected result when asked to merge partial results"
                 phase.reduction.on_merge_failed(partial, (Failure("BAD_RESULT", "BadResult", text), Status.FAILED))
             else:
                 phase.reduction.on_merge_failed(partial, (payload, status))
@@ -230,7 +232,7 @@ class ReductionPipeline:
         job: JobState,
         sequences: Sequence[int],
         payloads: list[Payload],
-        ends: list[int],
+        final_statuses: list[int],
         *,
         emitted: bool,
         in_order: bool,
@@ -238,26 +240,28 @@ class ReductionPipeline:
     ) -> list[Effect]:
         if not sequences:
             return []
-        payloads = [() if end == Status.EMPTY else payload for payload, end in zip(payloads, ends, strict=True)]
+        payloads = [
+            () if end == Status.EMPTY else payload for payload, end in zip(payloads, final_statuses, strict=True)
+        ]
         if emitted:
             # These messages are results of a reduction rather than the caller's input, so they cannot be replayed from
             # the dead-letter queue.
             payloads = [payload.failure if isinstance(payload, DeadLetterPayload) else payload for payload in payloads]
-        ends = [Status.MANY if end == Status.EMPTY else end for end in ends]
+        final_statuses = [Status.MANY if end == Status.EMPTY else end for end in final_statuses]
         root = job.root
-        root.usage.add_outcomes(len(sequences), 0, sum(map(results_bytes, payloads, ends)))
-        statuses = ends if any(ends) else None
+        root.usage.add_outcomes(len(sequences), 0, sum(map(results_bytes, payloads, final_statuses)))
+        statuses = final_statuses if any(final_statuses) else None
         return [Deliver(root.id.number, sequences, payloads, statuses, emitted, in_order, keys or None)]
 
-    # -- settled ------------------------------------------------------------------------------------------------------
+    # -- finished groups ----------------------------------------------------------------------------------------------
 
-    def _on_results_finished(self, job: JobState, sequences: Sequence[int], ends: Sequence[int]) -> list[Effect]:
+    def _on_results_finished(self, job: JobState, sequences: Sequence[int], statuses: Sequence[int]) -> list[Effect]:
         """Record that these reduction results have passed through the rest of the route. Once all results of a group of
         input messages have done so, the group's messages are finished too.
         """
         assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []
-        for sequence, status in zip(sequences, ends, strict=True):
+        for sequence, status in zip(sequences, statuses, strict=True):
             progress = job.phase.record_outcome(sequence, status)
             if progress is not None:
                 effects += self._finish_group(job, progress)
@@ -274,19 +278,19 @@ class ReductionPipeline:
         group = progress.group
         job.phase.absorbed -= group.absorbed
         # If the group has no result, all its messages fail.
-        bad = (
+        failures = (
             progress.failure_statuses[: group.absorbed]
             if group.failure is None
             else [group.failure[1]] * group.absorbed
         )
         if job.parent is not None:
             return self._on_results_finished(
-                job.parent, range(group.first, group.stop), _padded(bad, group.stop - group.first)
+                job.parent, range(group.first, group.stop), _padded(failures, group.stop - group.first)
             )
-        ends = {status: bad.count(status) for status in dict.fromkeys(bad)}
-        ends[Status.OK] = group.absorbed - len(bad)
+        counts_by_status = {status: failures.count(status) for status in dict.fromkeys(failures)}
+        counts_by_status[Status.OK] = group.absorbed - len(failures)
         effects: list[Effect] = []
-        for status, count in ends.items():
+        for status, count in counts_by_status.items():
             if count:
                 count_outcomes(job.counts, status, count)
                 effects.append(Settled(job.id.number, count, status))
@@ -315,7 +319,10 @@ class ReductionPipeline:
         origins = []
         while True:
             rounds = phase.reduction.start_rounds()
-            phase.next_steps += [(one.partial, TableMerge(one.tables, self._codec, job.route[-1])) for one in rounds]
+            phase.next_steps += [
+                (merge_round.partial, TableMerge(merge_round.tables, self._codec, job.route[-1]))
+                for merge_round in rounds
+            ]
             if not phase.next_steps:
                 break
             steps, phase.next_steps = phase.next_steps, []
@@ -341,32 +348,37 @@ class ReductionPipeline:
         entries = list(in_order([entry for chunk in group.table or () for entry in self._codec.decode(chunk)]))
         progress = GroupProgress(group, 0)
         effects: list[Effect] = []
-        ends: list[tuple[Payload, int]] = [
+        outcomes: list[tuple[Payload, int]] = [
             (entry.value, Status.FAILED if entry.failed else Status.OK) for entry in entries
         ]
         if group.failure is not None:
             payload, status = group.failure
             if isinstance(payload, Failure) and not payload.server:  # the client detected this failure
                 payload = payload._replace(server=job.route[-1].server, function=job.route[-1].function)
-            ends.append((payload, status))
-        progress.failure_statuses = [status for _, status in ends if status != Status.OK]
-        job.root.counts.emitted += len(ends)
+            outcomes.append((payload, status))
+        progress.failure_statuses = [status for _, status in outcomes if status != Status.OK]
+        job.root.counts.emitted += len(outcomes)
         if phase.next_job is None:
-            indexes = list(range(phase.emitted, phase.emitted + len(ends)))
-            phase.emitted += len(ends)
-            effects += self._deliver(
-                job, indexes, [one for one, _ in ends], [status for _, status in ends], emitted=True, in_order=True
-            )
-        else:
-            good = [entry for entry in entries if not entry.failed]
-            bad = [(payload, status) for payload, status in ends if status != Status.OK]
-            progress.pending = len(good)
-            phase.backlog.extend(Emission(entry.value, progress, entry.key) for entry in good)
+            indexes = list(range(phase.emitted, phase.emitted + len(outcomes)))
+            phase.emitted += len(outcomes)
             effects += self._deliver(
                 job,
-                [group.first] * len(bad),
-                [payload for payload, _ in bad],
-                [status for _, status in bad],
+                indexes,
+                [result for result, _ in outcomes],
+                [status for _, status in outcomes],
+                emitted=True,
+                in_order=True,
+            )
+        else:
+            succeeded = [entry for entry in entries if not entry.failed]
+            failures = [(payload, status) for payload, status in outcomes if status != Status.OK]
+            progress.pending = len(succeeded)
+            phase.backlog.extend(Emission(entry.value, progress, entry.key) for entry in succeeded)
+            effects += self._deliver(
+                job,
+                [group.first] * len(failures),
+                [payload for payload, _ in failures],
+                [status for _, status in failures],
                 emitted=True,
                 in_order=False,
             )
@@ -409,8 +421,8 @@ class ReductionPipeline:
         phase = job.phase
         if phase is None:
             return []
-        own = [self._jobs.get(one or 0) for one in (phase.merge_job, phase.next_job)]
-        return [each for one in own if one is not None for each in (one, *self.internal_jobs(one))]
+        own = [self._jobs.get(child or 0) for child in (phase.merge_job, phase.next_job)]
+        return [descendant for child in own if child is not None for descendant in (child, *self.internal_jobs(child))]
 
     def cancel(self, job: JobState) -> list[Effect]:
         """Cancel the job's messages that have already been combined into partial results."""
@@ -422,21 +434,21 @@ class ReductionPipeline:
         return [Settled(job.id.number, count, Status.CANCELLED)]
 
 
-def count_outcomes(ends: JobCounts, status: int, count: int = 1) -> None:
+def count_outcomes(counts: JobCounts, status: int, count: int = 1) -> None:
     """Count `count` messages that ended with this status."""
     if status in DELIVERED:
-        ends.delivered += count
+        counts.delivered += count
     elif status == Status.EXPIRED:
-        ends.expired += count
+        counts.expired += count
     elif status == Status.DEAD_LETTERED:
-        ends.dead_lettered += count
+        counts.dead_lettered += count
     else:
-        ends.failed += count
+        counts.failed += count
 
 
 def _is_merge_job(job: JobState) -> bool:
     return job.parent is not None and job.parent.phase is not None and job.parent.phase.merge_job == job.id.number
 
 
-def _padded(bad: list[int], count: int) -> list[int]:
-    return list(chain(bad, repeat(int(Status.OK), count - len(bad))))
+def _padded(failures: list[int], count: int) -> list[int]:
+    return list(chain(failures, repeat(int(Status.OK), count - len(failures))))

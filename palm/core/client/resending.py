@@ -3,17 +3,15 @@
 Each cause has its own method in `Resender`:
 
 - `on_instance_down` handles the death of the first-stage instance that held a message. The message is resent at once,
-but
-  messages that may have caused the crash are resent only a few at a time.
+  but messages that may have caused the crash are resent only a few at a time.
 - `on_lost_downstream` handles the death of an instance of a later stage, and resends that instance's messages under the
   same rules as for the first stage.
 - `on_bounced` handles a message that never left the client's process. A message that was never sent goes to another
   instance at once.
 - `on_rejected` handles a message that a busy or draining instance has rejected. A rejected message is resent to an
   instance that has room.
-- `_resend_or_fail` handles a message that has no reply and that no instance reports holding. An unanswered message is
-resent
-  after 5 s, then after 10 s, and then every 20 s.
+- `on_overdue` handles a message that has no reply and that no instance reports holding. An unanswered message is
+  resent after 5 s, then after 10 s, and then every 20 s.
 
 A message that needs resending is put back into one of its job's send queues, from which `LoadBalancer.dispatch` sends
 it. A lost message fails instead of being resent if it is at-most-once, if too many instances died while holding it, or

@@ -198,8 +198,8 @@ def branch_mismatch(route: Branching, stage: int, instance: Instance) -> str:
     lacking = "the route has a branch" if mismatched[0] in names else "the route has no branch"
     return (
         f"{route[stage]} names its outputs {', '.join(declared)}, and {lacking} {mismatched[0]!r}"
-        f"{did_you_mean(mismatched[0], declared if mismatched[0] in names else names)}: write one for each of them, as "
-        f"{{{declared[0]!r}: ['server.function'], ...}}"
+        f"{did_you_mean(mismatched[0], declared if mismatched[0] in names else names)}: "
+        f"give the route one branch for each output, as in {{{declared[0]!r}: ['server.function'], ...}}"
     )
 
 

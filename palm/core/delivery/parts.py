@@ -142,13 +142,13 @@ class PartTree(Generic[Value]):
             return False
         node._value = value
         node._forks = {}
-        for above, key in reversed(trail):
-            done, children = above._forks[key]
+        for parent, key in reversed(trail):
+            done, children = parent._forks[key]
             done[0] += 1
             if done[0] < key[1]:
                 break
-            above._chosen = children
-            above._forks = {key: (done, children)}
+            parent._chosen = children
+            parent._forks = {key: (done, children)}
         return True
 
     def values(self) -> Iterator[Value]:

@@ -76,7 +76,7 @@ class Callers:
         if hello.version != PROTOCOL_VERSION:
             return Refused(
                 "VERSION",
-                f"this instance speaks protocol {PROTOCOL_VERSION}, you speak {hello.version}: "
+                f"this instance uses protocol version {PROTOCOL_VERSION}, but the caller uses {hello.version}: "
                 "install the same release on both",
             )
         if hello.cluster != self._cluster:

@@ -341,12 +341,12 @@ class Link:
             )
         if self.suspected:
             return (
-                f"{name} was last heard {silent_s:.1f} s ago "
+                f"{name} has not responded for {silent_s:.1f} s "
                 f"(is it running, and can this machine reach {instance.display_address}?)"
             )
         if pong is not None and pong.busy_in:
             return f"{name} is busy in {pong.busy_in} for {pong.busy_us / 1e6:.1f} s with {pong.in_flight} in flight"
-        return f"{name} is idle, last heard {silent_s:.1f} s ago"
+        return f"{name} is idle, and last responded {silent_s:.1f} s ago"
 
 
 def responsive(links: Sequence[Link], now: int) -> list[Link]:

@@ -28,7 +28,7 @@ messages.
 """
 
 CLOSE_REFERRED_AFTER_NS = 2_000_000_000
-"""How long a client keeps a connection open after it last heard that its messages were forwarded to that instance."""
+"""How long a client keeps a connection open after the last notice that its messages were forwarded to that instance."""
 
 MAX_UNKNOWN_REFERRALS = 1_024
 """The maximum number of instances to remember that have reportedly been forwarded this client's messages, but that the
@@ -166,7 +166,7 @@ class LinkPool:
                 link.instance.has_function(stage.function) for link in links.values()
             ):
                 return
-            # The directory lists the instances in a different order for each sender.
+            # Start at the first listed instance. Each sender lists the instances in a different order.
             subset = server.subsets[stage.function] = Subset(
                 stage.function, server.sorted_peers, links, next(iter(links))
             )
@@ -262,10 +262,10 @@ class LinkPool:
         stay open for another heartbeat, which repeats the end of the job if the first notice is lost. Connections that
         were closed during the job are reopened, unless the instance has already discarded this sender's state.
         """
-        for link in self.links.open_links():
-            name = link.instance.server
-            if name in servers and (link.used_at >= since or len(self._servers[name].sorted_peers) <= MIN_SUBSET):
-                link.keep_until = max(link.keep_until, now + CLOSE_RETIRED_AFTER_NS)
+        for open_link in self.links.open_links():
+            name = open_link.instance.server
+            if name in servers and (open_link.used_at >= since or len(self._servers[name].sorted_peers) <= MIN_SUBSET):
+                open_link.keep_until = max(open_link.keep_until, now + CLOSE_RETIRED_AFTER_NS)
         for peer, closed_at in reversed(self._closed_at.items()):
             if closed_at < since or now - closed_at > 2 * FORGET_SILENT_CALLER_NS:
                 break

@@ -166,7 +166,7 @@ class Outage:
 
         To resume leading, the instance must have had time to read the messages that arrived while it was frozen, and
         the registry must still be unreachable. Unless this is the server's only instance (`alone`), a worker must also
-        have confirmed that it still treats this instance as the leader. Hearing nothing from the workers is not enough,
+        have confirmed that it still treats this instance as the leader. Silence from the workers is not enough,
         because they may have elected a new leader while this instance was cut off.
         """
         term, since = self._frozen_term

@@ -199,8 +199,8 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
             continue
         first = min(before.first, entry.first)
         if before.failed or entry.failed:
-            bad = before if before.failed else entry
-            folded[entry.key] = FoldEntry(entry.key, bad.value, first, True)
+            failed_entry = before if before.failed else entry
+            folded[entry.key] = FoldEntry(entry.key, failed_entry.value, first, True)
             continue
         try:
             folded[entry.key] = FoldEntry(

@@ -103,10 +103,10 @@ class Health:
         """Return whether an instance that was ejected from load balancing may get one probe message now, and if so,
         record the probe. `finished` is the number of messages that the other instances have finished so far.
         """
-        at, finished_then = self._last_probe = self._last_probe or (now, finished)
-        is_due = now >= at + PROBE_INTERVAL.delay_ns(self._probes + 1)
+        probed_at, finished_then = self._last_probe = self._last_probe or (now, finished)
+        is_due = now >= probed_at + PROBE_INTERVAL.delay_ns(self._probes + 1)
         is_spaced = abs(finished - finished_then) >= min(PROBE_SPACING, 1 << min(self._probes, 30))
-        if not (is_due and is_spaced) and now < at + MAX_PROBE_INTERVAL_NS:
+        if not (is_due and is_spaced) and now < probed_at + MAX_PROBE_INTERVAL_NS:
             return False
         self._probes += 1
         self._last_probe = now, finished

@@ -99,7 +99,7 @@ class Backups:
                 effects += self.links.add(siblings[peer], now)  # a known peer may have a new address
             if known is None:
                 link = self.links.get(peer)
-                assert link is not None, "it was dialed just now"
+                assert link is not None, "the link was just added"
                 self.by_peer[peer] = Backup(link, answered_at=now)
         return effects
 

@@ -82,11 +82,11 @@ class ChangeLog:
         """
         changes: list[WriteResult] = []
         size = 0
-        for entry, made, _ in self._entries_after(after):
-            size += sum(len(change.value) for change in made)
+        for entry, entry_changes, _ in self._entries_after(after):
+            size += sum(len(change.value) for change in entry_changes)
             if changes and size > PAGE_BYTES:
                 return tuple(changes), entry.position.version - 1
-            changes += [change for change in made if _affects(change, prefix)]
+            changes += [change for change in entry_changes if _affects(change, prefix)]
         return tuple(changes), None
 
     def _entries_after(self, version: int) -> Iterator[_RetainedEntry]:
@@ -104,11 +104,11 @@ def _size_bytes(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Ro
     The memory of an `AppendBuffer` is shared with the store's current value, so it is counted only for the log entry
     that replaces or deletes that value.
     """
-    made = sum(len(change.value) for change in changes if not append_buffer_bytes(change.value))
+    written = sum(len(change.value) for change in changes if not append_buffer_bytes(change.value))
     freed = sum(
         row.appended_bytes
         for row in rows
         if isinstance(row, KeyRow) and not (row.item and append_buffer_bytes(row.item.value))
     )
     dropped = sum(row.items.appended_bytes for row in rows if isinstance(row, DroppedRange))
-    return ROW_BYTES + entry.request.size + made + freed + dropped
+    return ROW_BYTES + entry.request.size + written + freed + dropped

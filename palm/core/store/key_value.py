@@ -117,7 +117,7 @@ class StoreContent:
     def finish_loading(self) -> None:
         """Finish loading the store: restore the order in which jobs last wrote, and start the log of recent changes."""
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
-        self._increments = OrderedDict(sorted(self._increments.items(), key=lambda one: one[1]))
+        self._increments = OrderedDict(sorted(self._increments.items(), key=lambda pair: pair[1]))
         self._change_log.begin(self.position)
 
     @classmethod
@@ -250,15 +250,15 @@ class StoreContent:
         row = self._expiries.next_expired(now_ms)
         return None if row is None else Request(Op.DROP if row.is_prefix else Op.DELETE, row.key)
 
-    def saved_reply(self, job: JobId, sequence: int) -> Reply | Literal["through"] | None:
+    def saved_reply(self, job: JobId, sequence: int) -> Reply | Literal["obsolete"] | None:
         """Check whether a write is a duplicate of one that the store has already applied.
 
-        Returns the saved reply for a duplicate, None for a new write, or the string "through" for a write so old that
+        Returns the saved reply for a duplicate, None for a new write, or the string "obsolete" for a write so old that
         the client no longer needs a reply.
         """
         caller = self._callers.get(job)
         if caller is not None and caller.floor is not None and sequence < caller.floor:
-            return "through"
+            return "obsolete"
         return self._replies.get(job, {}).get(sequence)
 
     def saved_increment(self, origin: Origin | None) -> Reply | None:
@@ -435,7 +435,9 @@ class StoreContent:
         rows: list[Row] = [CallerRow(job, floor, entry.position.version, fence)]
         if floor != before.floor:
             rows += [
-                ReplyRow(job, one, None) for one, saved in self._replies.get(job, {}).items() if saved.size < floor
+                ReplyRow(job, increment, None)
+                for increment, saved in self._replies.get(job, {}).items()
+                if saved.size < floor
             ]
         if origin.increment is not None:
             if len(self._increments) >= MAX_INCREMENTS:

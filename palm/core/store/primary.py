@@ -189,7 +189,7 @@ class Primary:
         registry_just_started: bool = False,
     ) -> None:
         if term != self.term:
-            return  # read for an earlier term; others may have led since
+            return  # the record was read in an earlier term, and another leader may have changed it since
         self.record, self._revision = record, revision
         self._is_record_current, self._is_reading_record, self._registry_lost_data = True, False, registry_lost_data
         self._had_no_record |= record is None and not registry_lost_data
@@ -197,7 +197,7 @@ class Primary:
 
     def on_replica_set_written(self, term: int, record: StoreRecord, revision: int | None) -> None:
         if term != self.term or record != self._proposal:
-            return  # from an earlier term; the current update is still in progress
+            return  # the outcome belongs to an earlier term or proposal
         self._proposal = None
         if revision is None:
             self._unconfirmed_records.append(record)
@@ -402,7 +402,7 @@ class Primary:
         sibling = self.backups.by_name.get(member.copy)
         linked = self.backups.by_peer.get(Peer(member.peer))
         if sibling is None and linked is not None and linked.link.suspected:
-            return True  # it has not responded since this term began
+            return True  # the replica has not responded since this term began
         if sibling is None:
             # A durable replica may return at a new address, so any instance that has not reported yet could have it.
             known = all(

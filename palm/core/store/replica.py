@@ -243,7 +243,7 @@ class Replica:
             self._snapshot = Snapshot(self.store)
         rows, last = self._snapshot.chunk(number)
         if last:
-            self._snapshot = None  # a repeated request takes a new, identical one: nothing is written meanwhile
+            self._snapshot = None  # the store is unchanged meanwhile, so a retry takes an identical snapshot
         return SnapshotChunk(term, number, last, rows)
 
     def state(self, term: int) -> State:

@@ -147,7 +147,7 @@ class Requests:
         """Reply to the requests that have waited longer than `HOLD_TIMEOUT_NS`. A client may retry a request that has
         timed out.
         """
-        text = f"the store of {self._server!r} cannot serve now: {reason}"
+        text = f"the store of {self._server!r} is unavailable: {reason}"
         while self._waiting and now - self._waiting[0].received_at >= HOLD_TIMEOUT_NS:
             pending = self._waiting.popleft()
             # A duplicate of this write may still be in transit, so the reply must not claim that the write had no
@@ -179,7 +179,7 @@ class Requests:
         before = (
             refused or store.saved_reply(pending.header.job, pending.sequence) or store.saved_increment(request.origin)
         )
-        if before == "through":
+        if before == "obsolete":
             return  # the client no longer needs a reply
         if before is not None:
             # Wait only for the write's own version; later writes may still be rolled back.

@@ -54,7 +54,7 @@ class SnapshotDifference:
         self._new, self._new_rest = new.snapshot()
 
     def __repr__(self) -> str:
-        return f"Difference({len(self._old)} keys, {len(self._new)} keys)"
+        return f"SnapshotDifference({len(self._old)} keys, {len(self._new)} keys)"
 
     def __iter__(self) -> Iterator[Row]:
         old, new = self._old, self._new
@@ -76,13 +76,13 @@ class SnapshotDifference:
 def _key_of(row: Row) -> tuple[object, ...]:
     match row:
         case ReplyRow(job, sequence, _):
-            return ("said", job, sequence)
+            return ("reply", job, sequence)
         case CallerRow(job, _, _):
             return ("caller", job)
         case ExpiryRow(_, key, is_prefix):
             return ("expiry", key, is_prefix)
         case PositionRow():
-            return ("mark",)
+            return ("position",)
     raise AssertionError("key rows are compared separately")
 
 

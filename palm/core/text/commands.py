@@ -28,9 +28,9 @@ def parse_exec_command(text: str) -> tuple[str, ...]:
     if not text.startswith(EXEC):
         return ()
     try:
-        words = shlex.split(text.removeprefix(EXEC))
+        arguments = shlex.split(text.removeprefix(EXEC))
     except ValueError as error:
         raise BadRequest(f"cannot parse {text!r}: {error}") from error
-    if not words:
+    if not arguments:
         raise BadRequest(f"{text!r} names no program: add the command after the prefix, as in 'exec: node words.js'")
-    return tuple(words)
+    return tuple(arguments)

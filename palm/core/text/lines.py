@@ -56,7 +56,7 @@ def lines(chunks: Iterable[bytes], max_bytes: int = MAX_LINE_BYTES) -> Iterator[
     end = b"\r" if is_text and returns and b"\n" not in first[-1] else b"\n"
     partial_line = bytearray()
     for chunk in chain((first.popleft() for _ in range(len(first))), chunks):
-        is_text = is_text and _is_text(chunk)  # once binary, always binary
+        is_text = is_text and _is_text(chunk)  # one binary chunk makes the rest of the file binary
         *complete, rest = chunk.split(end)
         if complete:
             _add(partial_line, complete[0], max_bytes)

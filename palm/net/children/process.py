@@ -112,7 +112,7 @@ class ChildProcess:
         self._parent.on_ready()
 
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
-        self._parent.on_ended(outcomes, took_ns, over=over)
+        self._parent.on_ended(outcomes, took_ns, is_idle=over)
 
     def on_message(self, message: AdapterMessage, context: Work | None) -> None:
         self._adapter.handle_message(message, context, self._parent, self._driver.send)

@@ -368,18 +368,18 @@ class _PooledChild:
         self.was_ready = True
         self._pool.on_ready(self)
 
-    def on_ended(self, outcomes: Sequence[Any], took_ns: int, *, over: bool) -> None:
+    def on_ended(self, outcomes: Sequence[Any], took_ns: int, *, is_idle: bool) -> None:
         self._end_streams(list(self._streams))
         work = self.work
         if self.was_killed:
             return  # it finished just as it was killed
         assert work is not None, "only a child with work reports outcomes"
         self.active_at = self._pool.now()
-        if over:
+        if is_idle:
             self.work = None
             self._pool.on_idle(self)
         work.on_outcomes(outcomes, took_ns)
-        if over:
+        if is_idle:
             work.on_done("")
 
     def on_logged(self, record: logging.LogRecord) -> None:
@@ -395,8 +395,8 @@ class _PooledChild:
         if self._pool.on_begin is not None:
             self._pool.on_begin(header, sequence, attempt)
 
-    def on_yielded(self, header: Header, sequence: int, place: int, result: bytes) -> None:
-        if place == 0:
+    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
+        if index == 0:
             self._end_streams([header.job] if self.calls else list(self._streams))
             self._streams[header.job] = self._pool.create_stream(header, sequence)
         if header.job in self._streams:

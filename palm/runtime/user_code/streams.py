@@ -17,7 +17,7 @@ from operator import or_
 from typing import Any, Literal, Union, get_args, get_origin
 
 from palm.core.kinds import Traits
-from palm.core.windows import MAX_TIME_S, MICROSECONDS, WindowSpec
+from palm.core.windows import MAX_TIME_S, US_PER_S, WindowSpec
 from palm.errors import BadRequest
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.options import options_of
@@ -247,7 +247,7 @@ def _microseconds(time: Any) -> int:
             raise _bad_result(f"has the event time {time!r:.80}; `time` must return seconds or a datetime")
     if not abs(time) <= MAX_TIME_S:  # also NaN
         raise _bad_result(f"has the event time {time!r:.80}; `time` must return seconds, at most {MAX_TIME_S:g}")
-    return int(round(time * MICROSECONDS))
+    return int(round(time * US_PER_S))
 
 
 def _as_bytes(value: object, kind: str) -> bytes:

@@ -106,7 +106,7 @@ class SimChild:
         duration_ns, self._reported_at = self._host.now() - self._reported_at, self._host.now()
         self._unfinished -= len(outcomes)
         ran = [outcome for outcome in outcomes if outcome is not Status.CANCELLED]
-        self._parent.on_ended([outcome for call in ran for outcome in call], duration_ns, over=not self._unfinished)
+        self._parent.on_ended([outcome for call in ran for outcome in call], duration_ns, is_idle=not self._unfinished)
 
     def _call(self, hook: Hook | None, done: Callable[[str], None]) -> None:
         if hook is None:

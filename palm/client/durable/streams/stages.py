@@ -17,7 +17,7 @@ from palm.client.durable.sender_context import Ending, Inputs, SenderContext
 from palm.client.durable.streams.partitions import Event, PartitionedSender, StateKey
 from palm.client.durable.streams.tables import StateTable
 from palm.core.route import Route
-from palm.core.windows import MICROSECONDS, WindowResult
+from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import JobChanged, LateEvent, PalmError
 from palm.ports.journal import Transaction
 from palm.wire.declared import Form
@@ -154,7 +154,7 @@ class WindowedStage:
     def _window_result(self, end_us: int, key: bytes, value: bytes) -> Event:
         start_us, encoding = end_us - self.window.size_us, self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
-        result = WindowResult(msgspec.Raw(key), start_us / MICROSECONDS, end_us / MICROSECONDS, embedded)
+        result = WindowResult(msgspec.Raw(key), start_us / US_PER_S, end_us / US_PER_S, embedded)
         id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
         return Event(None, id, msgspec.json.encode(result))
 
@@ -244,4 +244,4 @@ def _results_of(events: list[Event]) -> list[Event]:
 
 
 def _seconds(microseconds: int) -> str:
-    return str(microseconds / MICROSECONDS).removesuffix(".0")
+    return str(microseconds / US_PER_S).removesuffix(".0")
