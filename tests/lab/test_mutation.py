@@ -94,12 +94,12 @@ def test_properties_and_wrapped_functions_can_be_mutated() -> None:
         (
             "core.delivery.dedup:DedupTable.mark_running",
             remove_statements("frobnicate"),
-            "nothing mentions frobnicate there",
+            "no code in the function mentions frobnicate",
         ),
         (
             "core.delivery.dedup:DedupTable.mark_running",
             remove_statements("sequence"),
-            "nothing mentions sequence there",
+            "no code in the function mentions sequence",
         ),
         ("core.delivery.dedup:DedupTable.mark_running", replace_handler("KeyError", "pass"), "has no such construct"),
         ("core.delivery.dedup:DedupTable.mark_running", prepend("return number > 3"), "there is no number"),
