@@ -223,3 +223,12 @@ def test_html_option_requires_one_seed_and_a_writable_path(tmp_path: Path, capsy
     assert "--seed N" in capsys.readouterr().err and not (tmp_path / "x.html").exists()
     assert main(["simulate", str(path), "--html", str(tmp_path / "none" / "x.html")]) == 3
     assert capsys.readouterr().err.count("\n") == 1
+
+
+def test_summary_counts_the_messages_of_each_client_of_a_job() -> None:
+    text = (
+        FAULTY_SCENARIO.partition("script:")[0].replace("count: 1400", "count: 3").replace("200/s", "9/s, clients: 2")
+    )
+    scenario, frame_log = parse(text, str(ROOT / "troubled.yaml")), FrameLog()
+    html = page(scenario, run(scenario, 1, frame_log=frame_log), frame_log, "palm simulate")
+    assert "Of 3 messages of main[0], 3 delivered" in html and "Of 3 messages of main[1], 3 delivered" in html

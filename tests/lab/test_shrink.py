@@ -359,3 +359,23 @@ def test_shrunk_scenario_passes_once_the_planted_bug_is_removed(name: str, bug: 
     assert shrunk is not None and not shrunk.is_exhausted
     assert shrunk.after.faults <= 2 and shrunk.after.processes <= 2 and shrunk.after.messages <= 65
     assert run(parse(shrunk.text, str(file)), seed).verdict is Verdict.HOLDS
+
+
+def test_scenario_with_programs_and_no_load_is_shrunk(tmp_path: Path) -> None:
+    (tmp_path / "app.py").write_text(
+        "import palm\n"
+        "class Echo(palm.RegisteredServer):\n    def echo(self, message): return message\n"
+        "def main(client): assert client.call('echo.echo', b'a') == b'b'\n"
+    )
+    text = """
+palm: scenario/1
+name: program
+about: A program fails.
+clock: {limit: 5s}
+world: {hosts: {edge: , one: }, servers: {echo: {run: "app.py:Echo", host: one, instances: 2}}}
+programs: [{id: main, host: edge, run: "app.py:main"}]
+"""
+    file = str(tmp_path / "program.yaml")
+    with Trials(file, 1, Target("program", "main"), seconds=600) as trials:
+        shrunk = shrink(text, file, trials)
+    assert shrunk is not None and (shrunk.before.processes, shrunk.after.processes) == (2, 1)

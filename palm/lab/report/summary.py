@@ -60,7 +60,7 @@ def _describe_setup(scenario: Scenario) -> Sentence:
         f"{job.client} sends {_count(job.messages.count, 'message')} of {job.id} to {_route(job.route)}"
         for job in scenario.load
     )
-    return Sentence(0, f"The cluster has {servers}. {jobs}.")
+    return Sentence(0, f"The cluster has {servers}." + (f" {jobs}." if jobs else ""))
 
 
 def _route(route: Route) -> str:
@@ -195,11 +195,11 @@ def _unplanned_events(scenario: Scenario, history: History, frame_log: FrameLog)
 
 def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
     lines = []
-    for job in scenario.load:
+    for name in (name for job in scenario.load for name in job.client_job_names):
         sent: dict[int, int] = {}
         slowest, max_ns, last, ended = -1, -1, 0, Counter[EntryKind]()
         for entry in history.entries:
-            if entry.job != job.id:
+            if entry.job != name:
                 continue
             if entry.kind is EntryKind.SENT:
                 sent[entry.sequence] = entry.at
@@ -212,14 +212,12 @@ def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
         in_flight = len(sent) - sum(ended.values())
         counts = [f"{count:,} {kind.value}" for kind, count in ended.items()]
         counts += [f"{in_flight:,} still in flight"] if in_flight else []
-        text = f"Of {_count(len(sent), 'message')} of {job.id}, {', '.join(counts) or 'none was sent'}"
+        text = f"Of {_count(len(sent), 'message')} of {name}, {', '.join(counts) or 'none was sent'}"
         text += f"; the last ended at {format_seconds(last)}." if ended else "."
         lines.append(Sentence(last, text, "bad" if in_flight or len(ended) > (EntryKind.DELIVERED in ended) else ""))
         if slowest >= 0:
-            text = (
-                f"The slowest message of {job.id} was number {slowest}: {format_seconds(max_ns)} from start to finish."
-            )
-            lines.append(Sentence(sent.get(slowest, 0), text, message=(job.id, slowest)))
+            text = f"The slowest message of {name} was number {slowest}: {format_seconds(max_ns)} from start to finish."
+            lines.append(Sentence(sent.get(slowest, 0), text, message=(name, slowest)))
     return lines
 
 

@@ -81,14 +81,14 @@ def fewer_messages(tree: Tree) -> Iterator[Tree]:
             yield from _with_smaller_number(tree, "stores", index, key)
         yield from _without_each_item(tree, "stores", index, "clients", min_items=1)
         yield from _without_each_item(tree, "stores", index, "readers")
-    for index in range(len(tree["load"])):
+    for index in range(len(tree.get("load", []))):
         yield from _with_smaller_number(tree, "load", index, "clients")
         yield from _with_smaller_number(tree, "load", index, "messages", "count")
 
 
 def half_the_messages(tree: Tree) -> Tree:
     half = tree
-    for index, job in enumerate(tree["load"]):
+    for index, job in enumerate(tree.get("load", [])):
         count = _number(job["messages"].get("count"))
         half = with_value(half, ("load", index, "messages", "count"), str(-(-count // 2)))
     return half
@@ -96,7 +96,7 @@ def half_the_messages(tree: Tree) -> Tree:
 
 def fewer_nodes(tree: Tree) -> Iterator[Tree]:
     """Yield scenarios with shorter routes, or with fewer servers, instances or hosts."""
-    for index in range(len(tree["load"])):
+    for index in range(len(tree.get("load", []))):
         yield from _without_each_item(tree, "load", index, "route", min_items=1)
     yield from _without_each_item(tree, "world", "servers", min_items=1)
     for server in tree["world"]["servers"]:
@@ -140,7 +140,7 @@ def fewer_settings(tree: Tree) -> Iterator[Tree]:
         for key in ("service", "options", "start", "port", "memory"):
             if key in block:
                 yield with_value(tree, ("world", "servers", server, key), None)
-    for index, job in enumerate(tree["load"]):
+    for index, job in enumerate(tree.get("load", [])):
         for key in ("takes", "start", "deadline", "ordered"):
             if key in job:
                 yield with_value(tree, ("load", index, key), None)
@@ -255,7 +255,9 @@ def fewer_checks(tree: Tree) -> Iterator[Tree]:
 
 def count_messages_and_processes(tree: Tree) -> tuple[int, int]:
     """Return the number of messages (including store operations) and the number of server processes."""
-    messages = sum(_number(job["messages"].get("count")) * (_number(job.get("clients")) or 1) for job in tree["load"])
+    messages = sum(
+        _number(job["messages"].get("count")) * (_number(job.get("clients")) or 1) for job in tree.get("load", [])
+    )
     messages += sum(_number(workload["operations"]) * len(workload["clients"]) for workload in tree.get("stores", []))
     servers = tree["world"]["servers"].values()
     return messages, sum(
