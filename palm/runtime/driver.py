@@ -12,7 +12,7 @@ from typing import Callable, Iterable, Iterator, Protocol, Sequence
 
 from palm.core.effect import Dial, Effect, HangUp, Send, SendControl
 from palm.core.event import BatchReceived, Bounced, ControlReceived, Event, LinkClosed, Malformed, Tick
-from palm.core.message import Batch, Control, Frame, Header, Monitoring, Peer, Ping
+from palm.core.message import Batch, Control, Done, Frame, Header, Monitoring, Peer, Ping
 from palm.core.node import NEVER_NS, FastPath, Node
 from palm.errors import BadFrame
 from palm.ports.host import Host, Timer
@@ -106,8 +106,10 @@ class Driver:
         """An optional handler for a single message that arrives while the driver has nothing else to do. The handler
         returns False if the message must go through the state machine instead.
         """
-        self.before_step: Callable[[], object] | None = None
-        """Called before the state machine receives events, so that a fast path can bring its state up to date."""
+        self.before_step: Callable[[Sequence[Event]], object] | None = None
+        """Called with the waiting events before the state machine receives them, so that a fast path can bring its
+        state up to date.
+        """
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """An authorization check that returns whether a peer is allowed to send a given message. If no check is set,
         all messages are allowed.
@@ -248,7 +250,7 @@ class Driver:
         inbox, fast_path, now, wake_at = self._inbox, self.fast_path, self._host.now(), NEVER_NS
         try:
             if self.before_step is not None:
-                self.before_step()
+                self.before_step(inbox)
             while inbox and not self._closed:
                 event = inbox.popleft()
                 effects = None if fast_path is None else fast_path.handle(event, now)
@@ -265,7 +267,8 @@ class Driver:
                     else:
                         self.send_now(effect.peer, effect.batch)
                 if is_fast and fast_path is not None:
-                    wake_at = min(wake_at, fast_path.finish_bookkeeping())
+                    due = fast_path.finish_bookkeeping()
+                    wake_at = due if due < wake_at else wake_at
             while self._outbox:
                 self._flush_peer(next(iter(self._outbox)))
         finally:
@@ -290,6 +293,8 @@ class Driver:
     def _perform(self, effect: Effect) -> None:
         if isinstance(effect, Send):
             self._send(effect.peer, effect.batch)
+        elif isinstance(effect, SendControl) and type(effect.control) is Done and not self._deferred:
+            self._host.transport.send(effect.peer, (encode_control(effect.control),))
         elif isinstance(effect, SendControl):
             if isinstance(effect.control, Ping) and effect.peer in self._outbox:
                 self._flush_peer(effect.peer)  # the pong must confirm these batches too

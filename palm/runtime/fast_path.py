@@ -1,7 +1,7 @@
 """A server's fastest code path, used when a single message arrives while the instance is idle.
 
 Such a message runs before the server's state machine and scheduler are told about it. If the function returns before
-anything else happens, the result is sent first and the statistics are updated afterwards. If any other event occurs
+anything else happens, the result is sent first and the statistics are updated afterwards. If another event occurs
 while the function is running, the message is first entered into the state machine and the scheduler, as if they had
 accepted it on arrival. This module therefore needs no special handling for cancellation, draining, duplicates or
 failures. See docs/internals/fast-calls.md.
@@ -10,14 +10,14 @@ failures. See docs/internals/fast-calls.md.
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Callable
+from typing import Any, Callable, Sequence
 
 from msgspec import Struct
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.effect import Invoke, Send
-from palm.core.event import BatchReceived, Finished
-from palm.core.message import Batch, Header, Peer
+from palm.core.event import BatchReceived, ControlReceived, Event, Finished
+from palm.core.message import Batch, Done, Header, Peer
 from palm.core.server.fast_path import ServerFastPath
 from palm.ports.host import Host
 from palm.runtime.driver import Driver
@@ -29,7 +29,7 @@ from palm.runtime.user_code.function_stats import FunctionStats
 
 class _Plan(Struct):
     """The cached lookups needed to run any message with a given header. The cache is cleared whenever the server's
-    state machine handles an event.
+    state machine handles an event that could make them invalid.
     """
 
     table: DedupTable
@@ -64,6 +64,8 @@ class IdleFastPath:
         self._plans: dict[Header, _Plan] = {}
         self._unrecorded: DirectCall | None = None
         """The running call that the state machine and the scheduler have not been told about yet, if there is one."""
+        self._finished: Finished | None = None
+        """The event with which the result of such a call is being passed to the state machine."""
 
     def try_handle(self, peer: Peer, batch: Batch) -> bool:
         """Start running a message. Returns False if the message must go through the state machine instead."""
@@ -112,25 +114,38 @@ class IdleFastPath:
             return
         self._unrecorded = None
         batch, expires, now = call.effect.batch, call.effect.expires, self._now()
-        remaining = None if expires is None else expires - now if expires > now else 0
-        answer = Batch(plan.result_header, max(plan.table.floor, batch.watermark), batch.sequences, outcomes, remaining)
-        if driver.instrument is not None:
-            finished = Finished(call.effect.invoke_id, batch.sequences, outcomes, None)
-            driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
-        driver.send_now(batch.header.job.client, answer)
-        # The result has been sent, so the following bookkeeping does not delay the caller.
-        self._node.end_unrecorded(plan.table, batch, result, now)
+        if len(batch.header.route) > 1:
+            self._finished = Finished(call.effect.invoke_id, batch.sequences, outcomes, None)
+            driver.post_now(self._finished)
+            self._finished = None
+            if self._node.is_busy():
+                self._plans.clear()
+        else:
+            remaining = None if expires is None else expires - now if expires > now else 0
+            watermark = max(plan.table.floor, batch.watermark)
+            answer = Batch(plan.result_header, watermark, batch.sequences, outcomes, remaining)
+            if driver.instrument is not None:
+                finished = Finished(call.effect.invoke_id, batch.sequences, outcomes, None)
+                driver.instrument.step(now, finished, [Send(batch.header.job.client, answer)])
+            driver.send_now(batch.header.job.client, answer)
+            self._node.end_unrecorded(plan.table, batch, result, now)
+            plan.prepared = self._prepare(plan, batch.header)
+        # The result has been sent, so the following bookkeeping does not delay it.
         plan.queue.context.reporter.record_serial_time(plan.queue.name, max(call.started_at, call.work.first_called_at))
         plan.stats.record_ends(outcomes, None, now - call.started_at, now)
         plan.run_queue.record_direct_run(plan.cost, now - call.started_at, now)
-        plan.prepared = self._prepare(plan, batch.header)
 
-    def record_running(self) -> None:
-        """Record the running message, if there is one, in the state machine and the scheduler."""
+    def record_running(self, events: Sequence[Event] = ()) -> None:
+        """Record the running message, if there is one, in the state machine and the scheduler. `events` are the events
+        that the state machine is about to handle. Nothing is recorded if their handling does not depend on it.
+        """
+        if len(events) == 1:
+            event = events[0]
+            if event is self._finished or (type(event) is ControlReceived and type(event.control) is Done):
+                return
         self._plans.clear()
         call, self._unrecorded = self._unrecorded, None
         if call is not None:
-            batch = call.effect.batch
-            self._scheduler.track_running(self._node.record_running(batch, call.started_at), call.started_at)
+            self._scheduler.track_running(self._node.record_running(), call.started_at)
             call.queue.context.reporter.stats_of[call.queue.name].in_flight -= 1
             call.queue.context.reporter.add(call.queue.name, call)

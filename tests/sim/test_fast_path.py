@@ -30,12 +30,17 @@ ENTRANCES = [
     (Forwarder, "_send_single"),
 ]
 FUNCTIONS = ["nap"] * 8 + ["fail", "several", "inner", "patient", "limited", "wait"]
+ROUTES = [["work.nap", "other.limited"], *[["other.relay", "work.nap"], ["work.relay", "work.relay", "other.nap"]] * 2]
 
 
 class Work(RegisteredServer):
     def nap(self, message):
         time.sleep(float(message.split()[0]))
         return self.message.headers.get("user", "").encode() + self.message.trace
+
+    def relay(self, message):
+        time.sleep(float(message) / 4)
+        return message
 
     def fail(self, message):
         raise ValueError("no")
@@ -82,7 +87,7 @@ def calls_under_faults(seed: int) -> tuple[object, ...]:
         async def caller(client: palm.AsyncClient, own: random.Random) -> None:
             for _ in range(40):
                 await asyncio.sleep(own.expovariate(15))
-                route = own.choice([f"work.{own.choice(FUNCTIONS)}"] * 9 + [["work.nap", "other.limited"]])
+                route = own.choice([f"work.{own.choice(FUNCTIONS)}"] * 6 + ROUTES)
                 payload = own.choice([b"0", b"0.001", b"0.02", b"0.02", b"0.3"])
                 options = own.choice([{}, {"headers": {"user": "u"}, "trace": own.randbytes(16)}, {"deadline": 0.01}])
                 try:
@@ -112,7 +117,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
 
         return wrapper
 
-    for owner, name in [*ENTRANCES, (ServerFastPath, "record_running")]:
+    for owner, name in [*ENTRANCES, (ServerFastPath, "record_running"), (ServerFastPath, "_finish_unrecorded")]:
         monkeypatch.setattr(owner, name, counted(owner, name))
     with_it = play()
     for owner, name in ENTRANCES:
@@ -125,6 +130,7 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
 def test_calls_behave_the_same_with_and_without_the_fast_path(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     used = compare(monkeypatch, lambda: calls_under_faults(seed))
     assert used["ClientFastPath.start_call"] and used["ClientFastPath.end_call"] and used["ServerFastPath.handle"]
+    assert used["Forwarder._send_single"] and used["ServerFastPath._finish_unrecorded"]
 
 
 def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:

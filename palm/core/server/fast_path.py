@@ -47,8 +47,10 @@ class ServerFastPath:
         presence: Presence,
     ) -> None:
         self._wake_at = NEVER_NS
-        self.unrecorded = 0
-        """The number of messages (0 or 1) that are running but have not yet been recorded in the server's state."""
+        self.unrecorded: tuple[DedupTable, Peer, Batch, int] | None = None
+        """The deduplication table, sender, batch and arrival time of the message that is running but has not yet been
+        recorded in the server's state, if there is one.
+        """
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
         """A callback that may modify the I/O actions for forwarding results to the next stage. Forwarding a result may
         open a connection that the key-value store also uses.
@@ -69,12 +71,12 @@ class ServerFastPath:
         self._joins = state.join != "arrival" or state.pack is not None
 
     def handle(self, event: Event, now: int) -> list[Effect] | None:
-        if self._is_busy():
+        if self.is_busy():
             return None
         if type(event) is BatchReceived:
             return self._accept(event.peer, event.batch, now)
         if type(event) is Finished:
-            return self._finish(event, now)
+            return self._finish(event, now) if self.unrecorded is None else self._finish_unrecorded(event, now)
         if type(event) is ControlReceived and type(event.control) is Done and self._results.deadline is None:
             self._forwarder.on_done(event.peer, event.control, now)
             self._wake_at = self._forwarder.deadline or NEVER_NS
@@ -84,7 +86,7 @@ class ServerFastPath:
     def finish_bookkeeping(self) -> int:
         return self._wake_at
 
-    def _is_busy(self) -> bool:
+    def is_busy(self) -> bool:
         """Whether the instance may have follow-up work after any event, such as sending buffered results, so that the
         fast path must not be used.
         """
@@ -194,45 +196,63 @@ class ServerFastPath:
         """Check whether a message with this header may run before it is recorded in the server's state. If the message
         may run, return its deduplication table and the header for its result.
 
-        A message may run before it is recorded only if its route has one stage, and the instance is idle and needs no
-        new timer. The returned value is valid until the state machine handles its next event.
+        A message may run before it is recorded only if the instance is idle and needs no new timer. The returned value
+        is valid until the state machine handles an event other than a `Done` report, or until `is_busy()` is true.
         """
-        if (
-            self._in_flight.count
-            or len(header.route) > 1
-            or self._presence.deadline is None
-            or self._done_reporter.pending
-        ):
+        if self._in_flight.count or self._presence.deadline is None or self.is_busy():
             return None
-        table = None if self._is_busy() or not self._replies.is_reading(header.job.client) else self._table_of(header)
+        if len(header.route) == 1 and not self._replies.is_reading(header.job.client):
+            return None
+        table = self._table_of(header)
         return None if table is None else (table, self._results.next_header(header))
 
     def begin_unrecorded(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
         """Prepare to run a single message before it is recorded in the server's state, and return the id that its
         `Invoke` request will have. Return None if the message cannot skip the usual admission checks.
 
-        The caller must call `record_running` or `end_unrecorded` before the state machine handles its next event.
+        The caller must call `record_running` before the state machine handles any event other than a `Done` report. If
+        the message succeeds before that, the caller must pass its `Finished` event to `handle`. On a route with one
+        stage, the caller may instead send the result itself and call `end_unrecorded`.
         """
-        sequence = batch.sequences[0]
-        if batch.remaining == 0 or sequence < batch.watermark or peer != batch.header.job.client:
+        sequence, reporter = batch.sequences[0], self._done_reporter
+        if batch.remaining == 0 or sequence < batch.watermark:
+            return None
+        if len(batch.header.route) == 1:
+            if peer != batch.header.job.client or reporter.pending:
+                return None
+        elif reporter.deadline is not None and now >= reporter.deadline:
             return None
         if not table.is_new(sequence) or not self._callers.on_message(peer, now):
             return None
-        self.unrecorded = 1
+        self.unrecorded = table, peer, batch, now
         return self._in_flight.next_invoke_id
 
-    def record_running(self, batch: Batch, arrived_at: int) -> Invoke:
-        """Record a message that is already running in the server's state, as if the message had been accepted at the
-        time `arrived_at`.
-        """
-        self.unrecorded = 0
-        effects = self._accept(batch.header.job.client, batch, arrived_at)
-        assert effects is not None and isinstance(effects[0], Invoke), "nothing has changed since `begin_unbooked`"
+    def record_running(self) -> Invoke:
+        """Record the message that is already running in the server's state, as if it had been accepted on arrival."""
+        assert self.unrecorded is not None, "`begin_unrecorded` comes first"
+        (_, peer, batch, arrived_at), self.unrecorded = self.unrecorded, None
+        effects = self._accept(peer, batch, arrived_at)
+        assert effects is not None and isinstance(effects[0], Invoke), "nothing has changed since `begin_unrecorded`"
         return effects[0]
 
+    def _finish_unrecorded(self, event: Finished, now: int) -> list[Effect]:
+        assert self.unrecorded is not None, "`begin_unrecorded` comes first"
+        table, peer, batch, arrived_at = self.unrecorded
+        header, result, done_counter = batch.header, event.payloads[0], None
+        assert type(result) is bytes, "other outcomes are reported after `record_running`"
+        self.end_unrecorded(table, batch, result, now)
+        if batch.metadata is not None:
+            table.record_metadata(batch.metadata)
+        if self._callers.is_paced(peer):
+            done_counter = self._done_reporter.record_arrivals(peer, header, 1)
+            done_counter.succeeded += 1
+        expires = None if batch.remaining is None else arrived_at + batch.remaining
+        effects = self._results.forward(table, header, event.sequences, event.payloads, None, expires, now, None)
+        return self._after_result(effects, header, done_counter, now)
+
     def end_unrecorded(self, table: DedupTable, batch: Batch, result: bytes, now: int) -> None:
-        """Record that the message started with `begin_unrecorded` has finished, and that its result has been sent."""
-        self.unrecorded = 0
+        """Record that the message started with `begin_unrecorded` has finished, and cache its result."""
+        self.unrecorded = None
         table.header = batch.header
         table.advance(batch.watermark)
         table.add_result(batch.sequences[0], result)
