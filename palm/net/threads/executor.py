@@ -255,6 +255,20 @@ class ThreadExecutor:
         if not batch.items:
             self._pending.popleft()
         batch.done(outcomes)
+        if len(items) > 1:
+            self._listen_until = 0.0
+        elif self._shared is not None:
+            self._keep_listening(self._shared)
+
+    def _keep_listening(self, shared: SharedLoop) -> None:
+        """Have the worker thread read the sockets while single messages keep arriving, because it does that with less
+        overhead than the event loop. The worker thread starts reading after any single item, so an empty task is
+        enough.
+        """
+        now = monotonic()
+        if now < self._listen_until and not shared.borrower and not self._worker_batches and shared.can_listen:
+            self._send_to_worker(_Batch(_FunctionTiming(), _do_nothing, None, (None,), _do_nothing))
+        self._listen_until = now + LISTEN_S
 
     def _run_worker(self) -> None:
         """Run the worker thread's main loop, which processes items in order and passes their outcomes to the event loop
@@ -518,6 +532,10 @@ class _CoroutineLoop:
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
             task.add_done_callback(partial(ended, index))
+
+
+def _do_nothing(argument: object) -> None:
+    pass
 
 
 def _call_soon(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
