@@ -11,6 +11,8 @@ from palm.process.terminal import say
 MIB = 1 << 20
 
 MESSAGES_POLL_S = 0.05
+IDLE_POLL_S = 1.0
+"""While a worker handles no messages, the interval between checks of its count grows to this."""
 MEMORY_POLL_S = 1.0
 
 MIN_UPTIME_S = 60.0
@@ -23,8 +25,13 @@ async def wait_for_message_limit(handled: Callable[[], int], max_messages: int) 
     """Wait until the worker has handled `max_messages` messages, and return a log message that says why the worker is
     being replaced.
     """
-    while handled() < max_messages:
-        await asyncio.sleep(MESSAGES_POLL_S)
+    previous, idle_s = -1, 0.0
+    while (count := handled()) < max_messages:
+        if count != previous:
+            previous, idle_s = count, 0.0
+        pause_s = min(max(MESSAGES_POLL_S, idle_s / 20), IDLE_POLL_S)
+        await asyncio.sleep(pause_s)
+        idle_s += pause_s
     return f"it has handled {handled():,} messages (--max-messages {max_messages})"
 
 
