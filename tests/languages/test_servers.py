@@ -364,8 +364,9 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
     if language.process == "python":
         adapter = PythonAdapter((duty, logging.WARNING, None))
         connection = adapter.connect()
+        # The child kills its process group when the connection closes, so it must not share the test runner's group.
         process: Process = subprocess.Popen(
-            [sys.executable, "-c", PYTHON, *connection.arguments], pass_fds=connection.pass_fds
+            [sys.executable, "-c", PYTHON, *connection.arguments], pass_fds=connection.pass_fds, start_new_session=True
         )
     else:
         command = language.odd.removeprefix("exec: ").split()
@@ -379,9 +380,9 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
         assert connection.control_socket is not None
         connection.control_socket.setblocking(True)
         connection.control_socket.sendall(adapter.init_message())
-        read, outcomes, rings = bytearray(), bytearray(), []
-        while not rings or not rings[-1].over:
-            is_writing = bool(rings) and rings[-1].more
+        read, outcomes, notifications = bytearray(), bytearray(), []
+        while not notifications or not notifications[-1].is_done:
+            is_writing = bool(notifications) and notifications[-1].keep_reading
             if (
                 connection.control_socket
                 in select.select([connection.control_socket, *[connection.outcomes_reader] * is_writing], [], [])[0]
@@ -397,8 +398,8 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
                         memory.allow(len(payloads))
                     connection.control_socket.sendall(adapter.encode_work("echo", [given], None, 1))
                 if isinstance(word, OutcomesReady):
-                    rings.append(word)
-            if rings:
+                    notifications.append(word)
+            if notifications:
                 with suppress(BlockingIOError):
                     while data := os.read(connection.outcomes_reader, 1 << 20):
                         outcomes += data
@@ -406,7 +407,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
         process.wait()
         shared = b"" if memory is None else memory.read_outcomes()
     assert worker.decode_outcomes(outcomes, shared) == payloads
-    assert [ring.more for ring in rings].count(True) == 1
+    assert [notification.keep_reading for notification in notifications].count(True) == 1
 
 
 async def _answers_nothing(_: FunctionRequest) -> bytes:
