@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.client.result_buffer import ResultBuffer
 from palm.core.message import Failure, Status
 from palm.errors import HandlerFailed
-from tests.core.cast import FIRST
+from tests.core.nodes import FIRST
 
 
 def test_only_results_that_the_caller_read_count_as_consumed() -> None:

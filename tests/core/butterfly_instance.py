@@ -17,7 +17,7 @@ from palm.core.message import (
 )
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.testing.harness import NS, Harness, finished
-from tests.core.cast import BEGIN, CLIENT, FIRST, JOB, batch_of, instance_of, peer_of, upper
+from tests.core.nodes import BEGIN, CLIENT, FIRST, JOB, batch_of, instance_of, peer_of, upper
 
 ME, LEADER, WORKER = peer_of("one", 0), peer_of("one", 1), peer_of("one", 2)
 PLAIN = Header(JOB, FIRST, 0)

@@ -6,7 +6,7 @@ from palm.core.effect import Send
 from palm.core.event import ControlReceived
 from palm.core.message import LostMessages
 from palm.testing.harness import NS
-from tests.core.cast import Client, peer_of
+from tests.core.nodes import Client, peer_of
 
 ONE, TWO = peer_of("one"), peer_of("two")
 S = NS

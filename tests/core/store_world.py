@@ -43,10 +43,10 @@ from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
-from tests.core.cast import BEGIN, instance_of
+from tests.core.nodes import BEGIN, instance_of
 
 SERVER = "shelf"
-LEASE = 5 * NS
+LEASE_NS = 5 * NS
 
 
 class Disk:
@@ -66,7 +66,7 @@ class Disk:
                 self.rows[key] = value
 
 
-class Place:
+class Process:
     """One process, with the events that are still to be delivered to it."""
 
     def __init__(
@@ -80,13 +80,13 @@ class Place:
     ) -> None:
         inner = ServerNode(peer=instance.peer, server=SERVER, functions=("f",), max_in_flight=8, join=join, now=now)
         rows = [] if disk is None else words.DiskReader().rows(sorted(disk.rows.items()))
-        copy = Replica(
+        replica = Replica(
             instance.peer if disk is None else disk.name, StoreContent.from_rows(rows), durable=disk is not None
         )
         key = f"stores/{SERVER}"
         self.node = StoreNode(
             inner,
-            copy,
+            replica,
             words,
             own_instance=instance,
             reports=inner,
@@ -97,13 +97,13 @@ class Place:
         self.harness = Harness(self.node, now=now)
         self.codec = Codec()
         self.disk = disk
-        self.follows = False
-        self.news: list[tuple[int, Event]] = []
+        self.watched_servers = False
+        self.registry_events: list[tuple[int, Event]] = []
         self.persists: list[Persist] = []
-        self.asks: list[ReadReplicaSet | WriteReplicaSet] = []
+        self.registry_requests: list[ReadReplicaSet | WriteReplicaSet] = []
 
 
-class Lead(NamedTuple):
+class LeaderKey(NamedTuple):
     """The leader's key in the registry."""
 
     holder: Peer
@@ -114,106 +114,108 @@ class Lead(NamedTuple):
 class World:
     def __init__(self) -> None:
         self.now = BEGIN
-        self.lives = 0
-        self.places: dict[Peer, Place] = {}
+        self.started_count = 0
+        self.processes: dict[Peer, Process] = {}
         self.alive: dict[Peer, Instance] = {}
         self.callers: dict[Peer, Codec] = {}
-        self.heard: list[tuple[Peer, Batch]] = []
+        self.replies: list[tuple[Peer, Batch]] = []
         """The answers to callers that the test has not read yet."""
         self.wires: dict[tuple[Peer, Peer], list[Frame]] = {}
-        self.apart: Peer | None = None
+        self.partitioned: Peer | None = None
         """The instance that is partitioned from the others. All can still reach callers and the registry."""
-        self.lead: Lead | None = None
+        self.lead: LeaderKey | None = None
         self.record: StoreRecord | None = None
         self.written = 0
         """The revision of the record."""
         self.revision = 1
-        self.undead: list[WriteReplicaSet] = []
+        self.delayed_writes: list[WriteReplicaSet] = []
         """Registry writes that timed out and may still take effect."""
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def start(self, disk: Disk | None) -> None:
-        self.lives += 1
-        instance = instance_of(SERVER, self.lives, functions=("f",))
+        self.started_count += 1
+        instance = instance_of(SERVER, self.started_count, functions=("f",))
         self.alive[instance.peer] = instance
-        self.places[instance.peer] = Place(instance, disk, self.now)
-        self.tell(InstanceUp(instance))
+        self.processes[instance.peer] = Process(instance, disk, self.now)
+        self.broadcast(InstanceUp(instance))
 
-    def tell(self, event: Event) -> None:
+    def broadcast(self, event: Event) -> None:
         """Queue a registry event for later delivery."""
-        for place in self.places.values():
-            if place.follows:
-                place.news.append((self.now, event))
+        for process in self.processes.values():
+            if process.watched_servers:
+                process.registry_events.append((self.now, event))
 
     def post(self, at: Peer, event: Event) -> None:
-        self.perform(at, self.places[at].harness.post(event))
+        self.perform(at, self.processes[at].harness.post(event))
 
     def perform(self, at: Peer, effects: list[Effect]) -> None:
-        place = self.places[at]
+        process = self.processes[at]
         for effect in effects:
             match effect:
                 case Send(peer, batch):
-                    self.wires.setdefault((at, peer), []).extend(place.codec.encode([batch]))
+                    self.wires.setdefault((at, peer), []).extend(process.codec.encode([batch]))
                 case SendControl(peer, control):
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
                 case WatchServer():
-                    place.follows = True
-                    place.news += [(self.now, InstanceUp(instance)) for instance in self.alive.values()]
-                    place.news.append((self.now, InstancesListed(SERVER)))
+                    process.watched_servers = True
+                    process.registry_events += [(self.now, InstanceUp(instance)) for instance in self.alive.values()]
+                    process.registry_events.append((self.now, InstancesListed(SERVER)))
                 case PublishRole(role, term):
                     self.alive[at] = replace(self.alive[at], role=role, term=term)
-                    self.tell(InstanceUp(self.alive[at]))
+                    self.broadcast(InstanceUp(self.alive[at]))
                 case ReadReplicaSet() | WriteReplicaSet():
-                    place.asks.append(effect)
+                    process.registry_requests.append(effect)
                 case Persist():
-                    assert not place.persists, "one write at a time"
-                    place.persists.append(effect)
+                    assert not process.persists, "one write at a time"
+                    process.persists.append(effect)
                 case LogWarning(text):
                     assert "starts empty: " not in text, text
 
     def pass_time(self, ns: int) -> None:
         """Advance time in small steps, so that no process appears to have been paused."""
         self.now += ns
-        for peer, place in list(self.places.items()):
-            self.perform(peer, place.harness.advance(ns=self.now - place.harness.now))
+        for peer, process in list(self.processes.items()):
+            self.perform(peer, process.harness.advance(ns=self.now - process.harness.now))
 
     def arrive(self, src: Peer, dst: Peer, frame: Frame) -> None:
         if dst in self.callers:
-            said = self.callers[dst].decode(frame)
-            self.heard += [(dst, batch) for batch in said] if isinstance(said, list) else []
-        elif dst in self.places and (self.apart not in (src, dst) or src in self.callers):
-            said = self.places[dst].codec.decode(frame)
+            decoded = self.callers[dst].decode(frame)
+            self.replies += [(dst, batch) for batch in decoded] if isinstance(decoded, list) else []
+        elif dst in self.processes and (self.partitioned not in (src, dst) or src in self.callers):
+            decoded = self.processes[dst].codec.decode(frame)
             for event in (
-                [BatchReceived(src, one) for one in said] if isinstance(said, list) else [ControlReceived(src, said)]
+                [BatchReceived(src, one) for one in decoded]
+                if isinstance(decoded, list)
+                else [ControlReceived(src, decoded)]
             ):
                 self.post(dst, event)
 
     def synced(self, at: Peer, *, full: bool = False) -> None:
         """Complete the disk's pending write."""
-        place = self.places[at]
-        persist = place.persists.pop()
-        assert place.disk is not None
-        full = full or place.disk.full
+        process = self.processes[at]
+        persist = process.persists.pop()
+        assert process.disk is not None
+        full = full or process.disk.full
         if not full:
-            place.disk.write(persist)
+            process.disk.write(persist)
         self.post(at, Persisted(persist.write_id, "it is full" if full else ""))
 
     # -- the registry -------------------------------------------------------------------------------------------------
 
-    def write(self, enlist: WriteReplicaSet) -> int | None:
+    def write(self, effect: WriteReplicaSet) -> int | None:
         """Run the transaction, which requires the current term and the current record revision."""
-        if self.lead is None or self.lead.term != enlist.term or self.written != enlist.revision:
+        if self.lead is None or self.lead.term != effect.term or self.written != effect.revision:
             return None
         self.revision += 1
-        self.record, self.written = enlist.record, self.revision
+        self.record, self.written = effect.record, self.revision
         return self.revision
 
     def grant(self, at: Peer) -> None:
         """Perform the process's next registry request."""
-        ask = self.places[at].asks.pop(0)
+        ask = self.processes[at].registry_requests.pop(0)
         found = ReplicaSetRead(ask.term, self.record, self.written)
         self.post(
             at, ReplicaSetWritten(ask.term, ask.record, self.write(ask)) if isinstance(ask, WriteReplicaSet) else found
@@ -227,14 +229,14 @@ class World:
             if which >= len(self.alive):
                 return
             self.revision += 1
-            self.lead = Lead(list(self.alive)[which], self.revision, 0)
-        self.lead = self.lead._replace(until=self.now + LEASE)
+            self.lead = LeaderKey(list(self.alive)[which], self.revision, 0)
+        self.lead = self.lead._replace(until=self.now + LEASE_NS)
         self.post(self.lead.holder, Elected(self.lead.term, self.lead.until - LEASE_MARGIN_NS))
 
     def depose(self) -> None:
         """Delete the leader's key. A live leader finds out later."""
-        if self.lead is not None and self.lead.holder in self.places:
-            self.places[self.lead.holder].news.append((self.now, Deposed()))
+        if self.lead is not None and self.lead.holder in self.processes:
+            self.processes[self.lead.holder].registry_events.append((self.now, Deposed()))
         self.lead = None
 
     # -- progress without faults --------------------------------------------------------------------------------------
@@ -242,12 +244,12 @@ class World:
     def deliver_all(self) -> None:
         """Deliver everything that is in transit."""
         self.elect(0)
-        for peer, place in self.places.items():
-            while place.news:
-                self.post(peer, place.news.pop(0)[1])
-            while place.asks:
+        for peer, process in self.processes.items():
+            while process.registry_events:
+                self.post(peer, process.registry_events.pop(0)[1])
+            while process.registry_requests:
                 self.grant(peer)
-            while place.persists and not (place.disk and place.disk.hangs):
+            while process.persists and not (process.disk and process.disk.hangs):
                 self.synced(peer)
         for ends in sorted(self.wires):
             frames, self.wires[ends] = self.wires.get(ends, []), []

@@ -14,7 +14,7 @@ from palm.core.store_data.items import StoreItem
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import KeyRow, LogEntry, Position
 from palm.wire.store import disk_changes, write_command
-from tests.core.cast import peer_of
+from tests.core.nodes import peer_of
 
 JOB = JobId(peer_of("client"), 5, 1)
 
@@ -65,7 +65,7 @@ def test_replacing_a_replica_writes_only_the_values_that_differ() -> None:
 
 
 def test_watch_history_stays_bounded_when_long_values_are_replaced() -> None:
-    """A grown value counts against the history once it is overwritten."""
+    """An appended value counts against the history once it is overwritten."""
     store = StoreContent.empty(9)
     for key in map(str, range(30)):
         append(store, bytes(BLOCK_BYTES), key)

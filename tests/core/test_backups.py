@@ -10,7 +10,7 @@ from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import MAX_APPEND_BYTES, Append, Replica, SnapshotChunk, State, TermRequest, batch_of
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position
-from tests.core.cast import BEGIN, instance_of
+from tests.core.nodes import BEGIN, instance_of
 
 SHELF = instance_of("shelf", 1)
 PEER = SHELF.peer
@@ -79,14 +79,14 @@ def test_only_the_answer_to_the_latest_command_updates_a_replicas_position() -> 
 def test_replica_that_is_far_behind_gets_a_snapshot_in_chunks(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each chunk is sent once, followed by the writes made in the meantime."""
     monkeypatch.setattr("palm.core.store.snapshot.CHUNK_ROWS", 3)
-    copy, other = (
+    replica, other = (
         Replica(name, StoreContent.empty(epoch), durable=False) for name, epoch in (("mine", 5), ("theirs", 4))
     )
-    others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
+    others = Backups(replica, 5, cluster="palm", server="shelf", last_number=0)
     others.connect_to([PEER], {PEER: SHELF}, BEGIN)
     sent = []
     for version in range(1, 9):
-        copy.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
+        replica.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
         others.queue_commands(BEGIN, download=(None, 0), has_data=True)
         [[_, number, command]], others.commands = others.commands, []
         if not isinstance(command, TermRequest):
@@ -97,7 +97,7 @@ def test_replica_that_is_far_behind_gets_a_snapshot_in_chunks(monkeypatch: pytes
         assert other.store.epoch == (
             5 if "entries" in sent or (isinstance(command, SnapshotChunk) and command.last) else 4
         )
-    assert sent[:3] == [0, 1, "entries"] and sent[-1] == "entries" and other.store.position == copy.store.position
+    assert sent[:3] == [0, 1, "entries"] and sent[-1] == "entries" and other.store.position == replica.store.position
 
 
 def test_entries_are_batched_up_to_one_mebibyte_or_256_entries() -> None:
@@ -121,26 +121,28 @@ def test_entries_are_batched_up_to_one_mebibyte_or_256_entries() -> None:
 def test_replica_applies_each_entry_and_chunk_once_and_in_order() -> None:
     """Duplicates and early arrivals are ignored."""
     entries = [LogEntry(Position(5, v), Request(Op.APPEND, "a", b"%d" % v), JobId(PEER, 1, 1), v) for v in range(1, 6)]
-    copy, source = (Replica(name, StoreContent.empty(5), durable=False) for name in ("theirs", "mine"))
+    replica, source = (Replica(name, StoreContent.empty(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
-        copy.apply_command(Append(5, Position(5, first), tuple(entries[first:last])))
-        item = copy.store.get("a")
+        replica.apply_command(Append(5, Position(5, first), tuple(entries[first:last])))
+        item = replica.store.get("a")
         assert item is not None and bytes(item.value) == there
     for number in range(3):
         source.apply(LogEntry(Position(5, number + 1), Request(Op.SET, f"k{number}", b""), JobId(PEER, 1, 1), number))
     rows = tuple(source.store.rows())
     for number, keys in ((1, 1), (0, 1), (2, 1), (1, 1), (1, 1), (2, 3)):
-        copy.apply_command(SnapshotChunk(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:]))
-        assert len(copy.store) == keys
+        replica.apply_command(
+            SnapshotChunk(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:])
+        )
+        assert len(replica.store) == keys
 
 
 def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
     """A replica at the same position of different data counts as empty."""
-    copy = Replica("mine", StoreContent.empty(5), durable=True)
-    others = Backups(copy, 5, cluster="palm", server="shelf", last_number=0)
+    replica = Replica("mine", StoreContent.empty(5), durable=True)
+    others = Backups(replica, 5, cluster="palm", server="shelf", last_number=0)
     others.connect_to([PEER], {PEER: SHELF}, BEGIN)
     others.queue_commands(BEGIN, download=(None, 0), has_data=True)
-    copy.apply(LogEntry(Position(5, 1), Request(Op.SET, "a", b""), JobId(PEER, 1, 1), 1))
+    replica.apply(LogEntry(Position(5, 1), Request(Op.SET, "a", b""), JobId(PEER, 1, 1), 1))
     same = State(5, "theirs", True, Position(5, 1), 5)
     assert [others.version_of(one) for one in (same, same._replace(epoch=4), same._replace(term=4), None)] == [
         1,
@@ -152,8 +154,8 @@ def test_replica_gets_only_entries_that_the_primary_has_persisted() -> None:
     for count in (1, 2):
         others.queue_commands(BEGIN, download=(None, 0), has_data=True)
         assert len(others.commands) == count
-        for persist in copy.start_write():
-            copy.on_written(persist.write_id, "")
+        for persist in replica.start_write():
+            replica.on_written(persist.write_id, "")
     assert isinstance(others.commands[1].command, SnapshotChunk)
 
 
@@ -165,11 +167,11 @@ def test_refetching_a_replica_takes_a_new_snapshot(monkeypatch: pytest.MonkeyPat
         source.apply(LogEntry(Position(5, version), Request(Op.SET, f"k{version}", b""), JobId(PEER, 1, 1), version))
         fetched, number, last = Replica("theirs", StoreContent(), durable=False), 0, False
         while not last and (version == 3 or not number):
-            piece = source.chunk(5, number)
-            fetched.apply_command(piece)
-            number, last = number + 1, piece.last
+            chunk = source.chunk(5, number)
+            fetched.apply_command(chunk)
+            number, last = number + 1, chunk.last
     assert last and number > 1 and fetched.store.position == Position(5, 3) and len(fetched.store) == 3
     fetched.apply(LogEntry(Position(5, 4), Request(Op.DELETE, "k1"), JobId(PEER, 1, 1), 4))
     assert len(list(fetched.store.entries_since(Position(5, 3)) or ())) == 1, (
-        "others that are as far need no whole copy"
+        "replicas at the same position need no snapshot"
     )

@@ -52,7 +52,7 @@ def test_route_without_branches_is_a_plain_tuple() -> None:
 
 
 @pytest.mark.parametrize(
-    ("route", "said"),
+    ("route", "expected_text"),
     [
         ([[["a.f"], ["b.g"]]], "must follow a stage"),
         (["a.f", [["b.g"], ["c.h"]], [["b.g"], ["c.h"]]], "must follow a stage"),
@@ -68,9 +68,9 @@ def test_route_without_branches_is_a_plain_tuple() -> None:
         ((payload for payload in (b"x", b"y")), "<generator .* is not a stage.*wrong order"),
     ],
 )
-def test_invalid_route_explains_the_problem(route: Any, said: str) -> None:
+def test_invalid_route_explains_the_problem(route: Any, expected_text: str) -> None:
     """Each error shows the input and how to fix it."""
-    with pytest.raises(BadRequest, match=said):
+    with pytest.raises(BadRequest, match=expected_text):
         parse_route(route)
 
 

@@ -46,7 +46,7 @@ from palm.core.peers.terms import StepDownPolicy
 from palm.core.route import parse_route
 from palm.testing.harness import NS, finished
 from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, ButterflyHarness
-from tests.core.cast import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper
+from tests.core.nodes import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper
 
 
 def test_worker_rejects_messages_from_clients():

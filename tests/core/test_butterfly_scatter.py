@@ -17,7 +17,7 @@ from palm.core.message import (
 )
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarness
-from tests.core.cast import CLIENT, JOB, batch_of
+from tests.core.nodes import CLIENT, JOB, batch_of
 
 MANY = Split(77, ((0, b"a"), (0, b"b")))
 FIRST_PART, SECOND_PART = (Part(0, (FanOut(0, 77, index, 2),)) for index in (0, 1))

@@ -1,4 +1,4 @@
-"""The exact times at which a caller counts as quiet, gone and forgotten."""
+"""The exact times at which a caller counts as unresponsive or disconnected, and is forgotten."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from palm.core.effect import Abandon
 from palm.core.message import Hello, Refused
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS, RECONNECT_GRACE_NS, Callers
 from palm.core.peers.presence import CHECK_INTERVAL_NS, Presence
-from tests.core.cast import BEGIN, CLIENT, JOB, OTHER_CLIENT, peer_of
+from tests.core.nodes import BEGIN, CLIENT, JOB, OTHER_CLIENT, peer_of
 
 ME = peer_of("one")
 HELLO = Hello(1, ME, "palm", "x")
@@ -28,7 +28,7 @@ def test_caller_is_removed_if_a_repeated_hello_is_refused() -> None:
 
 
 def test_caller_is_quiet_after_the_reconnect_grace_period() -> None:
-    """A client known only by its jobs counts as away after the same time."""
+    """A client known only by its jobs counts as disconnected after the same time."""
     callers, peer = called("client"), peer_of("client")
     callers.record_client(CLIENT, BEGIN)
     for late, is_so in ((RECONNECT_GRACE_NS - 1, False), (RECONNECT_GRACE_NS, True)):

@@ -7,7 +7,7 @@ from palm.core.event import Cancelled, ClientGone, ControlReceived, DrainRequest
 from palm.core.message import Cancel, Header, Ping, Status, Welcome
 from palm.core.route import parse_route
 from palm.testing.harness import Item
-from tests.core.cast import BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Client, Server, peer_of
+from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Client, Server, peer_of
 
 ONCE = Header(JOB, FIRST, 0, at_most_once=True)
 

@@ -16,8 +16,8 @@ from palm.core.peers.links import Links
 from palm.errors import NoSuchFunction
 from palm.observe.ledger import Ledger
 from palm.testing.harness import Item
-from tests.core.cast import Client, instance_of, latest_ping, peer_of
 from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer
+from tests.core.nodes import Client, instance_of, latest_ping, peer_of
 
 # -- opening ----------------------------------------------------------------------------------------------------------
 
@@ -140,7 +140,7 @@ def test_limit_on_bytes_in_transit_grows_on_a_fast_link() -> None:
     client = ready(window_bytes=128 << 20)
     client.offer(*[bytes(1 << 20)] * 100)
     assert list(map(type, client.effects)) == [Send, SendControl, Send, SendControl], (
-        "more may go when the first half is there"
+        "more may be sent once the first half has arrived"
     )
     on_its_way = []
     for arrived_after_s in (0.01, 0.01, 0.01, 0.3, 0.3):

@@ -23,7 +23,7 @@ from palm.core.event import (
 )
 from palm.core.message import Batch, GiveBack, Header, Peer, Pong, Status, Welcome
 from palm.testing.harness import items
-from tests.core.cast import Client, instance_of, latest_ping
+from tests.core.nodes import Client, instance_of, latest_ping
 from tests.support.examples import drawn
 
 WINDOW = 10
@@ -54,8 +54,8 @@ class ClientMachine(RuleBasedStateMachine):
         self.given_bytes = Counter[int]()
         self.until_bytes = Counter[int]()
         self.ends: dict[int, dict[int, int]] = {1: {}, 2: {}, 3: {}}
-        self.untaken: dict[int, list[tuple[int, int]]] = {1: [], 2: [], 3: []}  # (status, bytes)
-        self.source_over: set[int] = set()
+        self.unconsumed: dict[int, list[tuple[int, int]]] = {1: [], 2: [], 3: []}  # (status, bytes)
+        self.source_ended: set[int] = set()
         self.over: set[int] = set()
         self.once: Counter[int] = Counter()  # how often each message of job 2 may be sent
         for number, more in ((1, {"deadline_s": 40.0}), (2, {"at_most_once": True}), (3, {})):
@@ -70,23 +70,25 @@ class ClientMachine(RuleBasedStateMachine):
         for effect in effects:
             if isinstance(effect, Send):
                 number = effect.batch.header.job.number
-                assert effect.peer in self.up, "sent to who is not there"
+                assert effect.peer in self.up, "sent to an instance that is down"
                 assert len(set(effect.batch.sequences)) == len(effect.batch) > 0
                 for item in items(effect.batch):
-                    assert item.sequence not in self.ends[number], "sent after its end"
+                    assert item.sequence not in self.ends[number], "sent after the message ended"
                     assert item.payload == payload_of(item.sequence) and item.sequence >= effect.batch.watermark
                     if number == 2:
                         self.once[item.sequence] -= 1
-                        assert self.once[item.sequence] >= 0, "sent again, at most once"
+                        assert self.once[item.sequence] >= 0, "an at-most-once message was resent"
                 ended = self.ends[number]
                 assert all(below in ended for below in range(effect.batch.watermark)), "the watermark is too high"
                 self.sends.append(effect)
             elif isinstance(effect, SendControl) and isinstance(effect.control, GiveBack):
                 _, number, sequences = effect.control
-                assert self.up[effect.peer] == "one" and list(self.up.values()).count("one") > 1, "who else?"
-                assert sequences and not self.ends[number].keys() & set(sequences), "asked for after its end"
+                assert self.up[effect.peer] == "one" and list(self.up.values()).count("one") > 1, "unexpected recipient"
+                assert sequences and not self.ends[number].keys() & set(sequences), (
+                    "input was requested after the job ended"
+                )
                 has = {one for send in self.sends if send.peer == effect.peer for one in send.batch.sequences}
-                assert has.issuperset(sequences), "asked who never had it"
+                assert has.issuperset(sequences), "queried an instance that never had the message"
             elif isinstance(effect, Deliver):
                 assert effect.number not in self.over
                 statuses = effect.statuses or [0] * len(effect.sequences)
@@ -94,12 +96,12 @@ class ClientMachine(RuleBasedStateMachine):
                     assert sequence not in self.ends[effect.number], "ended twice"
                     assert sequence < self.sent[effect.number]
                     self.ends[effect.number][sequence] = status
-                    self.untaken[effect.number].append((status, len(payload) if status == 0 else 0))
+                    self.unconsumed[effect.number].append((status, len(payload) if status == 0 else 0))
             elif isinstance(effect, Demand):
-                assert effect.count > 0 and effect.number not in self.source_over
+                assert effect.count > 0 and effect.number not in self.source_ended
                 self.allowed[effect.number] += effect.count
                 self.until_bytes[effect.number] = effect.until_bytes
-                assert effect.until_bytes > self.given_bytes[effect.number], "one always fits"
+                assert effect.until_bytes > self.given_bytes[effect.number], "one payload always fits"
             elif isinstance(effect, Ended):
                 assert effect.error is None and effect.number not in self.over
                 self.over.add(effect.number)
@@ -131,7 +133,7 @@ class ClientMachine(RuleBasedStateMachine):
 
     @precondition(lambda self: self.up)
     @rule(data=st.data(), in_flight=st.integers(0, 2))
-    def beat(self, data: st.DataObject, in_flight: int) -> None:
+    def heartbeat(self, data: st.DataObject, in_flight: int) -> None:
         peer = data.draw(st.sampled_from(sorted(self.up)))
         self.in_flight[peer] = in_flight
         self.post(self.pong(peer))
@@ -145,7 +147,7 @@ class ClientMachine(RuleBasedStateMachine):
     @rule(number=st.integers(1, 3), count=st.integers(1, WINDOW))
     def offer(self, number: int, count: int) -> None:
         count = min(count, self.allowed[number])
-        if count and number not in self.source_over:
+        if count and number not in self.source_ended:
             first = self.sent[number]
             payloads: list[bytes] = []
             while len(payloads) < count and self.given_bytes[number] < self.until_bytes[number]:
@@ -197,9 +199,13 @@ class ClientMachine(RuleBasedStateMachine):
 
     @rule(number=st.integers(1, 3), count=st.integers(1, WINDOW))
     def take_outcomes(self, number: int, count: int) -> None:
-        taken, self.untaken[number] = self.untaken[number][:count], self.untaken[number][count:]
-        if taken:
-            self.post(Consumed(number, len(taken), sum(1 for s, _ in taken if s == 0), sum(size for _, size in taken)))
+        consumed, self.unconsumed[number] = self.unconsumed[number][:count], self.unconsumed[number][count:]
+        if consumed:
+            self.post(
+                Consumed(
+                    number, len(consumed), sum(1 for s, _ in consumed if s == 0), sum(size for _, size in consumed)
+                )
+            )
 
     @rule(seconds=st.sampled_from([0.05, 0.5, 2.0, 6.0, 25.0]), beating=st.booleans())
     def wait(self, seconds: float, beating: bool) -> None:
@@ -213,13 +219,13 @@ class ClientMachine(RuleBasedStateMachine):
     @rule(number=st.integers(1, 3), sure=st.integers(0, 5))
     def end_source(self, number: int, sure: int) -> None:
         if sure == 0:
-            self.source_over.add(number)
+            self.source_ended.add(number)
             self.post(SourceEnded(number))
 
     @rule(number=st.integers(1, 3), sure=st.integers(0, 9))
     def cancel(self, number: int, sure: int) -> None:
         if sure == 0:
-            self.source_over.add(number)
+            self.source_ended.add(number)
             self.post(Cancelled(number))
             assert len(self.ends[number]) == self.sent[number]
 
@@ -231,30 +237,30 @@ class ClientMachine(RuleBasedStateMachine):
             ledger = self.client.ledger(number)
             assert ledger.adds_up and ledger.sent == self.sent[number]
             ends = Counter(self.ends[number].values())
-            waiting = sum(1 for status, _ in self.untaken[number] if status == 0)
+            waiting = sum(1 for status, _ in self.unconsumed[number] if status == 0)
             assert ledger.delivered == ends[0] - waiting
             assert ledger.expired == ends[Status.EXPIRED] and ledger.dead_lettered == ends[Status.DEAD_LETTERED]
             assert ledger.failed == ends[Status.FAILED] + ends[Status.CANCELLED] + ends[Status.UNKNOWN_FATE]
 
     @invariant()
-    def the_window_is_kept(self) -> None:
+    def window_is_respected(self) -> None:
         for number, job in self.client.node.jobs.items():
             unended = self.sent[number] - len(self.ends[number])
-            demanded = 0 if number in self.source_over else self.allowed[number]
-            assert unended + len(self.untaken[number]) + demanded <= WINDOW
+            demanded = 0 if number in self.source_ended else self.allowed[number]
+            assert unended + len(self.unconsumed[number]) + demanded <= WINDOW
             assert len(job.open_messages) == unended == len(list(job.open_messages))
             assert sum(len(job.open_messages.payload(one)) for one in job.open_messages) < WINDOW_BYTES + LARGE, (
-                "more than one payload beyond it"
+                "more than one payload exceeds the byte limit"
             )
-            if number not in self.source_over:
+            if number not in self.source_ended:
                 assert job.usage.demanded == demanded
-                assert demanded or unended or self.untaken[number] or not job.ready, "an empty window asks for more"
+                assert demanded or unended or self.unconsumed[number] or not job.ready, "an empty window asks for more"
 
     @invariant()
-    def what_is_held_is_counted(self) -> None:
+    def held_messages_are_counted(self) -> None:
         flying = Counter[Peer]()
         for number, job in self.client.node.jobs.items():
-            results = sum(size for _, size in self.untaken[number])
+            results = sum(size for _, size in self.unconsumed[number])
             assert (
                 job.usage.held_bytes == sum(len(job.open_messages.payload(one)) for one in job.open_messages) + results
             )
@@ -263,9 +269,9 @@ class ClientMachine(RuleBasedStateMachine):
             assert link.outstanding == flying[link.instance.peer]
 
     @invariant()
-    def over_is_over(self) -> None:
+    def ended_job_stays_ended(self) -> None:
         for number in (1, 2, 3):
-            done = number in self.source_over and len(self.ends[number]) == self.sent[number]
+            done = number in self.source_ended and len(self.ends[number]) == self.sent[number]
             assert (number in self.over) == done
 
     def teardown(self) -> None:
@@ -273,7 +279,7 @@ class ClientMachine(RuleBasedStateMachine):
         self.in_flight.clear()
         for server in ("one", "two"):
             self.start(server)  # the existing instances may be draining
-        self.source_over |= {1, 2, 3}
+        self.source_ended |= {1, 2, 3}
         self.post(*(SourceEnded(number) for number in (1, 2, 3)))
         # A message at a silent instance is resent within 20 s. An at-most-once one fails within 12 such timeouts.
         for _ in range(600):

@@ -25,8 +25,8 @@ from palm.core.message import (
 )
 from palm.observe.ledger import Ledger
 from palm.testing.harness import Item
-from tests.core.cast import BEGIN, JOB, Client, batch_of, instance_of, latest_ping, peer_of
 from tests.core.client_jobs import ONE, TWO, S, ready, report_lost, sent_by_peer, two_stages
+from tests.core.nodes import BEGIN, JOB, Client, batch_of, instance_of, latest_ping, peer_of
 
 # -- retries ----------------------------------------------------------------------------------------------------------
 
@@ -92,7 +92,7 @@ def test_retry_goes_to_the_same_instance_while_it_is_usable() -> None:
     assert again[1] == at[1] and again[2] == at[2] and again[0] != at[0]
 
 
-def test_instance_that_bounces_a_repeat_may_have_died_of_the_first_copy() -> None:
+def test_instance_that_bounces_a_retry_may_have_crashed_on_the_first_attempt() -> None:
     client = ready(instances=2)
     client.offer(b"a")
     client.alive(5, ONE, peer_of("one", 1))
@@ -344,7 +344,7 @@ def test_resent_message_lists_the_instances_that_died_with_it() -> None:
     client.offer(b"a", b"b")
     worker = peer_of("one", 7)
     client.post(ControlReceived(peer_of("one"), LostMessages(7, 1, "one", worker, (0,), True, kept=True)))
-    assert client.node.jobs[1].counts.retries == 0, "its leader goes on with it"
+    assert client.node.jobs[1].counts.retries == 0, "the leader reassigns the message"
     client.down()
     here = client.up("one", 1)
     client.answer(0, peer=here)
@@ -510,7 +510,7 @@ def test_later_stage_suspects_go_in_groups_and_then_alone() -> None:
     client.forget()
     report_lost(client, *range(16), 20, instance=1)
     assert [item.sequence for item in client.sent()] == [0]
-    assert len(client.node.jobs[1].deaths.for_message(20)) == 1, "it waited here"
+    assert len(client.node.jobs[1].deaths.for_message(20)) == 1, "the message was waiting in the client"
     client.offer(b"new")
     assert [item.sequence for item in client.sent()] == [0], "a new message might crash the suspect's instance"
     client.alive(1, ONE, peer_of("one", 1))
@@ -589,7 +589,7 @@ def test_loss_report_for_a_server_that_is_not_a_later_stage_is_ignored() -> None
     client.forget()
     client.post(*(ControlReceived(ONE, LostMessages(7, 1, server, TWO, (0,), False)) for server in ("one", "three")))
     client.post(*(ControlReceived(ONE, LostMessages(*job, "two", TWO, (0,), False)) for job in ((6, 1), (7, 2))))
-    assert client.sent() == [], "nor a loss of another job, or of the client's life before"
+    assert client.sent() == [], "reports for another job or client incarnation are ignored too"
 
 
 def test_loss_report_from_a_silent_instance_counts_as_a_sign_of_life() -> None:
@@ -618,7 +618,7 @@ def test_requests_to_a_silent_primary_are_resent_to_the_next_one() -> None:
         client.post(
             InstanceUp(replace(keeper, leader_unreachable_by_client="x")), ControlReceived(keeper.peer, Welcome(1))
         )
-        assert client.sent() == [], "this is no other one"
+        assert client.sent() == [], "the primary has not changed"
         client.advance(2)
 
 

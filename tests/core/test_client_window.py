@@ -13,8 +13,8 @@ from palm.core.message import Pong, Status
 from palm.core.route import parse_route
 from palm.core.scheduling.send_window import SendWindow
 from palm.testing.harness import Item
-from tests.core.cast import Client, peer_of
 from tests.core.client_jobs import ONE, TWO, S, ready, sent_by_peer, two_stages
+from tests.core.nodes import Client, peer_of
 
 
 def send_window(client: Client) -> SendWindow:
@@ -32,7 +32,7 @@ def test_demand_never_exceeds_the_window() -> None:
     assert client.demanded(2) == 8
     client.offer(*[b"x"] * 8, number=2)
     client.answer(*range(8), number=2)
-    assert client.demanded(2) == 8, "answered and not taken still counts"
+    assert client.demanded(2) == 8, "unconsumed results still count"
     client.post(Consumed(2, 5, 5, 10))
     assert client.demanded(2) == 13
 
@@ -126,7 +126,7 @@ def test_slow_source_of_large_payloads_is_not_asked_for_more_than_fits() -> None
     client.post(Consumed(1, 1, 1, 2))
     client.alive(10, ONE)
     job = client.node.jobs[1]
-    assert job.usage.demanded * 100 <= 1_600, "the first few are asked for slow_start_limit"
+    assert job.usage.demanded * 100 <= 1_600, "slow start requests the first few payloads"
     client.offer(*[b"x" * 100] * job.usage.demanded)
     assert client.node.jobs[1].usage.demanded == 0
 
@@ -223,7 +223,7 @@ def test_backoff_doubles_while_the_instance_is_busy_and_resets_after_an_answer()
     assert [item.sequence for item in client.sent()] == [1]
 
 
-def test_message_rejected_as_away_goes_to_another_instance_at_once() -> None:
+def test_message_rejected_by_a_draining_instance_goes_to_another_at_once() -> None:
     """The draining instance gets nothing new, whatever its record says."""
     client = ready(instances=2)
     client.offer(b"a")
@@ -238,7 +238,7 @@ def test_message_rejected_as_away_goes_to_another_instance_at_once() -> None:
     assert client.node.jobs[1].window.size == 64
 
 
-def test_message_rejected_as_away_by_the_last_instance_waits_for_another() -> None:
+def test_message_rejected_by_the_last_draining_instance_waits_for_another() -> None:
     """It is sent when an instance appears."""
     client = ready()
     client.offer(b"a")
@@ -260,7 +260,7 @@ def test_many_rejections_from_one_later_stage_overload_cause_one_backoff() -> No
     assert len(client.sent()) == 4
 
 
-def test_away_from_a_later_stage_does_not_cause_a_busy_loop() -> None:
+def test_draining_later_stage_does_not_cause_a_busy_loop() -> None:
     """The client pauses, so that the previous stage can learn of the drain."""
     client = Client()
     client.up("one"), client.up("two", 0), client.up("two", 1)

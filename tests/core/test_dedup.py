@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from palm.core.delivery.dedup import Answer, DedupTable
 from palm.core.delivery.parts import divide
 from palm.core.message import Failure, Status
-from tests.core.cast import HEADER, peer_of
+from tests.core.nodes import HEADER, peer_of
 
 
 def test_message_is_new_only_once() -> None:

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Status
-from tests.core.cast import HEADER, peer_of
+from tests.core.nodes import HEADER, peer_of
 from tests.support.examples import drawn
 
 # Use few sequence numbers, so that the same ones are often started, answered and forwarded.
@@ -26,20 +26,20 @@ _steps = st.lists(
 )
 
 
-def _does(table: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: bool) -> object:
+def _does(table: DedupTable, operation: str, what: Sequence[int] | int, *, in_runs: bool) -> object:
     if isinstance(what, int):
-        if word == "advance":
+        if operation == "advance":
             return table.advance(what)
-        return table.unmark_running(what) if word == "untake" else table.cancel([what])
+        return table.unmark_running(what) if operation == "untake" else table.cancel([what])
     sequences = what if in_runs else list(what)
     results = [b"%d" % sequence for sequence in what]
-    if word == "take":
+    if operation == "take":
         return list(table.mark_all_running(sequences))
-    if word == "send":
+    if operation == "send":
         return table.record_sent(sequences, peer_of(f"to{what[0] % 3}"))
-    if word == "look":
+    if operation == "look":
         return [(table.last_sent_to(one), table.cached_answer(one), table.is_running(one)) for one in what], len(table)
-    statuses = [Status.FAILED] * len(what) if word == "fail" else None
+    statuses = [Status.FAILED] * len(what) if operation == "fail" else None
     return list(table.record_answers(sequences, list(results), statuses))
 
 
@@ -53,10 +53,10 @@ def _does(table: DedupTable, word: str, what: Sequence[int] | int, *, in_runs: b
 def test_ranges_behave_like_single_messages(steps: list[tuple[str, Sequence[int] | int]]) -> None:
     """A table given ranges agrees with one given lists."""
     together, apart = DedupTable(HEADER), DedupTable(HEADER)
-    for word, what in [*steps, ("look", range(12))]:
-        assert _does(together, word, what, in_runs=True) == _does(apart, word, what, in_runs=False), word
+    for operation, what in [*steps, ("look", range(12))]:
+        assert _does(together, operation, what, in_runs=True) == _does(apart, operation, what, in_runs=False), operation
         edges = [edge for run in together._ranges.ranges for edge in (run.start, run.stop - 1)]
-        assert edges == sorted(edges), "each run comes behind the one before it, and none is empty"
+        assert edges == sorted(edges), "the ranges are sorted and not empty"
 
 
 def test_handling_one_message_alone_splits_only_its_own_range() -> None:
@@ -79,9 +79,9 @@ def test_range_stays_one_entry_on_the_normal_path() -> None:
     for batch in (range(100, 400), range(400, 500), range(50, 100)):
         assert len(table.mark_all_running(batch)) == len(batch)
     assert len(table._ranges) == 3
-    for piece in (range(50, 100), range(100, 250), range(250, 400)):
-        assert len(table.record_answers(piece, [b""] * len(piece), None)) == len(piece)
-        table.record_sent(piece, peer_of("two"))
+    for chunk in (range(50, 100), range(100, 250), range(250, 400)):
+        assert len(table.record_answers(chunk, [b""] * len(chunk), None)) == len(chunk)
+        table.record_sent(chunk, peer_of("two"))
     table.record_sent(range(350, 400), peer_of("two"))
     table.record_sent(range(450, 450), peer_of("two"))
     table.advance(300)

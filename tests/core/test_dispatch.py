@@ -18,8 +18,8 @@ from palm.core.parallel.dispatch import Dispatch
 from palm.core.parallel.unit_table import MAX_UNIT_MESSAGES
 from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
-from tests.core.cast import FIRST as ROUTE
-from tests.core.cast import JOB, batch_of
+from tests.core.nodes import FIRST as ROUTE
+from tests.core.nodes import JOB, batch_of
 
 MS = 1_000_000
 HEADER = Header(JOB, ROUTE, 0)

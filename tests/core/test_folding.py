@@ -43,7 +43,7 @@ def spans(of: Folding) -> list[tuple[int, int]]:
     return [(run.first, run.count) for run in of.partials]
 
 
-def test_consecutive_messages_form_one_run() -> None:
+def test_consecutive_messages_form_one_partial_result() -> None:
     """A missing sequence number ends it."""
     made = folding()
     for sequence in (3, 4, 5, 7):
@@ -52,7 +52,7 @@ def test_consecutive_messages_form_one_run() -> None:
     assert made.partials[0].table() == [FoldEntry(b"a", b"a3a4a5", 3)]
 
 
-def test_group_boundary_or_a_full_table_ends_a_run() -> None:
+def test_group_boundary_or_a_full_table_ends_a_partial_result() -> None:
     made = folding(every=4)
     for sequence in range(10):
         made.add(sequence, [b"a"])
@@ -103,7 +103,7 @@ def test_value_is_validated_before_it_is_first_folded() -> None:
 
 
 @given(st.lists(st.lists(st.sampled_from([b"a", b"b", b"c"]), max_size=4), min_size=1, max_size=20), st.data())
-def test_any_split_into_runs_and_rounds_equals_the_serial_fold(
+def test_any_split_into_partial_results_equals_the_serial_fold(
     messages: list[list[bytes]], data: st.DataObject
 ) -> None:
     """This holds for each key, with tables encoded as bytes."""
@@ -140,7 +140,7 @@ def test_key_that_fails_in_a_round_stays_failed_without_affecting_others() -> No
     assert fold_tables(table, joined, failed) == [FoldEntry(b"a", b"cannot fold a", 3, True), FoldEntry(b"b", b"26", 1)]
 
 
-def test_run_is_sent_once_and_expanded_by_the_leader() -> None:
+def test_partial_result_is_sent_once_and_expanded_by_the_leader() -> None:
     """Only the first message of the run has an answer."""
     payloads: list[Payload] = [b"table", b"", b"", b"why"]
     sequences, statuses = [Span(5, 3), 6, 7, 8], [Status.FOLDED, Status.ABSORBED, Status.ABSORBED, Status.FAILED]
@@ -167,7 +167,9 @@ def test_all_parts_of_a_message_are_packed_into_one_payload() -> None:
     ).ready
     assert (ready.sequences, ready.payloads, ready.statuses) == ([5], [b"why"], [Status.FAILED])
     assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), True) == (HEADER.with_form(PayloadForm.PARTS), [4])
-    assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), False) == (header, parts), "others run them one by one"
+    assert dispatched_ids(Batch(header, 0, parts, [b""] * 3), False) == (header, parts), (
+        "other servers run the parts one by one"
+    )
 
 
 def called(rows: list[tuple[bytes, ...]]) -> list[object]:

@@ -55,19 +55,19 @@ class Groups(System):
         before = set(self.alive)
         super().start(server)
         (peer,) = set(self.alive) - before
-        place = self.places[peer]
+        process = self.processes[peer]
         # An instance of a parallel server watches its own server.
-        place.follows.append(server)
-        place.news += [InstanceUp(sibling) for sibling in self.alive.values() if sibling.server == server]
-        place.news.append(InstancesListed(server))
+        process.watched_servers.append(server)
+        process.registry_events += [InstanceUp(sibling) for sibling in self.alive.values() if sibling.server == server]
+        process.registry_events.append(InstancesListed(server))
 
     def perform(self, at: Peer, effects: list[Effect]) -> None:
         for effect in effects:
             match effect:
                 case PublishRole(role, term):
-                    here = self.alive[at] = replace(self.alive[at], role=role, term=term)
+                    matching = self.alive[at] = replace(self.alive[at], role=role, term=term)
                     if at not in self.registry_unreachable:
-                        self.tell(here.server, InstanceUp(here))
+                        self.broadcast(matching.server, InstanceUp(matching))
                 case Send(_, batch) if (
                     batch.header.direction == Direction.TO_WORKER and at not in self.registry_unreachable
                 ):
@@ -81,12 +81,12 @@ class Groups(System):
         key = self.keys.get(server)
         if key is not None and (key.holder not in self.alive or key.until <= self.now):
             del self.keys[server]
-            if key.holder in self.places:
-                self.places[key.holder].news.append(Deposed())
+            if key.holder in self.processes:
+                self.processes[key.holder].registry_events.append(Deposed())
 
-    def hear_at(self, peer: Peer) -> None:
+    def deliver_registry_events_to(self, peer: Peer) -> None:
         if peer not in self.registry_unreachable:
-            super().hear_at(peer)
+            super().deliver_registry_events_to(peer)
 
     def renewals(self) -> None:
         """Deliver the result of each instance's lease renewal."""
@@ -99,20 +99,20 @@ class Groups(System):
     def campaign(self, server: str, which: int) -> None:
         """Elect an instance if there is no leader, or else renew the leader's lease."""
         self.expire_leader_key(server)
-        here = [
+        matching = [
             peer for peer, one in self.alive.items() if one.server == server and peer not in self.registry_unreachable
         ]
         if server not in self.keys:
-            if which >= len(here):
+            if which >= len(matching):
                 return
             self.revision += 1
-            self.keys[server] = Key(here[which], self.revision, 0)
+            self.keys[server] = Key(matching[which], self.revision, 0)
         key = self.keys[server]
         if key.holder in self.registry_unreachable:
             return
         self.keys[server] = key._replace(until=self.now + LEASE)
         self.leads_until[key.term] = self.now + LEASE - LEASE_MARGIN_NS
-        self.places[key.holder].news.append(Elected(key.term, self.leads_until[key.term]))
+        self.processes[key.holder].registry_events.append(Elected(key.term, self.leads_until[key.term]))
 
     @precondition(lambda self: self.keys)
     @rule(data=st.data())
@@ -122,22 +122,22 @@ class Groups(System):
         if self.keys[server].holder in self.registry_unreachable:
             return
         holder = self.keys.pop(server).holder
-        if holder in self.places:
-            self.places[holder].news.append(Deposed())
-            self.hear_at(holder)
+        if holder in self.processes:
+            self.processes[holder].registry_events.append(Deposed())
+            self.deliver_registry_events_to(holder)
 
     @rule(server=st.sampled_from(SERVERS), which=st.integers(0, 2))
     def lapse(self, server: str, which: int) -> None:
         """Expire a live instance's lease. The others see it as lost while it keeps running, and it registers again."""
-        here = [peer for peer, instance in self.alive.items() if instance.server == server]
-        if which < len(here) and self.deaths[server] < MAX_DEATHS - 1:
-            peer = here[which]
+        matching = [peer for peer, instance in self.alive.items() if instance.server == server]
+        if which < len(matching) and self.deaths[server] < MAX_DEATHS - 1:
+            peer = matching[which]
             self.deaths[server] += 1
-            self.tell(server, InstanceDown(server, peer))
-            self.tell(server, InstanceUp(self.alive[peer]))
+            self.broadcast(server, InstanceDown(server, peer))
+            self.broadcast(server, InstanceUp(self.alive[peer]))
             if server in self.keys and self.keys[server].holder == peer:
                 del self.keys[server]
-                self.places[peer].news.append(Deposed())
+                self.processes[peer].registry_events.append(Deposed())
 
     @precondition(lambda self: self.alive)
     @rule(data=st.data(), some=st.booleans(), seconds=st.sampled_from([0.01, 6.0]))
@@ -160,19 +160,25 @@ class Groups(System):
                 key = self.keys.get(self.alive[peer].server)
                 if key is None or key.holder != peer or key.until <= self.now:
                     self.post(peer, Deposed())
-                self.tell(self.alive[peer].server, InstanceUp(self.alive[peer]))
+                self.broadcast(self.alive[peer].server, InstanceUp(self.alive[peer]))
         for server in SERVERS:
             self.campaign(server, 0)
         self.renewals()
 
     @precondition(
-        lambda self: any(self.places[peer].news for peer in self.places if peer not in self.registry_unreachable)
+        lambda self: any(
+            self.processes[peer].registry_events for peer in self.processes if peer not in self.registry_unreachable
+        )
     )
     @rule(data=st.data())
-    def news(self, data: st.DataObject) -> None:
-        told = [peer for peer, place in self.places.items() if place.news and peer not in self.registry_unreachable]
+    def registry_events(self, data: st.DataObject) -> None:
+        told = [
+            peer
+            for peer, process in self.processes.items()
+            if process.registry_events and peer not in self.registry_unreachable
+        ]
         at = data.draw(st.sampled_from(sorted(told)))
-        self.post(at, self.places[at].news.pop(0))
+        self.post(at, self.processes[at].registry_events.pop(0))
 
     @rule(seconds=st.sampled_from([0.01, 0.5, 0.5, 2.0, 6.0]))
     def wait(self, seconds: float) -> None:
@@ -181,10 +187,10 @@ class Groups(System):
             self.renewals()
 
     @rule(rounds=st.integers(1, 3))
-    def quiet(self, rounds: int) -> None:
+    def run_without_faults(self, rounds: int) -> None:
         for server in SERVERS:
             self.campaign(server, 0)
-        super().quiet(rounds)
+        super().run_without_faults(rounds)
 
     def teardown(self) -> None:
         self.reach()

@@ -7,7 +7,7 @@ from palm.core.client.send_queue import Waiting
 from palm.core.client.timeouts import RESEND_AFTER
 from palm.core.client.window import Window
 from palm.core.peers.link import Link
-from tests.core.cast import CLIENT, FIRST, JOB, instance_of
+from tests.core.nodes import CLIENT, FIRST, JOB, instance_of
 
 S = 1_000_000_000
 
@@ -19,7 +19,7 @@ def job_with(count: int, *, deadline: int | None = None) -> tuple[JobState, Link
     return job, Link(instance_of("one"), 0)
 
 
-def fly(job: JobState, link: Link, *sequences: int, attempt: int = 1, now: int = 0) -> Flight:
+def send_flight(job: JobState, link: Link, *sequences: int, attempt: int = 1, now: int = 0) -> Flight:
     return job.mark_sent(Waiting(sequences, attempt, None), list(sequences), link, now)
 
 
@@ -27,7 +27,7 @@ def test_retries_are_due_after_5_10_and_20_seconds() -> None:
     """The timeout doubles up to its maximum. Its last second is used to query the instances."""
     for attempt, seconds in ((1, 5), (2, 10), (3, 20), (4, 20), (12, 20)):
         job, link = job_with(1)
-        flight = fly(job, link, 0, attempt=attempt, now=S)
+        flight = send_flight(job, link, 0, attempt=attempt, now=S)
         assert job.next_timer_at() == seconds * S
         assert job.timeouts.pop_overdue(seconds * S - 1) == []
         assert job.timeouts.pop_overdue(seconds * S) == [flight]
@@ -36,7 +36,7 @@ def test_retries_are_due_after_5_10_and_20_seconds() -> None:
 
 def test_overdue_flight_is_returned_once() -> None:
     job, link = job_with(2)
-    flight = fly(job, link, 0, 1)
+    flight = send_flight(job, link, 0, 1)
     assert (
         job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
         and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == []
@@ -45,7 +45,7 @@ def test_overdue_flight_is_returned_once() -> None:
 
 def test_fully_answered_flight_is_never_due() -> None:
     job, link = job_with(3)
-    fly(job, link, 0, 1, 2)
+    send_flight(job, link, 0, 1, 2)
     job.end_messages([0, 1])
     assert job.next_timer_at() == RESEND_AFTER.first_ns - S and link.outstanding == 1
     job.end_messages([2])
@@ -58,8 +58,8 @@ def test_interleaved_answers_are_charged_to_the_right_flights() -> None:
     """Each flight and link loses only its own messages, and the rest are resent on time."""
     job, link = job_with(5)
     other = Link(instance_of("two"), 0)
-    flight = fly(job, link, 0, 1, 3, 4)
-    fly(job, other, 2)
+    flight = send_flight(job, link, 0, 1, 3, 4)
+    send_flight(job, other, 2)
     job.end_messages([0, 1, 2, 3])
     assert (link.outstanding, other.outstanding) == (1, 0)
     assert job.next_timer_at() == RESEND_AFTER.first_ns - S and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [
@@ -69,10 +69,10 @@ def test_interleaved_answers_are_charged_to_the_right_flights() -> None:
     assert job.next_timer_at() is None
 
 
-def test_recall_returns_the_open_messages_of_a_flight() -> None:
+def test_mark_flight_unsent_returns_its_open_messages() -> None:
     """Each is returned once, and no longer counts against the link."""
     job, link = job_with(3)
-    flight = fly(job, link, 0, 1, 2)
+    flight = send_flight(job, link, 0, 1, 2)
     job.end_messages([1])
     assert job.mark_flight_unsent(flight) == [0, 2] and job.mark_flight_unsent(flight) == []
     assert link.outstanding == 0 and job.timeouts.flights() == [] and len(job.open_messages) == 2
@@ -81,17 +81,17 @@ def test_recall_returns_the_open_messages_of_a_flight() -> None:
 def test_resent_message_is_not_recalled_with_its_first_flight() -> None:
     """It belongs only to its latest flight."""
     job, link = job_with(2)
-    first = fly(job, link, 0, 1)
+    first = send_flight(job, link, 0, 1)
     assert [group.sequences for group in job.mark_unsent([1])] == [[1]]
-    second = fly(job, link, 1, attempt=2)
+    second = send_flight(job, link, 1, attempt=2)
     assert job.mark_flight_unsent(first) == [0] and job.mark_flight_unsent(second) == [1]
 
 
-def test_take_back_groups_messages_by_flight_and_skips_unsent_ones() -> None:
+def test_mark_unsent_groups_messages_by_flight_and_skips_unsent_ones() -> None:
     """Each group remembers its attempt and link."""
     job, link = job_with(5)
-    fly(job, link, 0, 1)
-    fly(job, link, 2, 3, attempt=2)
+    send_flight(job, link, 0, 1)
+    send_flight(job, link, 2, 3, attempt=2)
     job.end_messages([0])
     groups = job.mark_unsent([0, 1, 2, 4])
     assert [(group.sequences, group.attempt, group.previous_link) for group in groups] == [
@@ -104,7 +104,7 @@ def test_take_back_groups_messages_by_flight_and_skips_unsent_ones() -> None:
 def test_watermark_is_the_first_open_message() -> None:
     """It advances as gaps close, up to the number sent."""
     job, link = job_with(4)
-    fly(job, link, 0, 1, 2, 3)
+    send_flight(job, link, 0, 1, 2, 3)
     job.end_messages([1, 2])
     assert job.watermark == 0
     job.end_messages([0])
@@ -120,7 +120,7 @@ def test_deadlines_expire_only_open_messages() -> None:
     job, link = job_with(2, deadline=3 * S)
     job.usage.demanded = 1
     job.add_payloads([b"z"], S)
-    fly(job, link, 0, 1, 2)
+    send_flight(job, link, 0, 1, 2)
     job.end_messages([0])
     assert job.next_timer_at() == 3 * S
     assert job.timeouts.pop_expired(3 * S - 1) == [] and job.timeouts.pop_expired(3 * S) == [1]
@@ -130,7 +130,7 @@ def test_deadlines_expire_only_open_messages() -> None:
 
 def test_deadline_of_finished_messages_causes_no_wakeup() -> None:
     job, link = job_with(2, deadline=3 * S)
-    fly(job, link, 0, 1)
+    send_flight(job, link, 0, 1)
     job.end_messages([0, 1])
     assert job.next_timer_at() is None
 
@@ -139,7 +139,7 @@ def test_held_bytes_track_the_payloads() -> None:
     """They are added on acceptance and removed at the end."""
     job, link = job_with(3)
     assert job.usage.held_bytes == 3
-    fly(job, link, 0, 1, 2)
+    send_flight(job, link, 0, 1, 2)
     job.end_messages([0, 2])
     assert job.usage.held_bytes == 1 and list(job.open_messages) == [1] and job.open_messages.payload(1) == b"x"
 
@@ -147,7 +147,7 @@ def test_held_bytes_track_the_payloads() -> None:
 def test_confirmation_extends_the_timeout_only_after_a_query() -> None:
     """A duplicate confirmation changes nothing."""
     job, link = job_with(1)
-    flight = fly(job, link, 0)
+    flight = send_flight(job, link, 0)
     due = job.next_timer_at()
     job.timeouts.confirm_held([0], S)
     assert job.next_timer_at() == due and job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
@@ -163,7 +163,7 @@ def test_confirmation_extends_the_timeout_only_after_a_query() -> None:
 
 def test_extending_a_timeout_restarts_it() -> None:
     job, link = job_with(1)
-    flight = fly(job, link, 0)
+    flight = send_flight(job, link, 0)
     assert job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
     job.timeouts.extend_timeout(flight, RESEND_AFTER.first_ns)
     assert job.next_timer_at() == 2 * RESEND_AFTER.first_ns and job.timeouts.pop_overdue(2 * RESEND_AFTER.first_ns) == [

@@ -12,7 +12,7 @@ from palm.core.delivery.parts import FanOut, Part, divide
 from palm.core.message import Header
 from palm.core.peers.link import Link
 from palm.core.route import Branching, parse_route
-from tests.core.cast import BOTH, JOB, batch_of, instance_of
+from tests.core.nodes import BOTH, JOB, batch_of, instance_of
 
 FORK = parse_route(["one.sort", {"even": ["two.f", "two.g"], "odd": ["three.f"]}, "four.f"])
 assert isinstance(FORK, Branching)
@@ -43,7 +43,7 @@ def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
 
 
 @pytest.mark.parametrize(
-    ("outputs", "said"),
+    ("outputs", "expected_text"),
     [
         ({}, ""),
         ({"sort": ("odd", "even")}, ""),
@@ -52,11 +52,13 @@ def test_ordered_sink_is_not_allowed_inside_a_branch() -> None:
         ({"sort": ("even", "odd", "rest")}, "the route has no branch 'rest'"),
     ],
 )
-def test_branches_must_match_the_functions_declared_outputs(outputs: dict[str, tuple[str, ...]], said: str) -> None:
+def test_branches_must_match_the_functions_declared_outputs(
+    outputs: dict[str, tuple[str, ...]], expected_text: str
+) -> None:
     """A result for any other name would be lost."""
     declared = replace(instance_of("one"), outputs=tuple(outputs.items()))
     text = branch_mismatch(FORK, 0, declared)
-    assert said in text and bool(text) == bool(said)
+    assert expected_text in text and bool(text) == bool(expected_text)
     assert branch_mismatch(FORK, 4, declared) == "", "nothing branches there"
 
 

@@ -70,12 +70,14 @@ async def key(payload: bytes) -> int:
 
 
 @pytest.mark.parametrize(
-    ("attribute", "value", "said"),
+    ("attribute", "value", "expected_text"),
     [("every", 0, "every = 0"), ("every", True, "every = True"), ("key", staticmethod(key), "an async key method")],
 )
-def test_reduction_needs_a_whole_group_size_and_a_plain_key_function(attribute: str, value: object, said: str) -> None:
+def test_reduction_needs_a_whole_group_size_and_a_plain_key_function(
+    attribute: str, value: object, expected_text: str
+) -> None:
     wrong = type("Wrong", (ReduceServer,), {attribute: value})
-    with pytest.raises(BadRequest, match=said):
+    with pytest.raises(BadRequest, match=expected_text):
         traits_of(wrong())
 
 

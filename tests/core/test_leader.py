@@ -15,7 +15,7 @@ from palm.core.parallel.leader import (
 )
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, StepDownPolicy
-from tests.core.cast import BEGIN, FIRST, JOB, batch_of, peer_of
+from tests.core.nodes import BEGIN, FIRST, JOB, batch_of, peer_of
 
 ME, WORKER, OTHER = peer_of("one"), peer_of("one", 1), peer_of("one", 2)
 

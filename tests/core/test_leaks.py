@@ -18,7 +18,7 @@ from palm.core.node import Node
 from palm.core.route import parse_route
 from palm.testing.harness import finished
 from tests.core.butterfly_instance import WORKER, ButterflyHarness
-from tests.core.cast import BOTH, CLIENT, JOB, Client, Server, peer_of, upper
+from tests.core.nodes import BOTH, CLIENT, JOB, Client, Server, peer_of, upper
 from tests.core.test_parts import Sink
 
 

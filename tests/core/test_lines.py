@@ -25,7 +25,7 @@ SAVED = {
 }
 
 
-def pieces(data: bytes, size: int) -> list[bytes]:
+def chunks(data: bytes, size: int) -> list[bytes]:
     return [data[at : at + size] for at in range(0, len(data), size)]
 
 
@@ -33,7 +33,7 @@ def pieces(data: bytes, size: int) -> list[bytes]:
 @pytest.mark.parametrize("how", SAVED)
 def test_lines_are_the_same_in_every_encoding(how: str, size: int) -> None:
     """The size of the chunks does not matter either."""
-    assert list(lines(pieces(SAVED[how], size))) == ["Grüße".encode(), b"", b"2", "扼诚".encode()]
+    assert list(lines(chunks(SAVED[how], size))) == ["Grüße".encode(), b"", b"2", "扼诚".encode()]
 
 
 def test_legacy_code_page_keeps_its_bytes_and_loses_carriage_returns() -> None:
@@ -46,7 +46,7 @@ def test_legacy_code_page_keeps_its_bytes_and_loses_carriage_returns() -> None:
 def test_binary_data_passes_unchanged(some: list[bytes], size: int) -> None:
     """Only line feeds end its lines. Carriage returns and byte order marks are kept."""
     data = b"\n".join([b"\0", *some])
-    assert list(lines(pieces(data, size))) == [b"\0", *some]
+    assert list(lines(chunks(data, size))) == [b"\0", *some]
     assert list(lines([codecs.BOM_UTF8 + data])) == [codecs.BOM_UTF8 + b"\0", *some]
     assert list(lines([codecs.BOM_UTF16_LE + b"\1\0\r\n\0"])) == [codecs.BOM_UTF16_LE + b"\1\0\r", b"\0"]
 
@@ -60,7 +60,7 @@ def test_carriage_returns_are_kept_once_the_data_turns_out_to_be_binary() -> Non
 def test_overlong_line_is_truncated_and_reading_continues(size: int) -> None:
     """One extra byte shows that it was over the limit."""
     data = b"12345\r\n123456\r\n1234567890\r\n1\r\n"
-    assert list(lines(pieces(data, size), max_bytes=5)) == [b"12345", b"123456", b"123456", b"1"]
+    assert list(lines(chunks(data, size), max_bytes=5)) == [b"12345", b"123456", b"123456", b"1"]
 
 
 def test_line_is_returned_as_soon_as_it_is_complete() -> None:

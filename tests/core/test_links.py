@@ -9,7 +9,7 @@ from palm.core.message import PROTOCOL_VERSION, Header, Hello, Ping, Pong, Refus
 from palm.core.peers.link import FAST_ARRIVAL_NS, IN_TRANSIT_BYTES, MAX_IDLE_WINDOWS, SLOW_ARRIVAL_NS
 from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS, Links
 from palm.core.route import parse_route
-from tests.core.cast import JOB, instance_of, peer_of
+from tests.core.nodes import JOB, instance_of, peer_of
 
 ONE, TWO = peer_of("one"), peer_of("two")
 
@@ -21,7 +21,7 @@ def links_to(*servers: str) -> Links:
     return links
 
 
-def beats(links: Links, until: int, *, heard: tuple[str, ...] = ()) -> list[int]:
+def heartbeat_times(links: Links, until: int, *, heard: tuple[str, ...] = ()) -> list[int]:
     """Tick at every deadline up to `until`, and return the times at which pings were sent."""
     at = []
     while links.deadline is not None and links.deadline <= until:
@@ -52,7 +52,7 @@ def test_instance_is_dialed_and_greeted_by_its_peer_id() -> None:
     links.remove(ONE, "one")
     next_one = instance_of("one", 2)
     hello = Hello(PROTOCOL_VERSION, next_one.peer, "palm", "me", 7, paced=True)
-    assert links.add(next_one, 7)[1] == SendControl(next_one.peer, hello), "it may not know of that term"
+    assert links.add(next_one, 7)[1] == SendControl(next_one.peer, hello), "the peer may not know that term"
 
 
 def test_pings_name_the_next_servers_on_the_route() -> None:
@@ -91,16 +91,18 @@ def test_silent_peer_is_suspected_exactly_on_time() -> None:
     links = links_to("one")
     link = links.get(ONE)
     assert link is not None
-    beats(links, SUSPECT_AFTER_NS)
+    heartbeat_times(links, SUSPECT_AFTER_NS)
     assert link.usable
-    beats(links, SUSPECT_AFTER_NS + HEARTBEAT_INTERVAL_NS)
+    heartbeat_times(links, SUSPECT_AFTER_NS + HEARTBEAT_INTERVAL_NS)
     assert link.suspected and not link.usable
 
 
 def test_any_message_clears_suspicion() -> None:
     """The change is reported once."""
     links = links_to("one", "two")
-    assert beats(links, 4 * SUSPECT_AFTER_NS, heard=("two",)) == [HEARTBEAT_INTERVAL_NS * n for n in range(1, 13)]
+    assert heartbeat_times(links, 4 * SUSPECT_AFTER_NS, heard=("two",)) == [
+        HEARTBEAT_INTERVAL_NS * n for n in range(1, 13)
+    ]
     one, two = links.get(ONE), links.get(TWO)
     assert one is not None and two is not None and one.suspected and not two.suspected
     assert links.on_message(ONE, 4 * SUSPECT_AFTER_NS) and one.usable
@@ -116,7 +118,7 @@ def test_own_pause_does_not_count_as_peer_silence() -> None:
     links.tick(HEARTBEAT_INTERVAL_NS)
     links.tick(20 * HEARTBEAT_INTERVAL_NS)
     assert not link.suspected
-    beats(links, 20 * HEARTBEAT_INTERVAL_NS + SUSPECT_AFTER_NS)
+    heartbeat_times(links, 20 * HEARTBEAT_INTERVAL_NS + SUSPECT_AFTER_NS)
     assert link.suspected
 
 
@@ -174,7 +176,7 @@ def test_awaited_silent_leader_is_reported_to_its_responsive_siblings() -> None:
 def test_silent_leader_is_reported_as_replaced_once() -> None:
     """A store primary does not count as a leader."""
     links = links_to("one")
-    beats(links, 5 * HEARTBEAT_INTERVAL_NS)
+    heartbeat_times(links, 5 * HEARTBEAT_INTERVAL_NS)
     next = replace(instance_of("one", 1), role="leader", term=9)
     assert links.leaders_replaced_by(replace(next, role="keeper")) == []
     assert [link.instance.peer for link in links.leaders_replaced_by(next)] == [ONE]
@@ -182,7 +184,7 @@ def test_silent_leader_is_reported_as_replaced_once() -> None:
     assert links.leaders_replaced_by(replace(next, functions=())) == []
 
 
-def test_leader_is_outranked_by_a_later_leader_but_not_by_a_store_primary() -> None:
+def test_leader_is_superseded_by_a_later_leader_but_not_by_a_store_primary() -> None:
     links = links_to("one")
     later = instance_of("one", 1)
     for role, term, usable in (("worker", 0, True), ("keeper", 9, True), ("leader", 9, False)):

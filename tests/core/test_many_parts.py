@@ -12,7 +12,7 @@ from palm.core.parallel.dispatch import Dispatch
 from palm.core.route import parse_route
 from palm.core.server.spread import CHUNK_RESULTS, targets_of
 from palm.testing.harness import NS
-from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server, batch_of, latest_ping
+from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, Server, batch_of, latest_ping
 from tests.core.test_dispatch import A
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.delivery.parts import Part, divide
 from palm.core.message import Failure, Payload, Status, results_bytes, select_items, select_messages
-from tests.core.cast import HEADER, batch_of
+from tests.core.nodes import HEADER, batch_of
 
 
 def test_consecutive_indices_into_a_range_give_a_range() -> None:
@@ -16,7 +16,7 @@ def test_consecutive_indices_into_a_range_give_a_range() -> None:
     assert select_items(values, [1, 3, 2, 4]) == [11, 13, 12, 14] and select_items(values, []) == []
 
 
-def test_picking_all_messages_returns_the_same_batch() -> None:
+def test_selecting_all_messages_returns_the_same_batch() -> None:
     """Picking some keeps their attempts and statuses."""
     batch = batch_of(4, 5, 6, attempts=[1, 2, 3], statuses=[0, 1, 0])
     assert select_messages(batch, [0, 1, 2]) is batch

@@ -10,7 +10,7 @@ from palm.core.parallel.worker import LEGACY_CREDIT
 from palm.core.peers.terms import WAKE_UP_GRACE_NS, Outage
 from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarness
-from tests.core.cast import batch_of
+from tests.core.nodes import batch_of
 
 LEASE_S = 4.5
 HALF_MS = 2_500

@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.core.delivery.parts import FanOut, Part, PartTree, divide, execution_id_of, item_at, path_of
-from tests.core.cast import share_of
+from tests.core.nodes import weight_of
 
 # A tree of fan-outs: a leaf, or two to four trees below it.
 trees: st.SearchStrategy[Any] = st.recursive(
@@ -29,11 +29,11 @@ def leaves(tree: Any, item: int, fork: int, depth: int = 0) -> list[int]:
 @given(trees)
 def test_weights_of_all_parts_add_up_to_one(tree: Any) -> None:
     """This holds however deep and uneven the splits are."""
-    assert sum(map(share_of, leaves(tree, 7, fork=1)), Fraction(0)) == 1
+    assert sum(map(weight_of, leaves(tree, 7, fork=1)), Fraction(0)) == 1
 
 
 @given(trees, st.randoms(use_true_random=False), st.data())
-def test_gathering_completes_with_the_last_part_and_yields_in_order(
+def test_part_tree_completes_with_the_last_part_and_yields_in_order(
     tree: Any, random: Random, data: st.DataObject
 ) -> None:
     """Parts may arrive in any order and more than once."""
@@ -45,7 +45,7 @@ def test_gathering_completes_with_the_last_part_and_yields_in_order(
         assert not gathering.is_complete
         assert gathering.add(path_of(part), parts.index(part))
         seen.add(part)
-        assert gathering.is_complete == (sum(map(share_of, seen)) == 1)
+        assert gathering.is_complete == (sum(map(weight_of, seen)) == 1)
         again = data.draw(st.sampled_from(sorted(seen, key=parts.index)))
         assert not gathering.add(path_of(again), -1)
     assert gathering.is_complete and list(gathering.values()) == list(range(len(parts)))
@@ -93,6 +93,6 @@ def test_single_part_keeps_the_messages_id() -> None:
 
 
 def test_executions_have_distinct_ids() -> None:
-    """The id depends on the peer and the ticket."""
+    """The id depends on the peer and the invocation id."""
     forks = {execution_id_of(peer, invoke_id) for peer in ("peer-a", "peer-b") for invoke_id in range(1000)}
     assert len(forks) == 2000 and all(0 <= fork < 1 << 64 for fork in forks)

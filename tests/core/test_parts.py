@@ -22,7 +22,7 @@ from palm.core.peers.link import Link
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.testing.harness import NS, Harness, finished
-from tests.core.cast import BEGIN, BOTH, CLIENT, FIRST, JOB, Client, Server, batch_of, instance_of, peer_of, upper
+from tests.core.nodes import BEGIN, BOTH, CLIENT, FIRST, JOB, Client, Server, batch_of, instance_of, peer_of, upper
 
 ZIPPED = parse_route(["one.f", "two.g"])
 
@@ -191,7 +191,9 @@ def test_parts_carry_their_messages_attempt() -> None:
     sink.post(DrainRequested())
     sink.forget()
     sink.post(BatchReceived(CLIENT, parts.batch))
-    assert [item.payload for item in sink.sent_to(CLIENT)] == [b"joined"], "who leaves still knows what it has joined"
+    assert [item.payload for item in sink.sent_to(CLIENT)] == [b"joined"], (
+        "a draining sink still answers for messages that it has joined"
+    )
 
 
 def test_zip_forwards_a_failure_without_running() -> None:
@@ -216,7 +218,7 @@ def test_ordered_sink_runs_messages_in_sequence_order() -> None:
     assert sink.node.describe_leftovers() == ["remembers 2 messages of job 1"]
     sink.forget()
     sink.post(BatchReceived(CLIENT, batch_of(5, 6, header=sink.header)))
-    assert sink.invoked() == [5, 6] and len(sink.of(Invoke)) == 1, "a call each would cost more than they do"
+    assert sink.invoked() == [5, 6] and len(sink.of(Invoke)) == 1, "the messages run in one batch"
 
 
 def test_ordered_sink_answers_duplicates() -> None:
@@ -273,11 +275,11 @@ def test_ordered_sink_rejects_buffered_messages_when_the_job_moves() -> None:
     sink = Sink("order")
     sink.receive(0, 2)
     sink.post(ControlReceived(CLIENT, GiveBack(JOB.incarnation, JOB.number, (2,))))
-    assert sink.of(Abandon) == [], "what has had its turn runs"
+    assert sink.of(Abandon) == [], "released messages keep running"
     sink.post(InstanceDown("two", peer_of("two", 30)), InstanceUp(instance_of("two")), InstanceUp(successor()))
-    assert sink.of(Dial) == [], "it sends them nothing"
+    assert sink.of(Dial) == [], "the sink sends nothing to the other instances"
     sink.receive(3)
-    assert sink.sent_to(CLIENT) == [], "there may be a third one"
+    assert sink.sent_to(CLIENT) == [], "a third instance may not be listed yet"
     sink.post(InstancesListed("two"))
     sink.receive(4)
     assert [(item.sequence, item.status) for item in sink.sent_to(CLIENT)] == [(4, Status.BUSY)]
@@ -286,7 +288,7 @@ def test_ordered_sink_rejects_buffered_messages_when_the_job_moves() -> None:
     sink.forget()
     sink.post(InstanceDown("two", successor().peer))
     sink.receive(0, 1)
-    assert sink.invoked() == [1], "the job comes back where the other one is gone"
+    assert sink.invoked() == [1], "the job returns once the other instance is gone"
 
 
 def test_ordered_sink_does_not_move_a_job_to_another_servers_instance() -> None:

@@ -26,7 +26,7 @@ from palm.core.route import parse_route
 from palm.core.scheduling.send_window import REJECTION_BACKOFF
 from palm.testing.harness import NS, Harness, Item
 from palm.wire.fold import TABLE_CODEC, encode_table
-from tests.core.cast import BEGIN, CLIENT, Client, instance_of, peer_of
+from tests.core.nodes import BEGIN, CLIENT, Client, instance_of, peer_of
 
 
 class Reducing(Client):
@@ -136,8 +136,8 @@ def test_job_ends_after_its_last_result() -> None:
         client.outcome(behind, sequence, b"", Status.EMPTY if sequence == 2 else Status.OK)
         client.post(Consumed(1, 1, 1, 0))
     assert client.of(Ended) == [Ended(1)] and set(client.node.jobs) == {1}
-    assert {demand.number for demand in client.of(Demand)} == {1}, "its caller knows of no other job"
-    assert client.delivered()[1:] == [Item(1, b""), Item(2, (), Status.MANY)], "nothing is not an empty result"
+    assert {demand.number for demand in client.of(Demand)} == {1}, "the caller sees no internal job"
+    assert client.delivered()[1:] == [Item(1, b""), Item(2, (), Status.MANY)], "no result differs from an empty result"
 
 
 def test_suspects_of_a_dead_reducer_are_folded_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:

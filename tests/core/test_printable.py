@@ -13,7 +13,7 @@ def test_terminal_control_characters_are_escaped() -> None:
 
 
 def test_letters_of_any_script_are_kept() -> None:
-    """So are joined emoji."""
+    """Joined emoji are kept too."""
     text = "Grüße, 扼诚 שלום 👩\u200d🔬"
     assert printable(text) == text
 

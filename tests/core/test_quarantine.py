@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_CLEARING_NS, MAX_SUSPECTS, Quarantine
 
 
-def let_go(trials: Quarantine[int], living: set[int]) -> list[int]:
+def release_all(trials: Quarantine[int], living: set[int]) -> list[int]:
     gone: list[int] = []
     while (one := trials.pop_next(living)) is not None:
         gone.append(one)
@@ -20,23 +20,23 @@ def test_suspects_with_one_death_go_in_groups() -> None:
     trials, living = Quarantine[int](), set(range(20))
     for sequence in living:
         trials.add(sequence, sequence, 1)
-    assert let_go(trials, living) == list(range(MAX_SUSPECTS))
+    assert release_all(trials, living) == list(range(MAX_SUSPECTS))
     living -= {3, 5}
-    assert let_go(trials, living) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
+    assert release_all(trials, living) == [MAX_SUSPECTS, MAX_SUSPECTS + 1]
 
 
 def test_suspect_with_two_deaths_goes_alone() -> None:
     """It waits for running suspects, and later ones wait for it."""
     trials, living = Quarantine[int](), {1, 2, 3}
     trials.add(1, 1, 1)
-    assert let_go(trials, living) == [1]
+    assert release_all(trials, living) == [1]
     trials.add(2, 2, 2)
     trials.add(3, 3, 1)
-    assert let_go(trials, living) == []
+    assert release_all(trials, living) == []
     living.remove(1)
-    assert let_go(trials, living) == [2]
+    assert release_all(trials, living) == [2]
     living.remove(2)
-    assert let_go(trials, living) == [3]
+    assert release_all(trials, living) == [3]
 
 
 def test_cleared_suspects_are_released() -> None:
@@ -45,7 +45,7 @@ def test_cleared_suspects_are_released() -> None:
     for sequence in (4, 3, 2, 1):
         trials.add(sequence, sequence, 1)
     assert trials.release(still_suspected={2, 4}) == [1, 3]
-    assert let_go(trials, {2, 4}) == [2, 4]
+    assert release_all(trials, {2, 4}) == [2, 4]
 
 
 def test_earlier_suspect_overtakes_those_that_wait_for_it_in_an_ordered_sink() -> None:
@@ -53,7 +53,7 @@ def test_earlier_suspect_overtakes_those_that_wait_for_it_in_an_ordered_sink() -
     trials, living = Quarantine[int](), set(range(2 * MAX_SUSPECTS))
     for sequence in range(MAX_SUSPECTS, 2 * MAX_SUSPECTS):
         trials.add(sequence, sequence, 1)
-    assert len(let_go(trials, living)) == MAX_SUSPECTS
+    assert len(release_all(trials, living)) == MAX_SUSPECTS
     trials.add(0, 0, 2)
     assert trials.pop_next(living) is None
     assert trials.pop_next(living, in_order=True) == 0
@@ -63,7 +63,7 @@ def test_suspect_that_ended_while_waiting_is_dropped() -> None:
     """It was answered late, cancelled or expired."""
     trials = Quarantine[int]()
     trials.add(1, 1, 1)
-    assert 1 in trials and let_go(trials, set()) == [] and not trials
+    assert 1 in trials and release_all(trials, set()) == [] and not trials
 
 
 @given(st.sets(st.integers(0, 30), min_size=1, max_size=2), st.data())
@@ -74,7 +74,7 @@ def test_only_poison_messages_reach_three_deaths(killers: set[int], data: st.Dat
         trials.add(sequence, sequence, 1)
     under_way: list[int] = []
     while living:
-        under_way = [one for one in under_way if one in living] + let_go(trials, living)
+        under_way = [one for one in under_way if one in living] + release_all(trials, living)
         assert under_way
         if not killers & set(under_way):
             living -= set(under_way)

@@ -12,10 +12,10 @@ from palm.core.store.recovery import RESET_GRACE_NS
 from palm.core.store.replica import Fetch, SnapshotChunk, State
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreRecord
-from tests.core.shelf import CALLER, EPOCH, FAR, LAST, ME, NEAR, TERM, Shelf, counting, member
+from tests.core.store_primary import CALLER, EPOCH, FAR, LAST, NEAR, OWN, TERM, PrimaryHarness, member, record_of
 
 
-def pieces() -> list[SnapshotChunk]:
+def chunks() -> list[SnapshotChunk]:
     """Return the snapshot chunks of another instance's more advanced replica."""
     store = StoreContent.empty(EPOCH)
     for version in range(1, 5):
@@ -28,114 +28,114 @@ def pieces() -> list[SnapshotChunk]:
     ]
 
 
-def fetches(shelf: Shelf) -> list[tuple[Instance, int]]:
+def fetches(harness: PrimaryHarness) -> list[tuple[Instance, int]]:
     """Return the source and chunk number of each fetch."""
-    known = ((one, shelf.primary.backups.by_peer.get(one.peer)) for one in (NEAR, FAR, LAST))
+    known = ((one, harness.primary.backups.by_peer.get(one.peer)) for one in (NEAR, FAR, LAST))
     return [
         (one, other.command.number) for one, other in known if other is not None and isinstance(other.command, Fetch)
     ]
 
 
-def sends(shelf: Shelf, who: Instance, piece: SnapshotChunk) -> None:
-    shelf.primary.on_answer(who.peer, shelf.primary.backups.by_peer[who.peer].number, piece, shelf.now)
-    shelf.turn()
+def sends(harness: PrimaryHarness, instance: Instance, chunk: SnapshotChunk) -> None:
+    harness.primary.on_answer(instance.peer, harness.primary.backups.by_peer[instance.peer].number, chunk, harness.now)
+    harness.advance()
 
 
 def test_primary_without_a_valid_replica_fetches_one() -> None:
     """It fetches chunks from one instance, and starts over with the next if that one fails."""
-    first, second, third = pieces()
-    shelf = Shelf(NEAR, FAR)
-    shelf.find(counting(NEAR, FAR))
-    shelf.say(NEAR)
-    assert fetches(shelf) == [(NEAR, 0)]
-    shelf.say(FAR)
-    shelf.primary.on_bounced(NEAR.peer)
-    shelf.turn()
-    assert (FAR, 0) in fetches(shelf)
-    sends(shelf, NEAR, first)
-    assert fetches(shelf) == [(FAR, 0)], "that was a piece of another copy"
-    sends(shelf, FAR, first)
-    assert fetches(shelf) == [(FAR, 1)]
-    del shelf.siblings[FAR.peer]
-    shelf.primary.backups.links.on_message(NEAR.peer, shelf.now)
-    shelf.turn()
-    sends(shelf, NEAR, second)
-    assert fetches(shelf) == [(NEAR, 0)], "what was asked for before does not count"
-    for piece in (first, second, third):
-        assert not shelf.primary.is_serving and len(shelf.copy.store) == 1
-        sends(shelf, NEAR, piece)
-    assert fetches(shelf) == [] and len(shelf.copy.store) == 4
+    first, second, third = chunks()
+    harness = PrimaryHarness(NEAR, FAR)
+    harness.find(record_of(NEAR, FAR))
+    harness.answer_from(NEAR)
+    assert fetches(harness) == [(NEAR, 0)]
+    harness.answer_from(FAR)
+    harness.primary.on_bounced(NEAR.peer)
+    harness.advance()
+    assert (FAR, 0) in fetches(harness)
+    sends(harness, NEAR, first)
+    assert fetches(harness) == [(FAR, 0)], "that chunk came from another replica"
+    sends(harness, FAR, first)
+    assert fetches(harness) == [(FAR, 1)]
+    del harness.siblings[FAR.peer]
+    harness.primary.backups.links.on_message(NEAR.peer, harness.now)
+    harness.advance()
+    sends(harness, NEAR, second)
+    assert fetches(harness) == [(NEAR, 0)], "chunks from the previous source are ignored"
+    for chunk in (first, second, third):
+        assert not harness.primary.is_serving and len(harness.replica.store) == 1
+        sends(harness, NEAR, chunk)
+    assert fetches(harness) == [] and len(harness.replica.store) == 4
 
 
 def test_slow_chunk_is_accepted_from_a_suspected_sender() -> None:
     """On a slow link it delays the pings. It counts if there was no other source."""
-    first, second, third = pieces()
-    shelf = Shelf(NEAR)
-    shelf.find(counting(NEAR))
-    shelf.say(NEAR)
-    for number, piece in enumerate((first, second, third)):
-        assert fetches(shelf) == [(NEAR, number)]
-        shelf.primary.on_bounced(NEAR.peer)
-        shelf.turn()
-        sends(shelf, NEAR, piece)
-    assert len(shelf.copy.store) == 4
+    first, second, third = chunks()
+    harness = PrimaryHarness(NEAR)
+    harness.find(record_of(NEAR))
+    harness.answer_from(NEAR)
+    for number, chunk in enumerate((first, second, third)):
+        assert fetches(harness) == [(NEAR, number)]
+        harness.primary.on_bounced(NEAR.peer)
+        harness.advance()
+        sends(harness, NEAR, chunk)
+    assert len(harness.replica.store) == 4
 
 
 @pytest.mark.parametrize("known", [None, EPOCH])
 def test_most_advanced_replica_wins_after_the_registry_loses_data(known: int | None) -> None:
     """The primary waits until all instances have had time to appear and report their position."""
-    shelf = Shelf(NEAR, FAR, listed=False)
-    shelf.find(None if known is None else counting(ME), registry_lost_data=True)
+    harness = PrimaryHarness(NEAR, FAR, listed=False)
+    harness.find(None if known is None else record_of(OWN), registry_lost_data=True)
     for one, version in ((NEAR, 4), (FAR, 3)):
-        shelf.primary.on_answer(
+        harness.primary.on_answer(
             one.peer,
-            shelf.primary.backups.by_peer[one.peer].number,
+            harness.primary.backups.by_peer[one.peer].number,
             State(TERM, one.peer, False, Position(EPOCH, version), EPOCH),
-            shelf.now,
+            harness.now,
         )
     for moment in range(0, REPLICA_LOST_AFTER_NS, REPLICA_LOST_AFTER_NS // 6):
-        shelf.turn(min(REPLICA_LOST_AFTER_NS // 6, REPLICA_LOST_AFTER_NS - 1 - moment))
-        assert fetches(shelf) == []
+        harness.advance(min(REPLICA_LOST_AFTER_NS // 6, REPLICA_LOST_AFTER_NS - 1 - moment))
+        assert fetches(harness) == []
         for one in (NEAR, FAR):
-            shelf.primary.backups.links.on_message(one.peer, shelf.now)
-    shelf.turn(1)
-    assert fetches(shelf) == [], "there may be others"
-    shelf.listed = True
-    shelf.turn()
-    for number, piece in enumerate(pieces()):
-        assert fetches(shelf) == [(NEAR, number)]
-        sends(shelf, NEAR, piece)
-    assert len(shelf.copy.store) == 4
+            harness.primary.backups.links.on_message(one.peer, harness.now)
+    harness.advance(1)
+    assert fetches(harness) == [], "more instances may appear"
+    harness.listed = True
+    harness.advance()
+    for number, chunk in enumerate(chunks()):
+        assert fetches(harness) == [(NEAR, number)]
+        sends(harness, NEAR, chunk)
+    assert len(harness.replica.store) == 4
 
 
 def test_empty_store_from_a_new_instance_does_not_replace_the_old_one() -> None:
     """That instance led before the others returned, so its epoch is later."""
-    shelf = Shelf(NEAR)
-    shelf.find(counting(ME), registry_lost_data=True)
+    harness = PrimaryHarness(NEAR)
+    harness.find(record_of(OWN), registry_lost_data=True)
     written = State(TERM, NEAR.peer, False, Position(EPOCH + 1, 4), EPOCH - 1)
-    shelf.primary.on_answer(NEAR.peer, shelf.primary.backups.by_peer[NEAR.peer].number, written, shelf.now)
-    [warning] = [one.text for one in shelf.turn(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
-    assert f"continues from the replica on {NEAR.peer}" in warning and f"only {ME.peer} are lost" in warning
-    assert fetches(shelf) == [(NEAR, 0)]
+    harness.primary.on_answer(NEAR.peer, harness.primary.backups.by_peer[NEAR.peer].number, written, harness.now)
+    [warning] = [one.text for one in harness.advance(REPLICA_LOST_AFTER_NS) if isinstance(one, LogWarning)]
+    assert f"continues from the replica on {NEAR.peer}" in warning and f"only {OWN.peer} are lost" in warning
+    assert fetches(harness) == [(NEAR, 0)]
 
 
 def test_own_replica_is_used_if_no_other_is_further_ahead() -> None:
     """The record is written again."""
-    shelf = Shelf(NEAR)
-    shelf.find(counting(ME), registry_lost_data=True)
-    assert shelf.say(NEAR) == []
-    assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == [] and shelf.wants(1) == [counting(ME)]
+    harness = PrimaryHarness(NEAR)
+    harness.find(record_of(OWN), registry_lost_data=True)
+    assert harness.answer_from(NEAR) == []
+    assert harness.proposals(REPLICA_LOST_AFTER_NS - 1) == [] and harness.proposals(1) == [record_of(OWN)]
 
 
 def test_instance_that_appears_at_the_last_moment_is_asked_too() -> None:
     """It may have the most advanced replica."""
-    shelf = Shelf(NEAR)
-    shelf.find(counting(ME), registry_lost_data=True)
-    shelf.say(NEAR)
-    assert shelf.wants(REPLICA_LOST_AFTER_NS - 1) == []
-    shelf.siblings[FAR.peer] = FAR
-    assert shelf.wants(1) == []
-    assert shelf.say(FAR, 4) == [] and fetches(shelf) == [(FAR, 0)]
+    harness = PrimaryHarness(NEAR)
+    harness.find(record_of(OWN), registry_lost_data=True)
+    harness.answer_from(NEAR)
+    assert harness.proposals(REPLICA_LOST_AFTER_NS - 1) == []
+    harness.siblings[FAR.peer] = FAR
+    assert harness.proposals(1) == []
+    assert harness.answer_from(FAR, 4) == [] and fetches(harness) == [(FAR, 0)]
 
 
 @pytest.mark.parametrize("closed", [False, True])
@@ -143,66 +143,68 @@ def test_record_ahead_of_every_replica_is_still_valid(closed: bool) -> None:
     """It predates the registry's data loss, and its writer is absent. A record of ended data ranks below every replica
     of its epoch.
     """
-    shelf = Shelf()
+    harness = PrimaryHarness()
     record = StoreRecord(EPOCH + (not closed), () if closed else (member(LAST, disk="disk-1"),), closed)
-    shelf.find(record, registry_lost_data=True)
-    shelf.turn(REPLICA_LOST_AFTER_NS)
-    shelf.turn()
-    assert shelf.copy.store.epoch == (TERM if closed else EPOCH) and not shelf.primary.is_serving
+    harness.find(record, registry_lost_data=True)
+    harness.advance(REPLICA_LOST_AFTER_NS)
+    harness.advance()
+    assert harness.replica.store.epoch == (TERM if closed else EPOCH) and not harness.primary.is_serving
 
 
 def test_refused_write_of_a_fetched_replica_is_retried_after_a_second() -> None:
-    shelf = Shelf(NEAR, disk="disk-0")
-    shelf.find(counting(NEAR))
-    shelf.say(NEAR)
-    for piece in pieces():
-        sends(shelf, NEAR, piece)
-    [persist] = shelf.copy.start_write()
-    assert shelf.wants() == [], "it is on no disk yet"
-    assert not shelf.copy.on_written(persist.write_id, "it is full")
-    shelf.primary.on_write_failed("it is full", shelf.now)
-    shelf.turn(RESEND_AFTER_NS // 2)
-    shelf.primary.backups.links.on_message(NEAR.peer, shelf.now)
-    shelf.turn(RESEND_AFTER_NS // 2 - 1)
-    assert fetches(shelf) == []
-    shelf.turn(1)
-    assert fetches(shelf) == [(NEAR, 0)]
+    harness = PrimaryHarness(NEAR, disk="disk-0")
+    harness.find(record_of(NEAR))
+    harness.answer_from(NEAR)
+    for chunk in chunks():
+        sends(harness, NEAR, chunk)
+    [persist] = harness.replica.start_write()
+    assert harness.proposals() == [], "the data is not on any disk yet"
+    assert not harness.replica.on_written(persist.write_id, "it is full")
+    harness.primary.on_write_failed("it is full", harness.now)
+    harness.advance(RESEND_AFTER_NS // 2)
+    harness.primary.backups.links.on_message(NEAR.peer, harness.now)
+    harness.advance(RESEND_AFTER_NS // 2 - 1)
+    assert fetches(harness) == []
+    harness.advance(1)
+    assert fetches(harness) == [(NEAR, 0)]
 
 
 def test_in_memory_store_is_not_given_up_while_its_instances_may_be_alive() -> None:
     """The timer restarts whenever one is seen."""
-    shelf = Shelf()
-    shelf.listed = False
-    shelf.find(counting(FAR))
-    shelf.turn(RESET_GRACE_NS)
-    shelf.listed = True
-    shelf.turn(RESET_GRACE_NS - 1)
-    shelf.siblings[FAR.peer] = FAR
-    shelf.turn()
-    del shelf.siblings[FAR.peer]
-    shelf.turn()
-    shelf.turn(RESET_GRACE_NS - 1)
-    assert shelf.copy.store.epoch == EPOCH
-    assert "all of its replicas are gone" in "".join(one.text for one in shelf.turn(1) if isinstance(one, LogWarning))
-    assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0
+    harness = PrimaryHarness()
+    harness.listed = False
+    harness.find(record_of(FAR))
+    harness.advance(RESET_GRACE_NS)
+    harness.listed = True
+    harness.advance(RESET_GRACE_NS - 1)
+    harness.siblings[FAR.peer] = FAR
+    harness.advance()
+    del harness.siblings[FAR.peer]
+    harness.advance()
+    harness.advance(RESET_GRACE_NS - 1)
+    assert harness.replica.store.epoch == EPOCH
+    assert "all of its replicas are gone" in "".join(
+        one.text for one in harness.advance(1) if isinstance(one, LogWarning)
+    )
+    assert harness.replica.store.epoch == TERM and len(harness.replica.store) == 0
 
 
 def test_store_without_a_record_continues_from_its_disk() -> None:
     """A new epoch starts in this term."""
     for writes, epoch in ((2, EPOCH), (0, TERM)):
-        shelf = Shelf(writes=writes)
+        harness = PrimaryHarness(writes=writes)
         if not writes:
-            shelf.copy.replace(StoreContent())
-        shelf.turn()
-        shelf.primary.on_record_read(TERM, None, 0)
-        shelf.ask()
-        assert [one.epoch for one in shelf.primary.undecided] == [epoch] and shelf.copy.store.epoch == epoch
+            harness.replica.replace(StoreContent())
+        harness.advance()
+        harness.primary.on_record_read(TERM, None, 0)
+        harness.send_request()
+        assert [one.epoch for one in harness.primary.undecided] == [epoch] and harness.replica.store.epoch == epoch
 
 
 def test_store_that_was_ended_deliberately_restarts_empty_with_a_warning() -> None:
     """The contents of this replica do not matter."""
-    shelf = Shelf()
-    shelf.turn()
-    shelf.primary.on_record_read(TERM, StoreRecord(EPOCH, (), closed=True), 9)
-    assert "its last instance exited" in "".join(one.text for one in shelf.turn() if isinstance(one, LogWarning))
-    assert shelf.copy.store.epoch == TERM and len(shelf.copy.store) == 0
+    harness = PrimaryHarness()
+    harness.advance()
+    harness.primary.on_record_read(TERM, StoreRecord(EPOCH, (), closed=True), 9)
+    assert "its last instance exited" in "".join(one.text for one in harness.advance() if isinstance(one, LogWarning))
+    assert harness.replica.store.epoch == TERM and len(harness.replica.store) == 0

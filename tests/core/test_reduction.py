@@ -1,4 +1,4 @@
-"""The client's side of a reduction (runs, rounds and groups), checked against a plain Python fold."""
+"""The client's side of a reduction (ranges, merges and groups), checked against a plain Python fold."""
 
 from __future__ import annotations
 
@@ -204,7 +204,7 @@ def test_tables_before_a_busy_one_are_folded_without_waiting_for_it() -> None:
 
 
 def test_all_adjacent_tables_are_folded_when_too_many_are_stored(monkeypatch: pytest.MonkeyPatch) -> None:
-    """This includes runs that have not changed recently."""
+    """This includes ranges that have not changed recently."""
     monkeypatch.setattr(module, "MAX_PARTIALS", 3)
     reduction = Reduction(0)
     absorbed(reduction, (0, 1), (1, 1))

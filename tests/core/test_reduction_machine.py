@@ -21,8 +21,8 @@ from palm.core.server.node import ServerNode
 from palm.lab.planted import planted
 from palm.observe.ledger import Ledger
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_parts, encode_table
-from tests.core.cast import CLIENT, instance_of
-from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Place, System
+from tests.core.nodes import CLIENT, instance_of
+from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Process, System
 from tests.support.examples import drawn
 
 
@@ -52,7 +52,7 @@ class Reductions(System):
         super().__init__()
         self.folded: list[bytes] = []
         self.late: list[tuple[Peer, Frame]] = []
-        self.places[CLIENT] = Place(ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), self.now)
+        self.processes[CLIENT] = Process(ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), self.now)
 
     @initialize(every=st.sampled_from([0, 7]))
     def begin(self, every: int) -> None:  # type: ignore[override]  # another draw
@@ -66,40 +66,44 @@ class Reductions(System):
         if server == "one":
             super().start(server)
             return
-        self.lives += 1
-        instance = replace(instance_of(server, self.lives), kind="ReduceServer", every=self.every)
+        self.started_count += 1
+        instance = replace(instance_of(server, self.started_count), kind="ReduceServer", every=self.every)
         node = ServerNode(
             peer=instance.peer, server=server, functions=("g",), max_in_flight=8, pack=encode_parts, now=self.now
         )
         self.alive[instance.peer] = instance
-        self.places[instance.peer] = Place(node, self.now)
-        self.tell(server, InstanceUp(instance))
+        self.processes[instance.peer] = Process(node, self.now)
+        self.broadcast(server, InstanceUp(instance))
 
     def run(self, at: Peer, invoke: Invoke, only: list[int]) -> None:
-        header, place = invoke.batch.header, self.places[at]
+        header, process = invoke.batch.header, self.processes[at]
         if header.target.server == "one":
             super().run(at, invoke, only)
             return
-        together = [other for other in place.running if other.batch.header == header]
+        together = [other for other in process.running if other.batch.header == header]
         rows = {
             sequence: payload
             for other in together
             for sequence, payload in zip(other.batch.sequences, other.batch.payloads, strict=True)
             if len(only) == len(invoke.batch) or sequence in only
         }
-        place.running = [other for other in place.running if other not in together]
+        process.running = [other for other in process.running if other not in together]
         outcomes = self.fold(rows, header.form == PayloadForm.TABLES)
         for other in together:
             items = list(zip(other.batch.sequences, other.batch.payloads, strict=True))
-            here = [outcomes[sequence] for sequence, _ in items if sequence in rows]
+            matching = [outcomes[sequence] for sequence, _ in items if sequence in rows]
             rest = [(sequence, payload) for sequence, payload in items if sequence not in rows]
-            if header.job in place.abandoned:
-                here = [(sequence, b"", Status.CANCELLED) for sequence, _, _ in here]
+            if header.job in process.abandoned:
+                matching = [(sequence, b"", Status.CANCELLED) for sequence, _, _ in matching]
             if rest:
                 other.batch.sequences, other.batch.payloads = [one for one, _ in rest], [one for _, one in rest]
-                place.running.append(other)
-            if here:
-                columns = [one for one, _, _ in here], [one for _, one, _ in here], [one for *_, one in here]
+                process.running.append(other)
+            if matching:
+                columns = (
+                    [one for one, _, _ in matching],
+                    [one for _, one, _ in matching],
+                    [one for *_, one in matching],
+                )
                 self.post(at, Finished(other.invoke_id, *columns))
 
     def fold(self, rows: dict[int, Payload], tables: bool) -> dict[int, tuple[int, Payload, int]]:
@@ -126,7 +130,7 @@ class Reductions(System):
 
     @invariant()
     def the_ledger_adds_up(self) -> None:
-        node = self.places[CLIENT].harness.node
+        node = self.processes[CLIENT].harness.node
         assert isinstance(node, ClientNode)
         if 1 in node.jobs:
             job = node.jobs[1]
@@ -140,21 +144,21 @@ class Reductions(System):
         if self.demanded:
             self.offer(4)
         for _ in range(4):
-            self.hear()
+            self.deliver_registry_events()
             for wire in sorted(wire for wire in self.wires if wire[0].startswith("two") and wire[1] == CLIENT):
                 self.late += [(wire[0], frame) for frame in self.wires[wire]]
                 self.wires[wire] = []
-            self.carry()
+            self.deliver_frames()
             self.work()
         self.wait(6.0)
-        self.carry()
-        self.carry()
-        self.carry()
-        for at, place in list(self.places.items()):
-            for invoke in list(place.running):
-                if invoke in place.running:
+        self.deliver_frames()
+        self.deliver_frames()
+        self.deliver_frames()
+        for at, process in list(self.processes.items()):
+            for invoke in list(process.running):
+                if invoke in process.running:
                     self.run(at, invoke, data.draw(st.lists(st.sampled_from(invoke.batch.sequences), min_size=1)))
-        self.carry()
+        self.deliver_frames()
 
     @precondition(lambda self: self.late)
     @rule(data=st.data())
@@ -179,7 +183,7 @@ class Reductions(System):
             self.arrive(src, CLIENT, frame)
         for _ in range(400):
             for _ in range(4):
-                self.quiet(1)
+                self.run_without_faults(1)
                 if self.demanded and self.offered < MESSAGES:
                     self.offer(WINDOW)
                 self.source_ends()
@@ -188,14 +192,14 @@ class Reductions(System):
             self.wait(0.5)
         assert self.folded == serial(self.every or MESSAGES)
         assert self.ended and self.offered == MESSAGES
-        client = self.places[CLIENT].harness.node
+        client = self.processes[CLIENT].harness.node
         assert isinstance(client, ClientNode)
         assert list(client.jobs) == [1] and client.jobs[1].counts.delivered == MESSAGES
         for _ in range(4):
             self.wait(0.5)
-            self.quiet(2)
+            self.run_without_faults(2)
         for peer in self.alive:
-            node = self.places[peer].harness.node
+            node = self.processes[peer].harness.node
             assert isinstance(node, ServerNode)
             assert node.describe_leftovers() == [] and node.in_flight == 0, f"{peer} {node.describe_leftovers()}"
 

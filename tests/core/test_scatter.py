@@ -14,7 +14,7 @@ from palm.core.effect import Invoke
 from palm.core.kinds import Partial, ScatterPolicy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, ScatterUpdate, Task
-from tests.core.cast import CLIENT, FIRST, JOB, batch_of, share_of
+from tests.core.nodes import CLIENT, FIRST, JOB, batch_of, weight_of
 
 HEADER = Header(JOB, FIRST, 0)
 RAISED = Failure("HANDLER_RAISED", "ValueError", "no", "", "one", "f", "x", 1)
@@ -89,9 +89,9 @@ def test_message_fails_with_the_error_of_its_scatter() -> None:
 def test_weights_of_the_parts_add_up_to_the_message() -> None:
     """A single part is a part too."""
     scatter = Scatter(ScatterPolicy())
-    assert sum(map(share_of, scattered(scatter, 0, 7))) == 1
+    assert sum(map(weight_of, scattered(scatter, 0, 7))) == 1
     (alone,) = scattered(scatter, 1, 1)
-    assert share_of(alone) == 1 and [step.position for step in path_of(alone)] == [0]
+    assert weight_of(alone) == 1 and [step.position for step in path_of(alone)] == [0]
 
 
 def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:

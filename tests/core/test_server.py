@@ -16,7 +16,7 @@ from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.testing.harness import NS, Harness, Item
 from palm.wire.fold import encode_parts
-from tests.core.cast import BEGIN, BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Server, peer_of
+from tests.core.nodes import BEGIN, BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Server, peer_of
 
 S = NS
 CHAINED = Header(JOB, BOTH, 0)

@@ -13,7 +13,7 @@ from palm.core.message import (
 )
 from palm.core.server import dedup_tables as dedup_tables
 from palm.testing.harness import Item
-from tests.core.cast import BOTH, CLIENT, FIRST, JOB, Server
+from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, Server
 
 ONCE = Header(JOB, FIRST, 0, at_most_once=True)
 

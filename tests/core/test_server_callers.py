@@ -34,7 +34,7 @@ from palm.core.message import (
     Status,
 )
 from palm.testing.harness import NS, Item
-from tests.core.cast import BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Server, instance_of, peer_of, talk
+from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, OTHER_CLIENT, Server, instance_of, peer_of, send_heartbeats
 
 CHAINED = Header(JOB, BOTH, 0)
 ONE, TWO = peer_of("one", 1), peer_of("two")
@@ -227,9 +227,9 @@ def test_caller_silent_for_30_seconds_is_forgotten_with_its_jobs() -> None:
     server = Server()
     server.receive(0, 1, header=CHAINED)
     server.finish(0)
-    talk(server, 29, silent=True)
+    send_heartbeats(server, 29, silent=True)
     assert len(server.node.describe_leftovers()) == 2
-    talk(server, 32, silent=True)
+    send_heartbeats(server, 32, silent=True)
     assert server.node.describe_leftovers() == [] and server.of(Abandon) == [Abandon(JOB)]
     server.post(ControlReceived(CLIENT, Ping(1)))
     assert server.told(CLIENT)[-1] == Refused("STRANGER", "send a Hello message first")
@@ -252,7 +252,7 @@ def test_departed_callers_report_of_an_unreachable_leader_is_dropped() -> None:
         if report is not None:
             server.post(report)
         else:
-            talk(server, 2 * MINUTE, silent=True)
+            send_heartbeats(server, 2 * MINUTE, silent=True)
         assert server.node.leader_unreachable_by_client(server.now) == ""
 
 
@@ -260,7 +260,7 @@ def test_caller_that_sends_heartbeats_is_never_forgotten() -> None:
     """It does not matter how long its messages take."""
     server = Server()
     server.receive(0)
-    talk(server, 3 * MINUTE)
+    send_heartbeats(server, 3 * MINUTE)
     server.finish()
     assert server.sent_to(CLIENT) == [Item(0, b"<0>")]
 
@@ -269,7 +269,7 @@ def test_client_that_returns_after_a_long_silence_is_served() -> None:
     """A one-minute partition makes messages run twice, but loses none."""
     server = Server()
     server.receive(0)
-    talk(server, 2 * MINUTE, silent=True)
+    send_heartbeats(server, 2 * MINUTE, silent=True)
     server.forget()
     server.greet(CLIENT)
     server.receive(0, 1, attempts=[2, 1])
@@ -282,7 +282,7 @@ def test_messages_abandoned_during_a_silence_do_not_end_for_a_returning_client()
     """Their resent copies decide the outcome."""
     server = Server()
     server.receive(0, 1)
-    talk(server, 2 * MINUTE, silent=True)
+    send_heartbeats(server, 2 * MINUTE, silent=True)
     server.greet(CLIENT)
     server.receive(0, 1, attempts=[2, 2])
     server.forget()
@@ -299,7 +299,7 @@ def test_client_that_died_while_results_were_sent_to_it_is_forgotten() -> None:
     server.finish()
     [send] = server.of(Send)
     server.post(Bounced(CLIENT, send.batch, "unreachable"))
-    talk(server, 2 * MINUTE, silent=True)
+    send_heartbeats(server, 2 * MINUTE, silent=True)
     assert server.node.describe_leftovers() == []
     assert server.node.deadline is None, "no client is still tracked"
 
@@ -346,7 +346,7 @@ def test_finished_message_of_a_forgotten_job_frees_its_capacity() -> None:
     """`in_flight` also counts the messages of departed clients."""
     server = Server()
     server.receive(0, 1)
-    talk(server, 2 * MINUTE, silent=True)
+    send_heartbeats(server, 2 * MINUTE, silent=True)
     assert server.node.in_flight == 2
     server.finish()
     assert server.node.in_flight == 0 and server.sent() == []

@@ -10,7 +10,7 @@ from palm.core.effect import Drained, Effect, Invoke, Send
 from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainRequested, Finished, InstanceDown, InstanceUp
 from palm.core.message import Batch, Header, JobId, Over, Ping, Pong, Status
 from palm.testing.harness import items
-from tests.core.cast import BOTH, CLIENT, JOB, Server, instance_of, peer_of, upper
+from tests.core.nodes import BOTH, CLIENT, JOB, Server, instance_of, peer_of, upper
 from tests.support.examples import drawn
 
 BOUND = 12

@@ -23,7 +23,7 @@ from palm.core.route import parse_route
 from palm.core.server import forwarder, outbox, replies
 from palm.core.server.forwarder import MAX_EXPECTED_SERVERS
 from palm.testing.harness import NS, Item
-from tests.core.cast import BOTH, CLIENT, JOB, OTHER_CLIENT, Server, batch_of, instance_of, peer_of, talk
+from tests.core.nodes import BOTH, CLIENT, JOB, OTHER_CLIENT, Server, batch_of, instance_of, peer_of, send_heartbeats
 
 S = NS
 CHAINED = Header(JOB, BOTH, 0)
@@ -75,7 +75,7 @@ def test_queued_result_has_less_time_left_when_it_is_sent() -> None:
     server = Server()
     server.receive(0, header=CHAINED, remaining=10 * S)
     server.finish()
-    talk(server, 4)
+    send_heartbeats(server, 4)
     server.up("two")
     assert server.of(Send)[-1].batch.remaining == 6 * S
 

@@ -104,21 +104,21 @@ def test_removed_keys_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> Non
         store = StoreContent.from_rows(
             [PositionRow(7, Position(7, 0)), *(KeyRow(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))]
         )
-        copy = Replica("copy-of-a-test-0", StoreContent() if end == "fetched anew" else store, durable="disk" in end)
+        replica = Replica("copy-of-a-test-0", StoreContent() if end == "fetched anew" else store, durable="disk" in end)
         if end == "fetched anew":
             for rows in (tuple(KeyRow(key, item) for key, item in store.items), ()):
-                copy.add_chunk(SnapshotChunk(7, 0, False, rows))
+                replica.add_chunk(SnapshotChunk(7, 0, False, rows))
             del rows
         del store
         if "dropped" in end:
-            copy.apply(LogEntry(Position(7, 1), Request(Op.DROP, ""), CALLERS[0], 0))
-            if copy.durable:
-                copy.on_written(copy.start_write()[0].write_id, "")
+            replica.apply(LogEntry(Position(7, 1), Request(Op.DROP, ""), CALLERS[0], 0))
+            if replica.durable:
+                replica.on_written(replica.start_write()[0].write_id, "")
         elif end == "replaced":
-            copy.replace(StoreContent())
+            replica.replace(StoreContent())
         steps = [Key.freed]
         while steps[-1] < 300:
-            copy.start_write()
+            replica.start_write()
             steps.append(Key.freed)
             assert steps[-1] - steps[-2] in range(1, 2 * BLOCKS_FREED_PER_EVENT + 1)
         assert steps[0] == 0
@@ -135,5 +135,5 @@ def test_key_can_be_overwritten_at_the_size_limit(monkeypatch: pytest.MonkeyPatc
     assert "exceed" in store.rejection_reason(Request(Op.APPEND, key, b"x"))
     assert "exceed" in store.rejection_reason(Request(Op.SET, "n", b""))
     assert "exceed" in store.rejection_reason(Request(Op.SET, key, b"", generate_key=True)), (
-        "its name is made of that key"
+        "the generated key starts with that prefix"
     )

@@ -38,8 +38,8 @@ from palm.core.store_data.rows import KeyRow, LogEntry, Position, PositionRow, S
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
-from tests.core.cast import BEGIN, instance_of, peer_of
-from tests.core.store_world import SERVER, Disk, Place, World
+from tests.core.nodes import BEGIN, instance_of, peer_of
+from tests.core.store_world import SERVER, Disk, Process, World
 
 KEYS = st.sampled_from(["a", "b", "s/a", "s/b", "t/a"])
 VALUES = st.binary(max_size=3)
@@ -81,7 +81,7 @@ class StoreMachine(RuleBasedStateMachine):
         again, _, _ = self.store.apply(entry)
         assert again == reply and sorted(map(repr, self.store.rows())) == whole
         assert (reply.version, reply.epoch) == (self.store.version, 9)
-        assert rows, "every write moves the mark"
+        assert rows, "every write advances the position"
         self.disk |= words.disk_changes(rows)
         self.said[caller, sequence] = reply
         return reply
@@ -263,38 +263,38 @@ def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
 
 def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
     """The refused write and all later ones are rolled back."""
-    copy = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True)
-    copy.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
-    [first] = copy.start_write()
-    assert copy.on_written(first.write_id, "") and copy.persisted == position(1) and copy.is_persisted
-    copy.apply(LogEntry(position(2), Request(Op.SET, "a", b"2"), CALLERS[0], 1))
-    [second] = copy.start_write()
-    copy.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
-    assert copy.start_write() == []
-    assert not copy.on_written(second.write_id, "disk full")
-    item = copy.store.get("a")
-    assert item is not None and item.value == b"1" and copy.store.position == copy.persisted == position(1)
-    assert copy.state(9).error == "disk full"
-    watched = copy.store.read(Request(Op.WATCH, epoch=9))
+    replica = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True)
+    replica.apply(LogEntry(position(1), Request(Op.SET, "a", b"1"), CALLERS[0], 0))
+    [first] = replica.start_write()
+    assert replica.on_written(first.write_id, "") and replica.persisted == position(1) and replica.is_persisted
+    replica.apply(LogEntry(position(2), Request(Op.SET, "a", b"2"), CALLERS[0], 1))
+    [second] = replica.start_write()
+    replica.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
+    assert replica.start_write() == []
+    assert not replica.on_written(second.write_id, "disk full")
+    item = replica.store.get("a")
+    assert item is not None and item.value == b"1" and replica.store.position == replica.persisted == position(1)
+    assert replica.state(9).error == "disk full"
+    watched = replica.store.read(Request(Op.WATCH, epoch=9))
     assert [change.value for change in watched.changes] == [b"1"]
 
 
 def test_disk_contents_match_the_replica() -> None:
     """This holds for writes and for a replaced replica. A late acknowledgement covers only its own write."""
-    disk, copy = Disk(0), Replica("disk-0", StoreContent.empty(9), durable=True)
+    disk, replica = Disk(0), Replica("disk-0", StoreContent.empty(9), durable=True)
     for change, keys in enumerate((1, 4, 5)):
         if change == 1:
-            copy.replace(written(4))
+            replica.replace(written(4))
         else:
             entry = Request(Op.SET, f"own{change}", b"x")
-            copy.apply(LogEntry(position(copy.store.version + 1), entry, CALLERS[0], change))
-        [persist] = copy.start_write()
+            replica.apply(LogEntry(position(replica.store.version + 1), entry, CALLERS[0], change))
+        [persist] = replica.start_write()
         disk.write(persist)
-        assert copy.on_written(persist.write_id - 1, "it was full") and not copy.is_persisted
-        assert copy.on_written(persist.write_id, "") and copy.is_persisted
-        assert copy.on_written(persist.write_id, "it was full") and copy.is_persisted
+        assert replica.on_written(persist.write_id - 1, "it was full") and not replica.is_persisted
+        assert replica.on_written(persist.write_id, "") and replica.is_persisted
+        assert replica.on_written(persist.write_id, "it was full") and replica.is_persisted
         there = StoreContent.from_rows(words.DiskReader().rows(sorted(disk.rows.items())))
-        assert sorted(map(repr, there.rows())) == sorted(map(repr, copy.store.rows())) and len(there) == keys
+        assert sorted(map(repr, there.rows())) == sorted(map(repr, replica.store.rows())) and len(there) == keys
 
 
 def test_replica_slightly_behind_gets_only_the_missing_entries() -> None:
@@ -343,37 +343,39 @@ def test_in_memory_store_restarts_empty_only_if_no_replica_returns() -> None:
 def test_replica_counts_as_silent_at_once_when_a_message_bounces() -> None:
     """Once it is gone, no state is kept for it."""
     other = instance_of(SERVER, 2)
-    place = Place(instance_of(SERVER, 1), None, 0)
+    process = Process(instance_of(SERVER, 1), None, 0)
     record = StoreRecord(3, (StoreMember("copy-of-a-test-02", True, other.peer, "far"),))
-    effects = place.harness.post(
+    effects = process.harness.post(
         InstanceUp(other), InstancesListed(SERVER), Elected(5, 1_000 * NS), ReplicaSetRead(5, record, 1)
     )
     [ask] = [effect for effect in effects if isinstance(effect, Send)]
-    assert place.node.primary is not None and ask.peer == other.peer
-    others = place.node.primary.backups
+    assert process.node.primary is not None and ask.peer == other.peer
+    others = process.node.primary.backups
     answer = words.write_answer(State(5, "copy-of-a-test-02", True, Position(3, 7), 3))
-    place.harness.post(BatchReceived(other.peer, Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [answer])))
+    process.harness.post(
+        BatchReceived(other.peer, Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [answer]))
+    )
     assert list(others.by_name) == ["copy-of-a-test-02"]
-    place.harness.post(Bounced(other.peer, ask.batch, "gone"))
+    process.harness.post(Bounced(other.peer, ask.batch, "gone"))
     assert others.by_name["copy-of-a-test-02"].link.suspected
-    place.harness.post(InstanceDown(SERVER, other.peer))
+    process.harness.post(InstanceDown(SERVER, other.peer))
     assert not others.by_name and not others.by_peer
 
 
 def test_primary_stays_connected_to_the_replicas_that_count() -> None:
     """The number and order of other instances do not matter."""
     own_instance, *others = (instance_of(SERVER, number) for number in range(1, 6))
-    place = Place(own_instance, None, 0)
+    process = Process(own_instance, None, 0)
     counted = tuple(StoreMember(one.peer, False, one.peer, "") for one in (own_instance, others[-1]))
-    place.harness.post(
+    process.harness.post(
         *map(InstanceUp, others),
         InstancesListed(SERVER),
         Elected(5, 1_000 * NS),
         ReplicaSetRead(5, StoreRecord(0, counted), 1),
     )
-    place.harness.post(Tick())
-    assert place.node.primary is not None
-    linked = place.node.primary.backups.by_peer
+    process.harness.post(Tick())
+    assert process.node.primary is not None
+    linked = process.node.primary.backups.by_peer
     assert len(linked) == 2 and others[-1].peer in linked
 
 
@@ -382,10 +384,10 @@ def test_store_does_not_publish_a_role_if_its_node_does(inner_publishes_role: bo
     """A parallel server publishes its own."""
     own_instance = instance_of(SERVER, 1)
     inner = ServerNode(peer=own_instance.peer, server=SERVER, functions=("f",))
-    copy = Replica(own_instance.peer, StoreContent(), durable=False)
+    replica = Replica(own_instance.peer, StoreContent(), durable=False)
     node = StoreNode(
         inner,
-        copy,
+        replica,
         words,
         own_instance=own_instance,
         reports=inner,
@@ -399,20 +401,20 @@ def test_store_does_not_publish_a_role_if_its_node_does(inner_publishes_role: bo
 
 
 def test_fetched_snapshot_is_released_after_use() -> None:
-    copy = Replica("copy-of-a-test-00", written(3), durable=False)
-    pieces = iter(range(10))
-    while not copy.chunk(9, next(pieces)).last:
-        assert copy._snapshot is not None
-    assert copy._snapshot is None
+    replica = Replica("copy-of-a-test-00", written(3), durable=False)
+    chunks = iter(range(10))
+    while not replica.chunk(9, next(chunks)).last:
+        assert replica._snapshot is not None
+    assert replica._snapshot is None
 
 
 def test_fetch_continues_through_unrelated_events() -> None:
     """No event restarts it."""
     other = instance_of(SERVER, 2)
-    place = Place(instance_of(SERVER, 1), None, 0)
+    process = Process(instance_of(SERVER, 1), None, 0)
     source = Replica("copy-of-a-test-02", written(3), durable=True)
     record = StoreRecord(9, (StoreMember(source.name, True, other.peer, "far"),))
-    effects = place.harness.post(
+    effects = process.harness.post(
         InstanceUp(other), InstancesListed(SERVER), Elected(12, 1_000 * NS), ReplicaSetRead(12, record, 1)
     )
     fetched = []
@@ -426,29 +428,29 @@ def test_fetch_continues_through_unrelated_events() -> None:
             answer = source.chunk(command.term, command.number)
             assert len(fetched) < 10
         batch = Batch(ask.batch.header.at_stage(1), 0, ask.batch.sequences, [words.write_answer(answer)])
-        effects = place.harness.post(BatchReceived(other.peer, batch))
-    assert fetched == list(range(len(fetched))) and len(fetched) > 1 and len(place.node.replica.store) == 3
+        effects = process.harness.post(BatchReceived(other.peer, batch))
+    assert fetched == list(range(len(fetched))) and len(fetched) > 1 and len(process.node.replica.store) == 3
 
 
 def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
     """Unlike a client's answer, it is not held."""
     leader = peer_of("leader")
-    place = Place(instance_of(SERVER), None, 0)
+    process = Process(instance_of(SERVER), None, 0)
     ask = Batch(
         Header(JobId(leader, 3, 0), parse_route(f"{SERVER}._copy"), 0), 0, [1], [words.write_command(TermRequest(3))]
     )
-    place.harness.post(ControlReceived(leader, Hello(1, leader, "palm", SERVER)))
-    [answer] = place.harness.post(BatchReceived(leader, ask))
+    process.harness.post(ControlReceived(leader, Hello(1, leader, "palm", SERVER)))
+    [answer] = process.harness.post(BatchReceived(leader, ask))
     assert isinstance(answer, Send)
-    assert place.harness.post(Bounced(leader, answer.batch, "gone"), DrainRequested()) == [Drained()]
+    assert process.harness.post(Bounced(leader, answer.batch, "gone"), DrainRequested()) == [Drained()]
 
 
 def test_identical_fetched_replica_is_persisted_too() -> None:
     """A primary serves only what its disk has."""
-    copy = Replica("copy-of-a-test-00", written(3), durable=True)
-    copy.replace(StoreContent.from_rows(list(copy.store.rows())))
-    [persist] = copy.start_write()
-    assert list(persist.rows) == [] and copy.on_written(persist.write_id, "") and copy.is_persisted
+    replica = Replica("copy-of-a-test-00", written(3), durable=True)
+    replica.replace(StoreContent.from_rows(list(replica.store.rows())))
+    [persist] = replica.start_write()
+    assert list(persist.rows) == [] and replica.on_written(persist.write_id, "") and replica.is_persisted
 
 
 def test_primary_without_data_reports_what_it_is_waiting_for() -> None:
@@ -490,11 +492,11 @@ def test_write_waits_only_a_few_seconds_for_a_silent_replica(happens: str) -> No
 
     def lasts(sequence: int) -> float:
         """Return how long a write takes."""
-        world.heard, began = [], world.now
-        assert world.lead is not None and (primary := world.places[world.lead.holder].node.primary) is not None
+        world.replies, began = [], world.now
+        assert world.lead is not None and (primary := world.processes[world.lead.holder].node.primary) is not None
         header = Header(CALLERS[0], parse_route(f"{SERVER}._store"), 0)
         primary.on_request(PendingRequest(header, sequence, 0, Request(Op.SET, "a", b"x"), world.now))
-        while not world.heard:
+        while not world.replies:
             world.deliver_all()
             world.pass_time(NS // 10)
             assert world.now < began + 10 * NS
@@ -508,7 +510,7 @@ def test_write_waits_only_a_few_seconds_for_a_silent_replica(happens: str) -> No
     if happens == "its disk hangs":
         disk.hangs = True
     else:
-        [world.apart] = [peer for peer in world.places if world.lead is not None and peer != world.lead.holder]
+        [world.partitioned] = [peer for peer in world.processes if world.lead is not None and peer != world.lead.holder]
     assert 2.5 <= lasts(2) <= 3.5 and len(world.record.members) == 1 and lasts(3) < 1
 
 

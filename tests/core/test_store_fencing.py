@@ -9,7 +9,7 @@ from palm.core.store.key_value import StoreContent
 from palm.core.store_data.protocol import Op, Origin, Request
 from palm.core.store_data.rows import LogEntry, Position
 from palm.wire.store import DiskReader, disk_changes, read_request, write_request
-from tests.core.cast import peer_of
+from tests.core.nodes import peer_of
 
 
 class Sinks:

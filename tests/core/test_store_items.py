@@ -90,4 +90,4 @@ def test_last_key_can_be_overwritten_together_with_later_ones() -> None:
     assert [key for key, _ in items] == ["a", "b", "c"]
     items.add(["f", "d"], [item(b"x")] * 2)
     items.put("e", item(b"x"))
-    assert [key for key, _ in items] == ["a", "b", "c", "d", "e", "f"], "they need not come in order"
+    assert [key for key, _ in items] == ["a", "b", "c", "d", "e", "f"], "the keys need not be sorted"

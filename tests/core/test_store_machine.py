@@ -23,16 +23,16 @@ from palm.lab.planted import planted
 from palm.testing.harness import NS
 from palm.wire import store as words
 from palm.wire.codec import Codec
-from tests.core.cast import peer_of
+from tests.core.nodes import peer_of
 from tests.core.store_world import SERVER, Disk, World
 from tests.support.examples import drawn
 
-LATEST_NEWS = 4 * NS
+MAX_EVENT_DELAY_NS = 4 * NS
 """The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""
 
 ROUTE = parse_route(f"{SERVER}._store")
 KEY = "log"
-WORD = 6
+WORD_BYTES = 6
 """The size of each word in bytes."""
 
 SOME = st.integers(0, 2)
@@ -53,7 +53,7 @@ class Caller:
     peer: Peer
     sequence: int = 0
     request: Request | None = None
-    least: int = 0
+    min_length: int = 0
     """The known length of the value when the request started."""
     term: int = 0
     """The term when the request started."""
@@ -77,7 +77,7 @@ class Stores(RuleBasedStateMachine):
         self.disks = [Disk(number) for number in range(disks)]
         for number in range(3):
             self.world.start(self.disks[number] if number < disks else None)
-        self.quiet(8)
+        self.run_without_faults(8)
 
     # -- callers ------------------------------------------------------------------------------------------------------
 
@@ -88,7 +88,7 @@ class Stores(RuleBasedStateMachine):
         if caller.request is None:
             command = b"%d.%03d " % (number, caller.sequence)
             caller.request = Request(Op.APPEND, KEY, command) if appends else Request(Op.GET, KEY)
-            caller.least, caller.term = self.length, self.term
+            caller.min_length, caller.term = self.length, self.term
         if to < len(world.alive):
             header = Header(JobId(caller.peer, 7, 1), ROUTE, 0)
             batch = Batch(header, caller.sequence, [caller.sequence], [words.write_request(caller.request)])
@@ -107,10 +107,10 @@ class Stores(RuleBasedStateMachine):
             caller.request = None
             caller.sequence += 1
 
-    def hear(self) -> None:
+    def process_replies(self) -> None:
         """Process the answers to the callers."""
-        heard, self.world.heard = self.world.heard, []
-        for peer, batch in heard:
+        replies, self.world.replies = self.world.replies, []
+        for peer, batch in replies:
             caller = next(caller for caller in self.callers if caller.peer == peer)
             payload = batch.payloads[0]
             if caller.request is None or batch.sequences != [caller.sequence] or batch.statuses:
@@ -119,10 +119,10 @@ class Stores(RuleBasedStateMachine):
             reply = words.read_reply(payload)
             caller.sequence += 1
             if reply.code != Code.WAITING:  # a read that could not be served is sent again
-                self.judge(caller, caller.request, reply)
+                self.check_reply(caller, caller.request, reply)
                 caller.request = None
 
-    def judge(self, caller: Caller, request: Request, reply: Reply) -> None:
+    def check_reply(self, caller: Caller, request: Request, reply: Reply) -> None:
         if reply.code == Code.REFUSED:
             if caller.term == self.term:  # otherwise the next primary may have applied it
                 self.refused.append(request.value)
@@ -131,10 +131,10 @@ class Stores(RuleBasedStateMachine):
                         self.world.wires[ends] = []
             return
         length = reply.size if request.op == Op.APPEND else len(reply.value)
-        assert length - len(request.value) >= caller.least, "what was there is there no more"
+        assert length - len(request.value) >= caller.min_length, "an acknowledged write was lost"
         self.length = max(self.length, length)
         if request.op == Op.APPEND:
-            assert self.known.setdefault(length, request.value) == request.value, "two words in one place"
+            assert self.known.setdefault(length, request.value) == request.value, "two appends got the same position"
             return
         for end, command in self.known.items():
             assert end > length or reply.value[:end].endswith(command), f"{command!r} is not where it was"
@@ -152,85 +152,93 @@ class Stores(RuleBasedStateMachine):
         frame = frames.pop(data.draw(st.integers(0, len(frames) - 1)) if fate == "overtake" else 0)
         if fate != "lose":
             self.world.arrive(src, dst, frame)
-            self.hear()
+            self.process_replies()
 
-    @precondition(lambda self: any(place.news for place in self.world.places.values()))
+    @precondition(lambda self: any(process.registry_events for process in self.world.processes.values()))
     @rule(data=st.data())
-    def news(self, data: st.DataObject) -> None:
-        places = self.world.places
-        at = data.draw(st.sampled_from(sorted(peer for peer, place in places.items() if place.news)))
-        self.world.post(at, places[at].news.pop(0)[1])
+    def registry_events(self, data: st.DataObject) -> None:
+        processes = self.world.processes
+        at = data.draw(st.sampled_from(sorted(peer for peer, process in processes.items() if process.registry_events)))
+        self.world.post(at, processes[at].registry_events.pop(0)[1])
 
-    @precondition(lambda self: any(place.asks for place in self.world.places.values()))
+    @precondition(lambda self: any(process.registry_requests for process in self.world.processes.values()))
     @rule(data=st.data(), fate=st.sampled_from(["done"] * 4 + ["unsaid", "undone", "later"]))
     def registry(self, data: st.DataObject, fate: str) -> None:
         """Answer a registry request, or let a write time out and take effect now, later or never."""
-        places = self.world.places
-        at = data.draw(st.sampled_from(sorted(peer for peer, place in places.items() if place.asks)))
-        ask = places[at].asks[0]
+        processes = self.world.processes
+        at = data.draw(
+            st.sampled_from(sorted(peer for peer, process in processes.items() if process.registry_requests))
+        )
+        ask = processes[at].registry_requests[0]
         if fate == "done" or not isinstance(ask, WriteReplicaSet):
             self.world.grant(at)
             return
-        places[at].asks.pop(0)
+        processes[at].registry_requests.pop(0)
         if fate == "unsaid":
             self.world.write(ask)
         elif fate == "later":
-            self.world.undead.append(ask)
+            self.world.delayed_writes.append(ask)
         self.world.post(at, ReplicaSetWritten(ask.term, ask.record, None))
 
-    @precondition(lambda self: self.world.undead)
+    @precondition(lambda self: self.world.delayed_writes)
     @rule()
-    def come_true(self) -> None:
-        self.world.write(self.world.undead.pop(0))
+    def apply_delayed_write(self) -> None:
+        self.world.write(self.world.delayed_writes.pop(0))
 
-    @precondition(lambda self: any(place.persists for place in self.world.places.values()))
+    @precondition(lambda self: any(process.persists for process in self.world.processes.values()))
     @rule(data=st.data(), full=st.sampled_from([False, False, True]))
     def disk(self, data: st.DataObject, full: bool) -> None:
-        places = self.world.places
+        processes = self.world.processes
         self.world.synced(
-            data.draw(st.sampled_from(sorted(peer for peer, place in places.items() if place.persists))), full=full
+            data.draw(st.sampled_from(sorted(peer for peer, process in processes.items() if process.persists))),
+            full=full,
         )
 
     @rule(seconds=st.sampled_from([0.01, 0.5, 0.5, 1.0, 3.0]))
     def wait(self, seconds: float) -> None:
-        for peer, place in list(self.world.places.items()):
-            while place.news and place.news[0][0] < self.world.now + round(seconds * NS) - LATEST_NEWS:
-                self.world.post(peer, place.news.pop(0)[1])
+        for peer, process in list(self.world.processes.items()):
+            while (
+                process.registry_events
+                and process.registry_events[0][0] < self.world.now + round(seconds * NS) - MAX_EVENT_DELAY_NS
+            ):
+                self.world.post(peer, process.registry_events.pop(0)[1])
         self.world.pass_time(round(seconds * NS))
 
     @rule(which=st.integers(0, 3))
-    def cut(self, which: int) -> None:
+    def partition(self, which: int) -> None:
         """Partition one instance from the others, or heal the partition."""
         alive = list(self.world.alive)
-        self.world.apart = alive[which] if which < len(alive) else None
+        self.world.partitioned = alive[which] if which < len(alive) else None
 
     @rule(which=SOME, synced=st.booleans(), again=st.booleans())
-    def die(self, which: int, synced: bool, again: bool) -> None:
+    def crash(self, which: int, synced: bool, again: bool) -> None:
         """Crash an instance. Its pending write may or may not have reached the disk."""
         world = self.world
         if which >= len(world.alive) or self.is_needed(peer := list(world.alive)[which]):
             return
-        place = world.places.pop(peer)
+        process = world.processes.pop(peer)
         del world.alive[peer]
-        if synced and place.disk is not None and place.persists:
-            place.disk.write(place.persists[0])
-        world.undead += [ask for ask in place.asks if isinstance(ask, WriteReplicaSet)]
+        if synced and process.disk is not None and process.persists:
+            process.disk.write(process.persists[0])
+        world.delayed_writes += [ask for ask in process.registry_requests if isinstance(ask, WriteReplicaSet)]
         world.wires = {ends: frames for ends, frames in world.wires.items() if peer not in ends}
-        world.tell(InstanceDown(SERVER, peer))
+        world.broadcast(InstanceDown(SERVER, peer))
         if again:
-            world.start(place.disk)
+            world.start(process.disk)
 
     def is_needed(self, peer: Peer) -> bool:
-        """Whether the instance holds the last replica that counts, or will count once a pending write takes effect."""
-        asks = [ask for place in self.world.places.values() for ask in place.asks] + self.world.undead
+        """Whether the instance holds the last in-sync replica, now or once a pending write takes effect."""
+        asks = [
+            ask for process in self.world.processes.values() for ask in process.registry_requests
+        ] + self.world.delayed_writes
         records = [self.world.record, *(ask.record for ask in asks if isinstance(ask, WriteReplicaSet))]
         left = {disk.name for disk in self.disks} | self.world.alive.keys() - {peer}
         return any(record is not None and not left & {one.copy for one in record.members} for record in records)
 
     @rule()
-    def come_back(self) -> None:
+    def restart(self) -> None:
         if len(self.world.alive) < 3:
-            used = [place.disk for place in self.world.places.values()]
+            used = [process.disk for process in self.world.processes.values()]
             self.world.start(next((disk for disk in self.disks if disk not in used), None))
 
     @rule(which=SOME)
@@ -242,13 +250,13 @@ class Stores(RuleBasedStateMachine):
         self.world.depose()
 
     @rule(rounds=st.integers(1, 4))
-    def quiet(self, rounds: int) -> None:
+    def run_without_faults(self, rounds: int) -> None:
         """Run for a moment without faults, with busy callers."""
         for _ in range(rounds):
             for number, caller in enumerate(self.callers):
                 self.ask(number, caller.sequence % 3 > 0, self.leading())
             self.world.deliver_all()
-            self.hear()
+            self.process_replies()
 
     def leading(self) -> int:
         lead = self.world.lead
@@ -258,34 +266,34 @@ class Stores(RuleBasedStateMachine):
 
     def teardown(self) -> None:
         """Heal all faults, and check that requests are answered and every replica has each acknowledged word once."""
-        if not self.world.lives:
+        if not self.world.started_count:
             return
-        self.world.apart = None
+        self.world.partitioned = None
         while len(self.world.alive) < 3:
-            self.come_back()
+            self.restart()
         self.settle()
-        stores = [place.node.replica.store for place in self.world.places.values()]
+        stores = [process.node.replica.store for process in self.world.processes.values()]
         item = stores[0].get(KEY)
         value = b"" if item is None else bytes(item.value)
-        written = [value[at : at + WORD] for at in range(0, len(value), WORD)]
-        assert len(set(written)) == len(written), "twice"
-        assert set(self.known.values()) <= set(written), "lost"
-        assert not set(self.refused) & set(written), "refused, and yet written"
-        assert len({repr(sorted(map(repr, store.rows()))) for store in stores}) == 1, "copies differ"
+        written = [value[at : at + WORD_BYTES] for at in range(0, len(value), WORD_BYTES)]
+        assert len(set(written)) == len(written), "a write was applied twice"
+        assert set(self.known.values()) <= set(written), "a write was lost"
+        assert not set(self.refused) & set(written), "a refused write was applied"
+        assert len({repr(sorted(map(repr, store.rows()))) for store in stores}) == 1, "the replicas differ"
 
     def settle(self) -> None:
-        """Run until no request is waiting and all replicas count and are up to date."""
+        """Run until no request is waiting and all replicas are in sync."""
         for _ in range(60):
             asking = [number for number, caller in enumerate(self.callers) if caller.request is not None]
             members = () if self.world.record is None else self.world.record.members
-            positions = {place.node.replica.store.position for place in self.world.places.values()}
+            positions = {process.node.replica.store.position for process in self.world.processes.values()}
             if not asking and {one.peer for one in members} == self.world.alive.keys() and len(positions) == 1:
                 return
             for number in asking:
                 self.ask(number, False, self.leading())
             for _ in range(4):
                 self.world.deliver_all()
-                self.hear()
+                self.process_replies()
             self.wait(0.5)
         raise AssertionError(f"after 30 s {len(asking)} wait for an answer, and {self.world.record} counts")
 
@@ -304,77 +312,77 @@ TestStores.settings = settings(SETTINGS, max_examples=drawn(80))
 
 def in_service(disks: int) -> tuple[Stores, Peer]:
     """Return a state machine whose store is serving, and its primary."""
-    course = Stores()
-    course.begin(disks=disks)
-    course.settle()
-    return course, next(iter(course.world.places))
+    machine = Stores()
+    machine.begin(disks=disks)
+    machine.settle()
+    return machine, next(iter(machine.world.processes))
 
 
-def asks(course: Stores, number: int, leader: Peer) -> None:
+def asks(machine: Stores, number: int, leader: Peer) -> None:
     """Have a caller send or repeat an append, and deliver it to the primary."""
-    caller = course.callers[number].peer
-    course.ask(number, True, 0)
-    for frame in course.world.wires.pop((caller, leader)):
-        course.world.arrive(caller, leader, frame)
+    caller = machine.callers[number].peer
+    machine.ask(number, True, 0)
+    for frame in machine.world.wires.pop((caller, leader)):
+        machine.world.arrive(caller, leader, frame)
 
 
 def test_repeated_write_is_not_refused_along_with_a_later_one() -> None:
     """It is already on disk and waiting for replicas when the disk fills up."""
-    course, leader = in_service(disks=1)
-    asks(course, 0, leader)
-    asks(course, 1, leader)
-    course.world.synced(leader)
-    asks(course, 0, leader)
-    course.world.synced(leader, full=True)
-    course.teardown()
-    assert [command[:1] for command in course.refused] == [b"1"]
+    machine, leader = in_service(disks=1)
+    asks(machine, 0, leader)
+    asks(machine, 1, leader)
+    machine.world.synced(leader)
+    asks(machine, 0, leader)
+    machine.world.synced(leader, full=True)
+    machine.teardown()
+    assert [command[:1] for command in machine.refused] == [b"1"]
 
 
 def test_removed_replica_that_missed_nothing_can_lead() -> None:
     """It fetches data that it already has, and writes no rows."""
-    course, _ = in_service(disks=2)
-    second = course.world.apart = list(course.world.places)[1]
+    machine, _ = in_service(disks=2)
+    second = machine.world.partitioned = list(machine.world.processes)[1]
     for _ in range(10):
-        course.world.deliver_all()
-        course.wait(0.5)
-    assert course.world.record is not None and second not in [one.peer for one in course.world.record.members]
-    course.world.depose()
-    course.world.elect(1)
-    course.teardown()
+        machine.world.deliver_all()
+        machine.wait(0.5)
+    assert machine.world.record is not None and second not in [one.peer for one in machine.world.record.members]
+    machine.world.depose()
+    machine.world.elect(1)
+    machine.teardown()
 
 
 def test_primary_that_cannot_persist_a_fetched_replica_does_not_spread_its_old_one() -> None:
     """The other instances keep their newer data, and it retries."""
-    course, _ = in_service(disks=2)
-    world = course.world
-    second = world.apart = list(world.places)[1]
+    machine, _ = in_service(disks=2)
+    world = machine.world
+    second = world.partitioned = list(world.processes)[1]
     for _ in range(10):
-        course.quiet(1)
-        course.wait(0.5)
-    full = course.disks[1]
-    full.full, world.apart = True, None
+        machine.run_without_faults(1)
+        machine.wait(0.5)
+    full = machine.disks[1]
+    full.full, world.partitioned = True, None
     world.depose()
     world.elect(1)
     for _ in range(12):
         world.deliver_all()
     assert world.lead is not None and world.lead.holder == second
     full.full = False
-    course.teardown()
+    machine.teardown()
 
 
 def test_replica_whose_disk_was_full_counts_again() -> None:
     """This holds even with no further writes and a new primary."""
-    course, leader = in_service(disks=1)
-    asks(course, 0, leader)
-    course.world.synced(leader, full=True)
-    course.world.deliver_all()
-    course.hear()
-    course.world.depose()
-    course.world.elect(1)
+    machine, leader = in_service(disks=1)
+    asks(machine, 0, leader)
+    machine.world.synced(leader, full=True)
+    machine.world.deliver_all()
+    machine.process_replies()
+    machine.world.depose()
+    machine.world.elect(1)
     for _ in range(8):
-        course.world.deliver_all()
-    assert course.world.record is not None and len(course.world.record.members) == 2
-    course.teardown()
+        machine.world.deliver_all()
+    assert machine.world.record is not None and len(machine.world.record.members) == 2
+    machine.teardown()
 
 
 @pytest.mark.parametrize(
@@ -382,6 +390,6 @@ def test_replica_whose_disk_was_full_counts_again() -> None:
 )
 def test_state_machine_finds_a_planted_bug(bug: str) -> None:
     """It usually needs a few hundred runs."""
-    look = settings(SETTINGS, max_examples=3000, phases=[Phase.generate], print_blob=False)
+    search_settings = settings(SETTINGS, max_examples=3000, phases=[Phase.generate], print_blob=False)
     with planted(bug), pytest.raises(AssertionError):
-        run_state_machine_as_test(Stores, settings=look)
+        run_state_machine_as_test(Stores, settings=search_settings)

@@ -12,17 +12,17 @@ from palm.core.store.replica import Replica
 from palm.core.store.requests import HOLD_TIMEOUT_NS, PendingRequest, Requests
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import LogEntry, Position
-from tests.core.cast import BEGIN, peer_of
+from tests.core.nodes import BEGIN, peer_of
 
 CALLER = Header(JobId(Peer(peer_of("client")), 5, 1), parse_route("shelf._store"), 0)
 
 
-class Desk:
+class WatchHarness:
     """The requests of a store without replicas, where every write commits at once."""
 
     def __init__(self) -> None:
-        self.copy = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=False)
-        self.requests = Requests(self.copy, "shelf", 9)
+        self.replica = Replica("copy-of-a-test-00", StoreContent.empty(9), durable=False)
+        self.requests = Requests(self.replica, "shelf", 9)
         self.sequence = 0
 
     def ask(self, op: Op, key: str, after: int = 0) -> None:
@@ -30,8 +30,8 @@ class Desk:
             PendingRequest(CALLER, self.sequence, 0, Request(op, key, b"", after=after, epoch=9), 0), is_serving=True
         )
         self.sequence += 1
-        self.requests.release_replies(self.copy.store.version)
-        self.requests.release_replies(self.copy.store.version)
+        self.requests.release_replies(self.replica.store.version)
+        self.requests.release_replies(self.replica.store.version)
 
     def woken(self) -> list[str]:
         said, self.requests.responses = self.requests.responses, []
@@ -39,22 +39,22 @@ class Desk:
 
 
 def test_watch_sees_only_changes_under_its_prefix() -> None:
-    desk = Desk()
-    desk.ask(Op.SET, "a/1")
-    desk.ask(Op.WATCH, "a/", after=1)
-    desk.ask(Op.SET, "b/1")
-    desk.ask(Op.WATCH, "b/", after=2)
-    assert desk.woken() == []
-    desk.ask(Op.SET, "a/2")
-    assert desk.woken() == ["a/"]
-    desk.ask(Op.SET, "b/2")
-    assert desk.woken() == ["b/"]
-    desk.ask(Op.WATCH, "a/2/", after=4)
-    desk.ask(Op.SET, "a/2")
-    desk.ask(Op.DROP, "b/")
-    assert desk.woken() == []
-    desk.ask(Op.DROP, "a/")
-    assert desk.woken() == ["a/2/"], "what was under it is gone"
+    harness = WatchHarness()
+    harness.ask(Op.SET, "a/1")
+    harness.ask(Op.WATCH, "a/", after=1)
+    harness.ask(Op.SET, "b/1")
+    harness.ask(Op.WATCH, "b/", after=2)
+    assert harness.woken() == []
+    harness.ask(Op.SET, "a/2")
+    assert harness.woken() == ["a/"]
+    harness.ask(Op.SET, "b/2")
+    assert harness.woken() == ["b/"]
+    harness.ask(Op.WATCH, "a/2/", after=4)
+    harness.ask(Op.SET, "a/2")
+    harness.ask(Op.DROP, "b/")
+    assert harness.woken() == []
+    harness.ask(Op.DROP, "a/")
+    assert harness.woken() == ["a/2/"], "the keys with that prefix were deleted"
 
 
 def test_each_change_is_examined_once_per_watch(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -67,29 +67,29 @@ def test_each_change_is_examined_once_per_watch(monkeypatch: pytest.MonkeyPatch)
         return concerns(*change)  # type: ignore[arg-type]
 
     monkeypatch.setattr(change_log, "_affects", counted)
-    desk = Desk()
-    desk.ask(Op.WATCH, "a/")
+    harness = WatchHarness()
+    harness.ask(Op.WATCH, "a/")
     for number in range(500):
-        desk.ask(Op.SET, f"b/{number}")
-    assert looks == 500 and desk.woken() == []
+        harness.ask(Op.SET, f"b/{number}")
+    assert looks == 500 and harness.woken() == []
 
 
 def test_long_history_is_returned_in_pages_without_gaps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each page says where it ends. An oversized change gets its own page."""
     monkeypatch.setattr(change_log, "PAGE_BYTES", 2)
-    desk, lengths = Desk(), [0, 1, 1, 3, 1, 1]
+    harness, lengths = WatchHarness(), [0, 1, 1, 3, 1, 1]
     for version in range(1, 6):
-        desk.copy.apply(
+        harness.replica.apply(
             LogEntry(Position(9, version), Request(Op.SET, f"{version}", b"v" * lengths[version]), CALLER.job, version)
         )
     seen, pages, more = [], 0, True
     while more:
-        page = desk.copy.store.read(Request(Op.WATCH, "", after=int(seen[-1]) if seen else 0, epoch=9))
+        page = harness.replica.store.read(Request(Op.WATCH, "", after=int(seen[-1]) if seen else 0, epoch=9))
         seen += [change.key for change in page.changes]
         pages, more = pages + 1, page.more
         assert page.changes and page.version == int(seen[-1])
     assert seen == ["1", "2", "3", "4", "5"] and pages == 3
-    [change] = desk.copy.store.read(Request(Op.WATCH, "4", epoch=9)).changes
+    [change] = harness.replica.store.read(Request(Op.WATCH, "4", epoch=9)).changes
     assert change.key == "4"
 
 
@@ -109,13 +109,13 @@ def test_only_the_latest_changes_are_kept(monkeypatch: pytest.MonkeyPatch, limit
 
 def test_refused_write_does_not_affect_the_answer_to_the_previous_one(monkeypatch: pytest.MonkeyPatch) -> None:
     """That one is on disk and is waiting only for replicas."""
-    requests = Requests(copy := Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True), "shelf", 9)
+    requests = Requests(replica := Replica("copy-of-a-test-00", StoreContent.empty(9), durable=True), "shelf", 9)
     for sequence in range(2):
         requests.on_request(
             PendingRequest(CALLER, sequence, 0, Request(Op.SET, "a", b"%d" % sequence), 0), is_serving=True
         )
-        [persist] = copy.start_write()
-        copy.on_written(persist.write_id, "it is full" * sequence)
+        [persist] = replica.start_write()
+        replica.on_written(persist.write_id, "it is full" * sequence)
     requests.on_rollback("it is full")
     requests.release_replies(1)
     assert [(one.pending.sequence, one.reply and one.reply.code) for one in requests.responses] == [
@@ -127,15 +127,15 @@ def test_refused_write_does_not_affect_the_answer_to_the_previous_one(monkeypatc
 def test_request_over_the_waiting_limit_gets_busy(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is resent later."""
     monkeypatch.setattr("palm.core.store.requests.MAX_PENDING_REQUESTS", 2)
-    desk = Desk()
+    harness = WatchHarness()
     for sequence in range(3):
-        desk.requests.on_request(PendingRequest(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
-    assert [(one.pending.sequence, one.status) for one in desk.requests.responses] == [(2, Status.BUSY)]
+        harness.requests.on_request(PendingRequest(CALLER, sequence, 0, Request(Op.GET, "a"), 0), is_serving=False)
+    assert [(one.pending.sequence, one.status) for one in harness.requests.responses] == [(2, Status.BUSY)]
 
 
 def test_no_request_waits_long_without_an_answer() -> None:
     """A watch can be renewed. A write's outcome is reported as unknown."""
-    requests = Desk().requests
+    requests = WatchHarness().requests
     pending = [Request(Op.GET, "a"), Request(Op.SET, "a"), Request(Op.WATCH, "a", epoch=9)]
     for sequence, request in enumerate(pending):
         requests.on_request(PendingRequest(CALLER, sequence, 0, request, BEGIN), is_serving=request.op == Op.WATCH)

@@ -45,7 +45,7 @@ from palm.observe.ledger import Ledger
 from palm.testing.harness import NS, Harness
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
-from tests.core.cast import BEGIN, CLIENT, instance_of
+from tests.core.nodes import BEGIN, CLIENT, instance_of
 from tests.support.examples import drawn
 
 MESSAGES = 24
@@ -54,7 +54,7 @@ ROUTE = parse_route(["one.f", "two.g"])
 SERVERS = ("one", "two")
 
 
-class Place:
+class Process:
     """One process: its node, codec, running invocations and undelivered registry events."""
 
     def __init__(self, node: ServerNode | ButterflyNode | ClientNode, now: int) -> None:
@@ -62,27 +62,27 @@ class Place:
         self.codec = Codec()
         self.running: list[Invoke] = []
         self.abandoned: dict[int, None] = {}
-        """The tickets that were running when their job was abandoned. The job may return if its client was only
-        silent.
+        """The ids of the invocations that were running when their job was abandoned. The job may return if its client
+        was only silent.
         """
-        self.follows: list[str] = []
-        self.news: list[Event] = []
+        self.watched_servers: list[str] = []
+        self.registry_events: list[Event] = []
 
 
 class System(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.now = BEGIN
-        self.places: dict[Peer, Place] = {}
+        self.processes: dict[Peer, Process] = {}
         self.alive: dict[Peer, Instance] = {}
-        self.lives = 0
+        self.started_count = 0
         self.deaths = dict.fromkeys(SERVERS, 0)
         self.wires: dict[tuple[Peer, Peer], list[Frame]] = {}
         self.results: dict[int, object] = {}
         self.demanded = 0
         self.offered = 0
         self.ended = False
-        self.places[CLIENT] = Place(ClientNode(peer=CLIENT, incarnation=7), self.now)
+        self.processes[CLIENT] = Process(ClientNode(peer=CLIENT, incarnation=7), self.now)
 
     @initialize()
     def begin(self) -> None:
@@ -94,44 +94,44 @@ class System(RuleBasedStateMachine):
     # -- the world ----------------------------------------------------------------------------------------------------
 
     def start(self, server: str) -> None:
-        self.lives += 1
-        instance = instance_of(server, self.lives)
+        self.started_count += 1
+        instance = instance_of(server, self.started_count)
         self.alive[instance.peer] = instance
-        self.places[instance.peer] = Place(self.node_of(instance), self.now)
-        self.tell(server, InstanceUp(instance))
+        self.processes[instance.peer] = Process(self.node_of(instance), self.now)
+        self.broadcast(server, InstanceUp(instance))
 
     def node_of(self, instance: Instance) -> ServerNode | ButterflyNode:
         return ServerNode(
             peer=instance.peer, server=instance.server, functions=("f", "g"), max_in_flight=8, now=self.now
         )
 
-    def tell(self, server: str, event: Event) -> None:
-        for place in self.places.values():
-            if server in place.follows:
-                place.news.append(event)
+    def broadcast(self, server: str, event: Event) -> None:
+        for process in self.processes.values():
+            if server in process.watched_servers:
+                process.registry_events.append(event)
 
     def post(self, at: Peer, event: Event) -> None:
-        self.perform(at, self.places[at].harness.post(event))
+        self.perform(at, self.processes[at].harness.post(event))
 
     def perform(self, at: Peer, effects: list[Effect]) -> None:
-        place = self.places[at]
+        process = self.processes[at]
         for effect in effects:
             match effect:
                 case Send(peer, batch):
-                    self.wires.setdefault((at, peer), []).extend(place.codec.encode([batch]))
+                    self.wires.setdefault((at, peer), []).extend(process.codec.encode([batch]))
                 case SendControl(peer, control):
                     self.wires.setdefault((at, peer), []).append((encode_control(control),))
                 case HangUp(peer):
                     self.wires.pop((at, peer), None)
                 case WatchServer(server):
-                    place.follows.append(server)
-                    place.news += [InstanceUp(i) for i in self.alive.values() if i.server == server]
-                    place.news.append(InstancesListed(server))
+                    process.watched_servers.append(server)
+                    process.registry_events += [InstanceUp(i) for i in self.alive.values() if i.server == server]
+                    process.registry_events.append(InstancesListed(server))
                 case Invoke():
-                    place.running.append(effect)
+                    process.running.append(effect)
                 case Abandon(job):
-                    tickets = (invoke.invoke_id for invoke in place.running if invoke.batch.header.job == job)
-                    place.abandoned.update(dict.fromkeys(tickets))
+                    invoke_ids = (invoke.invoke_id for invoke in process.running if invoke.batch.header.job == job)
+                    process.abandoned.update(dict.fromkeys(invoke_ids))
                 case Demand(_, count):
                     self.demanded += count
                 case Deliver(_, sequences, payloads, statuses):
@@ -152,29 +152,29 @@ class System(RuleBasedStateMachine):
         self.post(CLIENT, Consumed(1, len(sequences), len(sequences), size))
 
     def arrive(self, src: Peer, dst: Peer, frame: Frame) -> None:
-        place = self.places.get(dst)
-        if place is None:
+        process = self.processes.get(dst)
+        if process is None:
             return
-        said = place.codec.decode(frame)
-        if isinstance(said, list):
-            for batch in said:
+        decoded = process.codec.decode(frame)
+        if isinstance(decoded, list):
+            for batch in decoded:
                 self.post(dst, BatchReceived(src, batch))
         else:
-            self.post(dst, ControlReceived(src, said))
+            self.post(dst, ControlReceived(src, decoded))
 
     def run(self, at: Peer, invoke: Invoke, only: list[int]) -> None:
         """Finish some messages of an invocation."""
-        place, header = self.places[at], invoke.batch.header
+        process, header = self.processes[at], invoke.batch.header
         function = header.target.function.encode()
         rows = [(s, p) for s, p in zip(invoke.batch.sequences, invoke.batch.payloads, strict=True) if s in only]
-        dropped = invoke.invoke_id in place.abandoned
+        dropped = invoke.invoke_id in process.abandoned
         rest = [s for s in invoke.batch.sequences if s not in only]
-        place.running.remove(invoke)
+        process.running.remove(invoke)
         if rest:
             keep = [invoke.batch.sequences.index(s) for s in rest]
             invoke.batch.payloads = [invoke.batch.payloads[i] for i in keep]
             invoke.batch.sequences = rest
-            place.running.append(invoke)
+            process.running.append(invoke)
         assert all(isinstance(payload, bytes) for _, payload in rows)
         payloads = [b"%b(%b)" % (function, payload) for _, payload in rows if isinstance(payload, bytes)]
         statuses = [int(Status.CANCELLED)] * len(rows) if dropped else None
@@ -200,57 +200,59 @@ class System(RuleBasedStateMachine):
         if fate == "double":
             frames.append(frames[0])
         frame = frames.pop(data.draw(st.integers(0, len(frames) - 1)) if fate == "overtake" else 0)
-        if fate == "bounce" and src in self.places:
-            said = self.places[src].codec.decode(frame)
-            for batch in said if isinstance(said, list) else []:
+        if fate == "bounce" and src in self.processes:
+            decoded = self.processes[src].codec.decode(frame)
+            for batch in decoded if isinstance(decoded, list) else []:
                 self.post(src, Bounced(dst, batch, "unreachable"))
         elif fate != "lose":
             self.arrive(src, dst, frame)
 
     @rule(rounds=st.integers(1, 3))
-    def quiet(self, rounds: int) -> None:
+    def run_without_faults(self, rounds: int) -> None:
         """Run for a moment without faults."""
         for _ in range(rounds):
-            self.hear()
-            self.carry()
+            self.deliver_registry_events()
+            self.deliver_frames()
             self.work()
 
-    @precondition(lambda self: any(place.running for place in self.places.values()))
+    @precondition(lambda self: any(process.running for process in self.processes.values()))
     @rule(data=st.data())
     def user_code(self, data: st.DataObject) -> None:
-        at = data.draw(st.sampled_from(sorted(peer for peer, place in self.places.items() if place.running)))
-        invoke = data.draw(st.sampled_from(self.places[at].running))
+        at = data.draw(st.sampled_from(sorted(peer for peer, process in self.processes.items() if process.running)))
+        invoke = data.draw(st.sampled_from(self.processes[at].running))
         self.run(at, invoke, data.draw(st.lists(st.sampled_from(invoke.batch.sequences), min_size=1, unique=True)))
 
-    @precondition(lambda self: any(place.news for place in self.places.values()))
+    @precondition(lambda self: any(process.registry_events for process in self.processes.values()))
     @rule(data=st.data())
-    def news(self, data: st.DataObject) -> None:
-        at = data.draw(st.sampled_from(sorted(peer for peer, place in self.places.items() if place.news)))
-        self.post(at, self.places[at].news.pop(0))
+    def registry_events(self, data: st.DataObject) -> None:
+        at = data.draw(
+            st.sampled_from(sorted(peer for peer, process in self.processes.items() if process.registry_events))
+        )
+        self.post(at, self.processes[at].registry_events.pop(0))
 
     @rule(seconds=st.sampled_from([0.01, 0.5, 0.5, 2.0, 6.0]))
     def wait(self, seconds: float) -> None:
         self.now += round(seconds * NS)
-        for peer, place in list(self.places.items()):
+        for peer, process in list(self.processes.items()):
             # Use small steps, so that no process appears to have been paused.
-            self.perform(peer, place.harness.advance(ns=self.now - place.harness.now))
+            self.perform(peer, process.harness.advance(ns=self.now - process.harness.now))
 
     @rule(server=st.sampled_from(SERVERS), which=st.integers(0, 1), again=st.booleans())
-    def die(self, server: str, which: int, again: bool) -> None:
+    def crash(self, server: str, which: int, again: bool) -> None:
         """Crash an instance, and optionally start a replacement."""
-        here = [peer for peer, instance in self.alive.items() if instance.server == server]
-        if which < len(here) and self.deaths[server] < MAX_DEATHS - 1:
-            peer = here[which]
+        matching = [peer for peer, instance in self.alive.items() if instance.server == server]
+        if which < len(matching) and self.deaths[server] < MAX_DEATHS - 1:
+            peer = matching[which]
             self.deaths[server] += 1
-            del self.alive[peer], self.places[peer]
+            del self.alive[peer], self.processes[peer]
             self.wires = {ends: frames for ends, frames in self.wires.items() if peer not in ends}
-            self.tell(server, InstanceDown(server, peer))
-        if again and len(here) < 3:
+            self.broadcast(server, InstanceDown(server, peer))
+        if again and len(matching) < 3:
             self.start(server)
 
     @invariant()
     def the_ledger_adds_up(self) -> None:
-        node = self.places[CLIENT].harness.node
+        node = self.processes[CLIENT].harness.node
         assert isinstance(node, ClientNode)
         if 1 in node.jobs:
             job = node.jobs[1]
@@ -260,24 +262,24 @@ class System(RuleBasedStateMachine):
 
     # -- healed -------------------------------------------------------------------------------------------------------
 
-    def hear(self) -> None:
-        for peer in list(self.places):
-            self.hear_at(peer)
+    def deliver_registry_events(self) -> None:
+        for peer in list(self.processes):
+            self.deliver_registry_events_to(peer)
 
-    def hear_at(self, peer: Peer) -> None:
-        news = self.places[peer].news
+    def deliver_registry_events_to(self, peer: Peer) -> None:
+        news = self.processes[peer].registry_events
         while news:
             self.post(peer, news.pop(0))
 
-    def carry(self) -> None:
+    def deliver_frames(self) -> None:
         for ends in sorted(self.wires):
             frames, self.wires[ends] = self.wires.get(ends, []), []
             for frame in frames:
                 self.arrive(*ends, frame)
 
     def work(self) -> None:
-        for peer, place in list(self.places.items()):
-            for invoke in list(place.running):
+        for peer, process in list(self.processes.items()):
+            for invoke in list(process.running):
                 self.run(peer, invoke, list(invoke.batch.sequences))
 
     def teardown(self) -> None:
@@ -289,7 +291,7 @@ class System(RuleBasedStateMachine):
                 self.start(server)
         for _ in range(400):
             for _ in range(4):
-                self.quiet(1)
+                self.run_without_faults(1)
                 if self.demanded and self.offered < MESSAGES:
                     self.offer(WINDOW)
             if len(self.results) == MESSAGES:
@@ -300,9 +302,9 @@ class System(RuleBasedStateMachine):
         assert self.ended
         for _ in range(4):
             self.wait(0.5)
-            self.quiet(2)
+            self.run_without_faults(2)
         for peer in self.alive:
-            node = self.places[peer].harness.node
+            node = self.processes[peer].harness.node
             assert not isinstance(node, ClientNode)
             assert node.describe_leftovers() == [] and node.in_flight == 0, f"{peer} {node.describe_leftovers()}"
 

@@ -80,9 +80,9 @@ def piped(window: Window, work_ns: int, seconds: float) -> int:
     now, through = 10**12, 0
     end = now + int(seconds * 1e9)
     while now < end:
-        piece = max(1, window.size // 4)
-        now += piece * work_ns
-        through += piece
+        chunk = max(1, window.size // 4)
+        now += chunk * work_ns
+        through += chunk
         window.resize(through, now)
     return window.size
 

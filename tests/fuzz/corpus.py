@@ -23,7 +23,7 @@ from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack
 from palm.wire.record import encode_instance, instance_key
 from palm.wire.worker import PREFIX_BYTES
-from tests.core.cast import BOTH, JOB, batch_of, instance_of, peer_of
+from tests.core.nodes import BOTH, JOB, batch_of, instance_of, peer_of
 from tests.fuzz.readers import SCENARIOS
 
 FOLDER = Path(__file__).parent / "corpus"

@@ -23,7 +23,7 @@ from palm.wire import client_record, etcd, fold, gateway, record, secure_record,
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack, unpack
-from tests.core.cast import CLIENT, peer_of
+from tests.core.nodes import CLIENT, peer_of
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
 

@@ -19,7 +19,7 @@ from palm.runtime.user_code.hooks import Lifecycle, lifecycle_of, run_hook
 from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext, bind_marks
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
-from tests.core.cast import batch_of
+from tests.core.nodes import batch_of
 from tests.support.aio import in_loop
 
 

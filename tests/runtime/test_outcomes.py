@@ -13,7 +13,7 @@ from palm.ports.child import ChildConfig
 from palm.runtime.user_code.invocation import Invocation
 from palm.runtime.user_code.outcomes import ForeignError, Outcomes
 from palm.runtime.user_code.results import RefusedResult
-from tests.core.cast import JOB, batch_of, peer_of
+from tests.core.nodes import JOB, batch_of, peer_of
 
 TWO = Split(1, ((1, b"a"), (1, b"b")))
 

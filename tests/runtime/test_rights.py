@@ -13,7 +13,7 @@ from palm.runtime.security.membership import Membership
 from palm.runtime.security.rights import Rights, refusal
 from palm.sim.world import World
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
-from tests.core.cast import batch_of
+from tests.core.nodes import batch_of
 
 MEMBERS = {
     Peer("operator"): MemberRecord("operators"),

@@ -13,7 +13,7 @@ from palm.ports.storage import CHUNK_BYTES
 from palm.runtime.store_io import RETRY_DELAY_NS, StoreIO
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.storage import Disk, SimStorage
-from tests.core.cast import JOB
+from tests.core.nodes import JOB
 from tests.runtime.test_terms import KEY, Candidate, Scene
 
 RECORD = StoreRecord(3, (StoreMember("copy-of-a-test-00", False, "one-0-0000000000", "far"),))

@@ -188,7 +188,7 @@ def test_slow_function_runs_on_all_workers_and_commits_as_it_goes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("key", "returned", "said"),
+    ("key", "returned", "expected_text"),
     [
         ("k", b"state", "must return a pair"),
         ("k", (1, None), "a state of type int: add type hints"),
@@ -198,7 +198,7 @@ def test_slow_function_runs_on_all_workers_and_commits_as_it_goes() -> None:
     ],
     ids=["pair", "state", "long", "set", "object"],
 )
-def test_unusable_key_or_return_value_names_the_cause(key: object, returned: object, said: str) -> None:
+def test_unusable_key_or_return_value_names_the_cause(key: object, returned: object, expected_text: str) -> None:
     class Odd(KeyedServer):
         def key(self, event):
             return key
@@ -208,7 +208,7 @@ def test_unusable_key_or_return_value_names_the_cause(key: object, returned: obj
 
     with simulate(Odd, name="odd") as sim:
         [failure] = sim.client().run("odd", [b"x"], "odd.update").failures()
-    assert said in str(failure.error)
+    assert expected_text in str(failure.error)
 
 
 def test_stateful_server_needs_a_named_job_without_a_reduction() -> None:
@@ -246,12 +246,12 @@ def test_invalid_class_is_rejected_at_startup() -> None:
         @palm.middleware
         def check(self, call): ...
 
-    for kind, said in (
+    for kind, expected_text in (
         (NoKey, r"add def key\(self, event\)"),
         (OneArgument, r"def update\(self, state, event\)"),
         (Batched, "cannot use batch"),
         (NoPair, r"write tuple\[State, Result\]"),
         (Guarded, "put the middleware on an earlier stage"),
     ):
-        with pytest.raises(BadRequest, match=said), simulate(kind, name="wrong"):
+        with pytest.raises(BadRequest, match=expected_text), simulate(kind, name="wrong"):
             pass

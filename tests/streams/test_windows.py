@@ -82,7 +82,7 @@ def test_event_is_in_exactly_the_windows_that_contain_its_time(at: int, size: in
 
 
 @pytest.mark.parametrize(
-    ("size", "options", "said"),
+    ("size", "options", "expected_text"),
     [
         (0, {}, "size=0"),
         ("1m", {}, "size='1m'"),
@@ -93,8 +93,8 @@ def test_event_is_in_exactly_the_windows_that_contain_its_time(at: int, size: in
         (3600, {"step": 1}, "more than 1000 windows"),
     ],
 )
-def test_invalid_window_is_rejected(size: float, options: dict[str, float], said: str) -> None:
-    with pytest.raises(BadRequest, match=said):
+def test_invalid_window_is_rejected(size: float, options: dict[str, float], expected_text: str) -> None:
+    with pytest.raises(BadRequest, match=expected_text):
         Window(size, **options)
 
 
@@ -248,8 +248,8 @@ def test_windowed_server_needs_a_window_and_a_time() -> None:
 
         def add(self, one, other): ...
 
-    for kind, said in ((NoWindow, r"palm\.Window\(60\)"), (NoTime, r"add def time\(self, event\)")):
-        with pytest.raises(BadRequest, match=said), simulate(kind, name="wrong"):
+    for kind, expected_text in ((NoWindow, r"palm\.Window\(60\)"), (NoTime, r"add def time\(self, event\)")):
+        with pytest.raises(BadRequest, match=expected_text), simulate(kind, name="wrong"):
             pass
 
 

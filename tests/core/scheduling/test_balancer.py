@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.core.message import Peer, Recall
 from palm.core.scheduling.balancer import STUCK_NS, Balancer
 from palm.core.scheduling.send_window import TARGET_NS, SendWindow
-from tests.core.cast import BEGIN, HEADER
+from tests.core.nodes import BEGIN, HEADER
 from tests.core.scheduling.windows import MS, finish, keep_full, window_to
 
 REVIEW_AT = BEGIN + TARGET_NS

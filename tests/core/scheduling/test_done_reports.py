@@ -11,7 +11,7 @@ from palm.core.effect import SendControl
 from palm.core.message import Done, Header, Pong
 from palm.core.peers.link import Link
 from palm.core.server.done_reports import REPORT_INTERVAL_NS, DoneCounter, DoneReporter
-from tests.core.cast import BEGIN, BOTH, CLIENT, JOB, OTHER_CLIENT, instance_of
+from tests.core.nodes import BEGIN, BOTH, CLIENT, JOB, OTHER_CLIENT, instance_of
 
 HEADER = Header(JOB, BOTH, 0)
 FLOW = HEADER.flow

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from palm.core.message import Header, JobId, Peer
 from palm.core.scheduling.fair_queue import MAX_SKIPPED_TURNS, FairQueue
-from tests.core.cast import FIRST
+from tests.core.nodes import FIRST
 
 
 def header(client: str, job: int = 1, effective_priority: int = 0) -> Header:
@@ -44,7 +44,7 @@ def test_client_with_costly_messages_gets_fewer_turns() -> None:
     assert 0.45 <= 100 * turns[slow] / (100 * turns[slow] + turns[fast]) <= 0.55
 
 
-def test_newcomer_gets_no_credit_for_the_time_before_it_came() -> None:
+def test_new_client_gets_no_credit_for_the_time_before_it_joined() -> None:
     old, new = header("a"), header("b")
     queue = filled(old)
     serve(queue, 50)
@@ -60,12 +60,12 @@ def test_waiting_behind_a_long_message_does_not_shut_out_a_newcomer() -> None:
     assert 4 <= serve(queue, 10).count(new) <= 6
 
 
-def test_urgent_messages_go_first_but_leave_one_turn_in_ten() -> None:
+def test_high_priority_goes_first_but_leaves_one_turn_in_ten() -> None:
     low, high = header("a", 1, effective_priority=-2), header("a", 2, effective_priority=1)
     assert serve(filled(low, high), 20) == 2 * ([high] * MAX_SKIPPED_TURNS + [low])
 
 
-def test_middle_urgency_does_not_starve_the_lowest() -> None:
+def test_middle_priority_does_not_starve_the_lowest() -> None:
     low, middle, high = (header("a", effective_priority, effective_priority) for effective_priority in range(3))
     counts = Counter(serve(filled(low, middle, high), 110))
     assert counts == {high: 90, middle: 10, low: 10}
@@ -91,7 +91,7 @@ HEADERS = st.builds(header, st.sampled_from("abc"), st.integers(1, 2), st.intege
 
 
 @given(st.lists(HEADERS | st.floats(0, 100), max_size=60))
-def test_every_item_comes_out_once_and_in_the_order_of_its_line(steps: list[Header | float]) -> None:
+def test_every_item_is_dequeued_once_and_in_fifo_order(steps: list[Header | float]) -> None:
     """A header adds an item, and a number serves one at that cost."""
     queue: FairQueue[tuple[Header, int]] = FairQueue()
     added, served = [], []

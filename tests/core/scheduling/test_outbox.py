@@ -12,7 +12,7 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId
 from palm.core.server import outbox as module
 from palm.core.server.outbox import Outbox, QueuedBatch
-from tests.core.cast import BOTH, CLIENT, JOB, OTHER_CLIENT, batch_of
+from tests.core.nodes import BOTH, CLIENT, JOB, OTHER_CLIENT, batch_of
 
 HEADER = Header(JOB, BOTH, 1)
 OTHER = replace(HEADER, job=JobId(OTHER_CLIENT, 7, 1))

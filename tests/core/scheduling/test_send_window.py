@@ -6,7 +6,7 @@ import pytest
 
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.scheduling.send_window import GROWTH_INTERVAL_NS, GROWTH_STEP, TARGET_NS, UNTRIED_LIMIT
-from tests.core.cast import BEGIN
+from tests.core.nodes import BEGIN
 from tests.core.scheduling.windows import MS, finish, keep_full, window_to
 
 
@@ -74,7 +74,7 @@ def test_large_window_offers_no_room_until_a_quarter_is_free() -> None:
     assert window.free_slots(now) == 25
 
 
-def test_untried_instance_gets_a_first_flight_until_it_succeeds_or_time_passes() -> None:
+def test_untried_instance_gets_few_messages_until_it_succeeds_or_time_passes() -> None:
     window = window_to(slots=0)
     assert window.free_slots(BEGIN) == UNTRIED_LIMIT
     window.record_sent(UNTRIED_LIMIT, BEGIN)
@@ -100,7 +100,7 @@ def test_pause_doubles_for_each_overload_and_ends_with_a_result() -> None:
     assert window.free_slots(BEGIN + 60 * MS) > 0
 
 
-def test_window_without_slots_falls_to_what_was_kept_and_then_grows() -> None:
+def test_unlimited_window_shrinks_to_the_accepted_messages_and_then_grows() -> None:
     window = window_to(slots=0, is_paced=False)
     window.record_sent(1000, BEGIN)
     window.add(-840)

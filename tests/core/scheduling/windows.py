@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from palm.core.message import Peer
 from palm.core.scheduling.send_window import Destination, SendWindow
-from tests.core.cast import BEGIN, HEADER
+from tests.core.nodes import BEGIN, HEADER
 
 MS = 1_000_000
 

@@ -71,7 +71,7 @@ def batch_of(
     return Batch(header, watermark, list(sequences), filled, remaining, attempts, statuses)
 
 
-def share_of(item: int) -> Fraction:
+def weight_of(item: int) -> Fraction:
     """Return a part's weight within its message."""
     return Fraction(1, prod(step.parts for step in path_of(item)))
 
@@ -80,7 +80,7 @@ def upper(payload: bytes) -> bytes:
     return b"<" + payload + b">"
 
 
-class Welcoming(Harness):
+class WelcomingHarness(Harness):
     """A harness in which the peers in `welcoming` answer a `Hello` at once."""
 
     welcoming: frozenset[Peer] = frozenset()
@@ -92,7 +92,7 @@ class Welcoming(Harness):
         return effects + super().post(*welcomes)
 
 
-class Server(Welcoming):
+class Server(WelcomingHarness):
     """A `ServerNode` of server `one`, with only the client connected."""
 
     node: ServerNode
@@ -134,7 +134,7 @@ class Server(Welcoming):
             self.post(*(ControlReceived(peer, Pong(latest_ping(self, peer))) for peer in peers))
 
 
-class Client(Welcoming):
+class Client(WelcomingHarness):
     """A `ClientNode`. Use `up` to add instances and `open` to start a job."""
 
     node: ClientNode
@@ -207,7 +207,7 @@ class Client(Welcoming):
         return Ledger(job.sent, ends.delivered, ends.failed, ends.expired, ends.dead_lettered, job.in_flight)
 
 
-def talk(server: Server, seconds: int, *, silent: bool = False) -> None:
+def send_heartbeats(server: Server, seconds: int, *, silent: bool = False) -> None:
     """Advance time, with a `Ping` from the client every second."""
     for _ in range(seconds):
         server.advance(1)

@@ -10,8 +10,8 @@ from palm.core.effect import Send
 from palm.core.event import BatchReceived, ControlReceived, InstancesListed, InstanceUp
 from palm.core.message import Status, Welcome
 from palm.testing.harness import Item
-from tests.core.cast import Client, batch_of, instance_of, peer_of
 from tests.core.client_jobs import ONE, TWO, ready, report_lost, two_stages
+from tests.core.nodes import Client, batch_of, instance_of, peer_of
 
 
 def test_at_most_once_message_is_never_resent() -> None:
