@@ -260,6 +260,7 @@ def test_waiting_for_a_missing_server_logs_a_warning(
     monkeypatch.setattr("palm.client.missing_servers.WAIT_WARNING_S", 0.2)
     monkeypatch.setattr("palm.client.missing_servers.WARNING_INTERVAL_S", 2.0)
     monkeypatch.setattr("palm.client.result_wait.WAIT_WARNING_S", 0.2)
+    monkeypatch.setattr("palm.client.caller.WAIT_WARNING_S", 0.2)
     for wait in (
         lambda: client.call("leters.echo", b"x", timeout=2.5),
         lambda: list(client.map([b"x"], "leters.echo", timeout=2.5)),
@@ -289,7 +290,7 @@ def test_unknown_server_is_reported_after_the_timeout(client: Client) -> None:
 def test_unusable_size_limits_are_refused(client: Client, wrong: dict[str, Any]) -> None:
     """A zero window would hang forever, and a payload too large for a frame would crash the client."""
     [name] = wrong
-    with pytest.raises(BadRequest, match=f"{name} is .*; a whole number from 1 to"):
+    with pytest.raises(BadRequest, match=f"{name} is .*; it must be a whole number from 1 to"):
         Client(**wrong)
     if name == "window":
         with pytest.raises(BadRequest, match="window is"):

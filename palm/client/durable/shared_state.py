@@ -217,9 +217,9 @@ class SharedState:
             if not self.ready:
                 return None
             inputs = self.ready.popleft()
-            had_room = self.can_read_more
+            could_read = self.can_read_more
             self.add_backlog(inputs.payloads, -1)
-            if not had_room or self.is_commit_awaited:
+            if not could_read or self.is_commit_awaited:
                 self.changed.notify_all()
         return inputs
 
