@@ -74,19 +74,19 @@ class Fragmenter:
 
     @property
     def needs_probe(self) -> bool:
-        """Whether the next call to `sent()` must be given a real `has_left` callback, which is needed to measure the
-        speed of the connection.
+        """Whether the next call to `sent()` must be given a real `has_left_host` callback, which is needed to measure
+        the speed of the connection.
         """
         return self._has_left_host is None and self._sent_bytes >= FAST_BYTES
 
-    def sent(self, payload_bytes: int, has_left: Callable[[], bool]) -> None:
+    def sent(self, payload_bytes: int, has_left_host: Callable[[], bool]) -> None:
         """Record that a payload was sent in fragments.
 
-        `has_left` is a callback that reports whether the payload's first fragment has left this machine. The callback
-        is used only if `needs_probe` was true before this call.
+        `has_left_host` is a callback that reports whether the payload's first fragment has left this machine. The
+        callback is used only if `needs_probe` was true before this call.
         """
         if self.needs_probe:
-            self._has_left_host = has_left
+            self._has_left_host = has_left_host
         self._sent_bytes += payload_bytes
 
     def _start_measurement(self, part_bytes: int, now: int) -> None:

@@ -243,24 +243,24 @@ def _decode_message(body: bytes) -> WorkerMessage:
     raise BadFrame("a worker process sent a message that this release does not know")
 
 
-def _decode_request(ask: pb.Ask) -> FunctionRequest:
+def _decode_request(request: pb.Ask) -> FunctionRequest:
     try:
-        op = RequestKind(ask.op)
+        op = RequestKind(request.op)
     except ValueError as error:
         raise BadFrame("a worker process requested an operation that this release does not know") from error
     return FunctionRequest(
-        ask.number,
+        request.number,
         op,
-        ask.key,
-        ask.value,
-        ask.session,
-        ask.timeout_us / 1e6 or None,
-        (ask.after.epoch, ask.after.number),
-        MessageRef(ask.message.work, ask.message.index) if ask.HasField("message") else None,
-        ask.expected if ask.HasField("expected") else None,
-        ask.ttl_ms / 1e3 or None,
-        ask.session_ttl_ms / 1e3 or None,
-        dict(zip(ask.header[::2], ask.header[1::2], strict=False)) or None,
+        request.key,
+        request.value,
+        request.session,
+        request.timeout_us / 1e6 or None,
+        (request.after.epoch, request.after.number),
+        MessageRef(request.message.work, request.message.index) if request.HasField("message") else None,
+        request.expected if request.HasField("expected") else None,
+        request.ttl_ms / 1e3 or None,
+        request.session_ttl_ms / 1e3 or None,
+        dict(zip(request.header[::2], request.header[1::2], strict=False)) or None,
     )
 
 
@@ -312,8 +312,8 @@ def _decode_description(message: pb.Offers) -> ServerDescription:
         "outputs": {outputs.function: tuple(outputs.name) for outputs in message.outputs},
         "max_payload_bytes": message.max_payload_bytes,
     }
-    given = {name: value for name, value in attributes.items() if value}
-    return ServerDescription(message.kind or "RegisteredServer", message.name, functions, given)
+    specified = {name: value for name, value in attributes.items() if value}
+    return ServerDescription(message.kind or "RegisteredServer", message.name, functions, specified)
 
 
 # -- the Python worker's side -----------------------------------------------------------------------------------------

@@ -73,19 +73,17 @@ class ChildPipes(NamedTuple):
 
     Attributes:
         control_socket: The socket for control messages.
-        turns: The pipe from which the child reads one byte before each call. Reading the byte claims the call.
-        ended: The pipe to which the child writes the outcome of each call.
+        permits_reader: The pipe from which the child reads one byte before each call. Reading the byte claims the call.
+        outcomes_writer: The pipe to which the child writes the outcome of each call.
         parent_alive: A pipe that closes when the parent process exits.
+        cancelled: A pipe that becomes readable when the running call is cancelled.
     """
 
     control_socket: int
-    turns: int
-    ended: int
+    permits_reader: int
+    outcomes_writer: int
     parent_alive: int
-    cancelled: int = -1
-    """A pipe that becomes readable when the running call is cancelled. The descriptor is -1 if the parent process still
-    runs release 0.2.0.
-    """
+    cancelled: int
 
 
 class ChildMain:
@@ -97,16 +95,15 @@ class ChildMain:
 
     def __init__(self, pipes: ChildPipes) -> None:
         for fd in pipes:
-            if fd >= 0:
-                os.set_inheritable(fd, False)
+            os.set_inheritable(fd, False)
         _exit_with_parent(pipes.parent_alive)
         forks.guard(_reset_after_fork, _SIGNALS)
         control_socket = socket.socket(fileno=pipes.control_socket)
         self.channel = ParentChannel(control_socket)
         self._commands = worker.decode_commands(_read_frames(control_socket))
         self._cancelled = pipes.cancelled
-        self._turns = pipes.turns
-        self._ended = pipes.ended
+        self._permits_reader = pipes.permits_reader
+        self._outcomes_writer = pipes.outcomes_writer
         self._pending_bytes = self._notified_at = 0
         """The number of bytes written since the parent was last notified, and the time of that notification. The time
         is also reset when a new set of calls arrives.
@@ -130,9 +127,9 @@ class ChildMain:
             server = make_server()
             logging.root.setLevel(self._level)
             log_to_parent(_ParentLogHandler(self.channel))
-            begins = partial(self.channel.send_event, "begun") if self._config.reports_starts else None
+            on_begin = partial(self.channel.send_event, "begun") if self._config.reports_starts else None
             yields = partial(self.channel.send_event, "yielded")
-            child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=begins)
+            child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=on_begin)
             lifecycle = lifecycle_of(server)
             _run_hook(lifecycle.on_start)
             # Replace any handlers that `on_start` has added, because the parent has them too.
@@ -177,20 +174,19 @@ class ChildMain:
             self._write_outcome(worker.encode_outcomes([pack_outcome(outcome) for outcome in outcomes]))
             if time.monotonic_ns() - self._notified_at > NOTIFY_INTERVAL_NS:
                 self._notify()
-        self._notify(over=True)
+        self._notify(is_done=True)
 
     def _is_cancelled(self) -> bool:
         poll = select.poll()  # not reused, because user code may call this from several threads
-        if self._cancelled >= 0:
-            poll.register(self._cancelled, select.POLLIN)
+        poll.register(self._cancelled, select.POLLIN)
         return bool(poll.poll(0))
 
     def _claim_call(self) -> bool:
         while True:
             try:
-                return os.read(self._turns, 1) == worker.GO
+                return os.read(self._permits_reader, 1) == worker.GO
             except BlockingIOError:  # the parent is withdrawing calls, and will then refill the pipe
-                select.select([self._turns], [], [])
+                select.select([self._permits_reader], [], [])
 
     def _write_outcome(self, outcome: bytes) -> None:
         """Write a call's outcome to the results pipe. The parent reads the pipe when it is next notified, or when this
@@ -198,15 +194,15 @@ class ChildMain:
         """
         size = len(outcome)
         if self._pending_bytes + size > MAX_PENDING_BYTES:
-            self._notify(more=size > MAX_PENDING_BYTES)
+            self._notify(keep_reading=size > MAX_PENDING_BYTES)
         self._pending_bytes += size
-        written = os.write(self._ended, outcome)
+        written = os.write(self._outcomes_writer, outcome)
         while written < len(outcome):
-            written += os.write(self._ended, memoryview(outcome)[written:])
+            written += os.write(self._outcomes_writer, memoryview(outcome)[written:])
 
-    def _notify(self, *, over: bool = False, more: bool = False) -> None:
+    def _notify(self, *, is_done: bool = False, keep_reading: bool = False) -> None:
         now = time.monotonic_ns()
-        self.channel.send(OutcomesReady(over, now - self._notified_at, more))
+        self.channel.send(OutcomesReady(is_done, now - self._notified_at, keep_reading))
         self._pending_bytes, self._notified_at = 0, now
 
 
@@ -238,13 +234,13 @@ def _kill_if_closed(parent_alive: int, timeout_s: float | None = None) -> None:
 
 def _run_hook(hook: Hook | None) -> None:
     if hook is not None:
-        ended = hook()
-        if inspect.isawaitable(ended):
-            asyncio.run(_awaited(ended))
+        result = hook()
+        if inspect.isawaitable(result):
+            asyncio.run(_awaited(result))
 
 
-async def _awaited(ended: Any) -> None:
-    await ended
+async def _awaited(result: Any) -> None:
+    await result
 
 
 def _reset_after_fork() -> None:

@@ -168,10 +168,10 @@ def create_connection(started: StartedWorker | None) -> ChildConnection:
         listener.setblocking(False)
         for name in (TURNS_SUFFIX, ENDED_SUFFIX):
             os.mkfifo(path + name)
-        turns = os.open(path + TURNS_SUFFIX, os.O_RDWR | os.O_NONBLOCK)
-        opened.callback(os.close, turns)
-        ended = os.open(path + ENDED_SUFFIX, os.O_RDONLY | os.O_NONBLOCK)
-        opened.callback(os.close, ended)
+        permits = os.open(path + TURNS_SUFFIX, os.O_RDWR | os.O_NONBLOCK)
+        opened.callback(os.close, permits)
+        outcomes_reader = os.open(path + ENDED_SUFFIX, os.O_RDONLY | os.O_NONBLOCK)
+        opened.callback(os.close, outcomes_reader)
         memory = None
         with suppress(OSError):  # shared memory is optional, and the FIFOs are the fallback
             memory = opened.enter_context(closing(CallMemory(path + SHARED_SUFFIX)))
@@ -179,9 +179,9 @@ def create_connection(started: StartedWorker | None) -> ChildConnection:
             control_socket=None if started is None else started.control_socket,
             process=None if started is None else started.process,
             listener=listener,
-            permits_writer=turns,
-            permits_reader=turns,
-            outcomes_reader=ended,
+            permits_writer=permits,
+            permits_reader=permits,
+            outcomes_reader=outcomes_reader,
             memory=memory,
             resources=opened.pop_all(),
             startup_resources=startup_resources.pop_all(),

@@ -111,8 +111,8 @@ class ChildProcess:
     def on_ready(self) -> None:
         self._parent.on_ready()
 
-    def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, over: bool) -> None:
-        self._parent.on_ended(outcomes, took_ns, is_idle=over)
+    def on_outcomes(self, outcomes: Sequence[Any], took_ns: int, is_done: bool) -> None:
+        self._parent.on_ended(outcomes, took_ns, is_idle=is_done)
 
     def on_message(self, message: AdapterMessage, context: Work | None) -> None:
         self._adapter.handle_message(message, context, self._parent, self._driver.send)

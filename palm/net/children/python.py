@@ -42,22 +42,22 @@ class PythonAdapter:
             control_socket, child_socket = socket.socketpair()
             opened.enter_context(control_socket)
             startup_resources.enter_context(child_socket)
-            take, put = _pipe(opened, opened)
-            ended, outcome_writer = _pipe(opened, startup_resources)
+            permits_reader, permits_writer = _pipe(opened, opened)
+            outcomes_reader, outcome_writer = _pipe(opened, startup_resources)
             cancelled, cancel = _pipe(opened, opened)
             parent_alive, parent_alive_writer = os.pipe()
             startup_resources.callback(os.close, parent_alive)
             forks.keep_fd(parent_alive_writer)
             opened.callback(forks.close, parent_alive_writer)
             control_socket.setblocking(False)
-            for fd in (take, put, ended):
+            for fd in (permits_reader, permits_writer, outcomes_reader):
                 os.set_blocking(fd, False)
-            child_fds = child_socket.fileno(), take, outcome_writer, parent_alive, cancelled
+            child_fds = child_socket.fileno(), permits_reader, outcome_writer, parent_alive, cancelled
             return ChildConnection(
                 control_socket=control_socket,
-                permits_writer=put,
-                permits_reader=take,
-                outcomes_reader=ended,
+                permits_writer=permits_writer,
+                permits_reader=permits_reader,
+                outcomes_reader=outcomes_reader,
                 cancellation=(cancelled, cancel),
                 resources=opened.pop_all(),
                 startup_resources=startup_resources.pop_all(),

@@ -59,6 +59,6 @@ class Assignment(Protocol):
         """Whether all remaining messages of this assignment were cancelled by their clients."""
         ...
 
-    def is_wanted(self, before: int) -> bool:
-        """Return whether any remaining message is uncancelled and has no deadline before the time `before`."""
+    def is_wanted(self, cutoff: int) -> bool:
+        """Return whether any remaining message is uncancelled and has no deadline before the time `cutoff`."""
         ...

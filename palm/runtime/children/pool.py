@@ -84,7 +84,7 @@ class ChildPool:
         self.create_stream = create_stream
         self.occupied: Callable[[str, int], None] = lambda function, since: None
         """Called periodically with the function whose call has exceeded `LONG_CALL_NS`, and the call's start time."""
-        self.unable: Callable[[str], None] = lambda why: None
+        self.unable: Callable[[str], None] = lambda error: None
         """Called with the error text when no child process can be started, and with "" once one has started
         successfully.
         """

@@ -171,13 +171,13 @@ class ChildQueue:
         """Reject the queued messages that another instance could run, because this instance cannot start any child
         process.
         """
-        kept: deque[MessageGroup] = deque()
+        remaining: deque[MessageGroup] = deque()
         for group in self._queue:
             if self._can_reject(group.invocation):
                 self.reporter.finish_soon(group.invocation, group.indices, [Status.CANCELLED] * len(group.indices))
             else:
-                kept.append(group)
-        self._queue = kept
+                remaining.append(group)
+        self._queue = remaining
 
     def _can_reject(self, invocation: Invocation) -> bool:
         """Return whether these messages may be rejected, so that another instance runs them.
@@ -209,8 +209,8 @@ class ChildQueue:
         invocation, tries = group.invocation, group.tries + 1
         end = self.retries.decide(tries, outcome.failure, invocation.effect.expires)
         if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
-            again = MessageGroup(invocation, [index], tries, group.deaths)
-            self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(again))
+            retry = MessageGroup(invocation, [index], tries, group.deaths)
+            self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(retry))
         else:
             self.reporter.finish_soon(invocation, [index], [end])
 
@@ -357,9 +357,9 @@ class ChildBatch:
     def on_withdrawn(self, count: int) -> None:
         if self._unfinished_sizes:
             count = sum(self._unfinished_sizes.pop() for _ in range(count))
-        kept = self._pop_unfinished(sum(len(group.indices) for group in self._unfinished) - count)
+        remaining = self._pop_unfinished(sum(len(group.indices) for group in self._unfinished) - count)
         self._queue.requeue_first(self._unfinished)
-        self._unfinished = deque(kept)
+        self._unfinished = deque(remaining)
         self._queue.pump()
 
     def on_no_child(self) -> None:
@@ -383,10 +383,10 @@ class ChildBatch:
     def is_cancelled(self) -> bool:
         return all(group.invocation.is_cancelled(index) for group in self._unfinished for index in group.indices)
 
-    def is_wanted(self, before: int) -> bool:
+    def is_wanted(self, cutoff: int) -> bool:
         for group in self._unfinished:
             expires, abandoned = group.invocation.effect.expires, group.invocation.abandoned
-            if (expires is None or expires > before) and any(index not in abandoned for index in group.indices):
+            if (expires is None or expires > cutoff) and any(index not in abandoned for index in group.indices):
                 return True
         return False
 
