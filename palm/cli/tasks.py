@@ -26,7 +26,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.printable import one_line, printable_lines
 from palm.errors import BadRequest, HandlerFailed, PalmError, PayloadTooLarge
 from palm.journal.urls import open_journal
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 SUMMARY = SUBCOMMANDS["tasks"]
 PREVIEW_BYTES = 200
@@ -163,7 +163,7 @@ def _enqueue(table: TaskTable, args: argparse.Namespace) -> None:
     if len(payload) > MAX_PAYLOAD_BYTES:
         raise PayloadTooLarge(f"the payload exceeds {MAX_PAYLOAD_BYTES} bytes")
     request = request_for(stages(args.route), delay=args.delay, priority=args.priority)
-    [id] = table.add(request, [NewTask("" if args.id is None else check_id(args.id), Form.OTHER.value, payload)])
+    [id] = table.add(request, [NewTask("" if args.id is None else check_id(args.id), StringForm.OTHER.value, payload)])
     print(json.dumps({"id": id}) if args.json else id)
 
 

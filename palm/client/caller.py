@@ -16,7 +16,7 @@ from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout
 from palm.runtime.client.engine import ClientEngine
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_metadata
 from palm.wire.payloads import form_of_value
 
@@ -30,7 +30,7 @@ because `WaitTimeout` explains the cause better than `DeadlineExpired`.
 MAX_IDLE_CALL_JOBS = 64
 """The number of idle `CallJob`s that are kept for reuse."""
 
-_OTHER = Form.OTHER
+_OTHER = StringForm.OTHER
 
 
 class _Limits(NamedTuple):

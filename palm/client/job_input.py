@@ -13,7 +13,7 @@ from palm.errors import ClientClosed, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.tally import length_of
 from palm.runtime.client.world import ClientWorld, Feed, Offer
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
 """A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
@@ -53,7 +53,7 @@ class JobInput:
         self.reduces = False
         """Whether the route has a reduction. This is set before the first payload is read."""
         self.decoder = decoder
-        self._form = Form.OTHER
+        self._form = StringForm.OTHER
         self.number: int | None = None
         self.has_ended = False
         self.error: BaseException | None = None

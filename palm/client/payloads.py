@@ -12,7 +12,7 @@ from palm.core.route import Route, branches_after, stage_after
 from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
 from palm.runtime.registry.directory import Directory
 from palm.runtime.user_code.signatures import Hint
-from palm.wire.declared import Form, convert
+from palm.wire.declared import StringForm, convert
 from palm.wire.payloads import (
     BadPayload,
     ValueCodec,
@@ -27,7 +27,7 @@ from palm.wire.payloads import (
 
 
 @lru_cache(maxsize=256)
-def _decoder_for(returns: Any, way: Way | None) -> tuple[ValueCodec | None, Form, bool]:
+def _decoder_for(returns: Any, way: Way | None) -> tuple[ValueCodec | None, StringForm, bool]:
     """Return how to decode the type `returns`. The result is cached, because building a decoder takes longer than
     decoding a value.
     """
@@ -41,7 +41,7 @@ class ResultDecoder:
 
     def __init__(self, returns: Any) -> None:
         """Create a decoder. `returns` is a type, or the `Hint` for a method's return type."""
-        self.source_form = Form.OTHER
+        self.source_form = StringForm.OTHER
         """The encoding that the route's last stage uses for string results. This attribute is set once the stage's
         registry record has been read.
         """
@@ -73,7 +73,7 @@ class ResultDecoder:
             return error, False
 
 
-def encoded_payload(value: object, limit_bytes: int, description: str, form: Form = Form.OTHER) -> bytes:
+def encoded_payload(value: object, limit_bytes: int, description: str, form: StringForm = StringForm.OTHER) -> bytes:
     """Encode a payload for a function. `form` says how that function expects strings to be encoded.
 
     Raises TypeError or PayloadTooLarge if the payload cannot be sent. `description` names the payload in the error
@@ -83,7 +83,7 @@ def encoded_payload(value: object, limit_bytes: int, description: str, form: For
         payload = encode_value(value)
     except (TypeError, ValueError) as error:
         raise TypeError(f"{description} cannot be sent: {error}") from error
-    if form is not Form.OTHER:
+    if form is not StringForm.OTHER:
         payload = convert(payload, form_of_value(value, payload), form)
     if len(payload) > limit_bytes:
         raise PayloadTooLarge(
@@ -93,11 +93,11 @@ def encoded_payload(value: object, limit_bytes: int, description: str, form: For
     return payload
 
 
-def form_of_results(directory: Directory, route: Route) -> Form:
+def form_of_results(directory: Directory, route: Route) -> StringForm:
     """Return how the route encodes string results, or `OTHER` if its branches encode them differently."""
     forms = {
         directory.declared(stage).result
         for index, stage in enumerate(route)
         if stage_after(route, index) == len(route) and not branches_after(route, index)
     }
-    return forms.pop() if len(forms) == 1 else Form.OTHER
+    return forms.pop() if len(forms) == 1 else StringForm.OTHER

@@ -145,7 +145,7 @@ class Driver:
         """Send a batch of messages to `peer` immediately. Use this method only if no other batch is waiting to be sent,
         because it skips the merging of batches.
         """
-        frame = self._codec.encode_lone(batch)
+        frame = self._codec.encode_single_fast(batch)
         if frame is None:
             self._transmit(peer, self._codec.encode((batch,)))
         else:
@@ -180,7 +180,7 @@ class Driver:
             peer = arrival.peer
             if type(arrival) is Arrived:
                 for frame in arrival.frames:
-                    batch = self._codec.decode_lone(frame)
+                    batch = self._codec.decode_single_fast(frame)
                     if batch is None or (may_send is not None and not may_send(peer, batch.header)):
                         self._decode(peer, frame)
                     elif (

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import msgspec
 
 
-class Form(StrEnum):
+class StringForm(StrEnum):
     """The way in which strings are encoded in a payload, as determined by a function's type hint."""
 
     OTHER = "-"
@@ -27,44 +27,46 @@ class Form(StrEnum):
     """Every value of the hinted type is encoded as a JSON string, as is the case for a `StrEnum`, a UUID or a date."""
 
 
-class Declared(NamedTuple):
+class DeclaredTypes(NamedTuple):
     """The way in which strings are encoded in one function's argument (`argument`) and in its result (`result`).
 
     `is_optional` is true if the function's return type hint allows None.
     """
 
-    argument: Form = Form.OTHER
-    result: Form = Form.OTHER
+    argument: StringForm = StringForm.OTHER
+    result: StringForm = StringForm.OTHER
     is_optional: bool = False
 
     def __str__(self) -> str:
         return f"{self.argument}{self.result}{'?' * self.is_optional}"
 
 
-UNDECLARED = Declared()
+UNDECLARED = DeclaredTypes()
 
 
-def parse_declared(text: str) -> Declared:
-    """Parse the string form of a `Declared` tuple. If this release does not understand the text, return `UNDECLARED`,
-    as if the function had no type hints.
+def parse_declared(text: str) -> DeclaredTypes:
+    """Parse the string form of a `DeclaredTypes` tuple. If this release does not understand the text, return
+    `UNDECLARED`, as if the function had no type hints.
     """
     try:
-        return Declared(Form(text[:1]), Form(text[1:2]), text[2:3] == "?")
+        return DeclaredTypes(StringForm(text[:1]), StringForm(text[1:2]), text[2:3] == "?")
     except ValueError:
         return UNDECLARED
 
 
-def convert(payload: bytes, source: Form, target: Form) -> bytes:
+def convert(payload: bytes, source: StringForm, target: StringForm) -> bytes:
     """Convert a string payload from the `source` encoding to the `target` encoding by adding or removing JSON quotes.
 
     A payload that is not a string is returned unchanged.
     """
-    if source is target or source is Form.OTHER or target is Form.OTHER:
+    if source is target or source is StringForm.OTHER or target is StringForm.OTHER:
         return payload
-    if target is Form.TEXT:
+    if target is StringForm.TEXT:
         text = _json_string(payload)
         return payload if text is None else text.encode()
-    if source is Form.TEXT and (target is Form.UNION or _json_string(payload) is None):  # callers may add the quotes
+    if source is StringForm.TEXT and (
+        target is StringForm.UNION or _json_string(payload) is None
+    ):  # callers may add the quotes
         return msgspec.json.encode(payload.decode(errors="replace"))
     return payload
 

@@ -27,7 +27,7 @@ import msgspec
 from google.protobuf.message import DecodeError, Message
 
 from palm.core.windows import WindowResult
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.json_payloads import encode_json, json_codec
 from palm.wire.numpy_payloads import array_codec, holds_array, is_array
 from palm.wire.pydantic_payloads import encode_model, is_model, pydantic_check, pydantic_codec, wants_pydantic
@@ -180,27 +180,35 @@ def allows_none(hint: Any) -> bool:
     return types.NoneType in _members(hint)
 
 
-def form_of(hint: Any, way: Way | None = None) -> Form:
+def form_of(hint: Any, way: Way | None = None) -> StringForm:
     """Return the way in which strings are encoded (as plain text or as JSON) for this type hint."""
     if way is not None:
-        return Form.TEXT if way == "text" else Form.QUOTED if way == "json" and hint is str else Form.OTHER
+        return (
+            StringForm.TEXT
+            if way == "text"
+            else StringForm.QUOTED
+            if way == "json" and hint is str
+            else StringForm.OTHER
+        )
     members = [item for item in _members(hint) if item is not types.NoneType]
     if not members or bytes in members:
-        return Form.OTHER
+        return StringForm.OTHER
     if JsonOrBytes in members:
-        return Form.UNION
+        return StringForm.UNION
     if str in members:
-        return Form.TEXT if len(members) == 1 else Form.UNION
-    return Form.QUOTED if all(map(_is_quoted, members)) else Form.OTHER
+        return StringForm.TEXT if len(members) == 1 else StringForm.UNION
+    return StringForm.QUOTED if all(map(_is_quoted, members)) else StringForm.OTHER
 
 
-def form_of_value(value: object, payload: bytes) -> Form:
+def form_of_value(value: object, payload: bytes) -> StringForm:
     """Return the way in which strings are encoded (as plain text or as JSON) in `payload`, which is the result of
     `encode_value(value)`.
     """
     if isinstance(value, str) and not isinstance(value, Enum):
-        return Form.TEXT
-    return Form.QUOTED if payload.startswith(b'"') and not isinstance(value, bytes | Message) else Form.OTHER
+        return StringForm.TEXT
+    return (
+        StringForm.QUOTED if payload.startswith(b'"') and not isinstance(value, bytes | Message) else StringForm.OTHER
+    )
 
 
 def _members(hint: Any) -> list[Any]:

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from palm.core.windows import WindowSpec
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 REQUEST_PREFIX = b"\xc1palm-stream\n"
 """The prefix that distinguishes a stream request from a user's own payload. The first byte of the prefix is invalid in
@@ -49,8 +49,8 @@ class Description(msgspec.Struct):
     in the server's events and in its results, respectively.
     """
 
-    takes: Form
-    gives: Form
+    takes: StringForm
+    gives: StringForm
     window: WindowSpec | None = None
     value_encoding: Literal["json", "text", "bytes"] = "bytes"
     """The encoding of the events in a window, which determines how the window's combined value is embedded in the JSON

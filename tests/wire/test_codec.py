@@ -276,7 +276,7 @@ def test_single_message_fast_path_agrees_with_the_general_codec(batch: Batch, is
     [frame] = Codec()._encode_frames([deepcopy(batch)])
     reader = Codec()
     [general] = reader.decode(frame)
-    assert Codec().encode_lone(batch) in ((frame,) if is_plain else (frame, None))
-    assert reader.decode_lone(frame) in ((general,) if is_plain and not batch.header.task else (general, None))
-    assert reader.decode_lone((frame[0][:-1] + bytes([frame[0][-1] ^ 1]), *frame[1:])) is None
-    assert reader.decode_lone((frame[0], b"another payload")) is None
+    assert Codec().encode_single_fast(batch) in ((frame,) if is_plain else (frame, None))
+    assert reader.decode_single_fast(frame) in ((general,) if is_plain and not batch.header.task else (general, None))
+    assert reader.decode_single_fast((frame[0][:-1] + bytes([frame[0][-1] ^ 1]), *frame[1:])) is None
+    assert reader.decode_single_fast((frame[0], b"another payload")) is None

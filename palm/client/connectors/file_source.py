@@ -18,7 +18,7 @@ from palm.client.connectors.readers import Format, Reader, ReadOptions, open_rea
 from palm.client.connectors.writers import encode_lines, write_file
 from palm.client.durable.connector import Batch, Unreadable
 from palm.errors import BadRequest, ConnectorError, JobChanged
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 BATCH_RECORDS = 4096
 BATCH_FILES = 32
@@ -143,7 +143,7 @@ class FileSource:
         if len(failures) == len(records):
             return failures
         lines, chunk = (
-            encode_lines([record for record in records if isinstance(record, bytes)], Form.OTHER, "lines"),
+            encode_lines([record for record in records if isinstance(record, bytes)], StringForm.OTHER, "lines"),
             io.BytesIO(),
         )
         write_file(chunk, self._format, [lambda: io.BytesIO(lines)])

@@ -14,20 +14,20 @@ from palm.client.connectors.parquet import Rows, as_text, read_parquet, write_pa
 from palm.client.connectors.readers import Format
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import ResultRejected
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 Opener = Callable[[], ContextManager[BinaryIO]]
 
 _BATCH_ROWS = 4096
 
 
-def decode_result(payload: bytes, form: Form) -> Any:
+def decode_result(payload: bytes, form: StringForm) -> Any:
     """Decode a result as JSON if it is JSON, and otherwise as text if it is UTF-8. Other bytes stay bytes.
 
     A `str` result counts as JSON only if it is an object, so that the text "123" does not become a number.
     """
     try:
-        if form is not Form.TEXT or payload.startswith(b"{"):
+        if form is not StringForm.TEXT or payload.startswith(b"{"):
             return msgspec.json.decode(payload)
     except (ValueError, RecursionError):
         pass
@@ -37,14 +37,14 @@ def decode_result(payload: bytes, form: Form) -> Any:
         return payload
 
 
-def encode_lines(payloads: Iterable[bytes], form: Form, format: Format) -> bytes:
+def encode_lines(payloads: Iterable[bytes], form: StringForm, format: Format) -> bytes:
     """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
     if format != "lines":
         payloads = [_json_line(payload, form, format) for payload in payloads]
     return b"\n".join([*payloads, b""])
 
 
-def _json_line(payload: bytes, form: Form, format: Format) -> bytes:
+def _json_line(payload: bytes, form: StringForm, format: Format) -> bytes:
     value = decode_result(payload, form)
     if isinstance(value, bytes):
         raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")

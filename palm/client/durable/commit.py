@@ -21,7 +21,7 @@ from palm.client.durable.sender_context import Ending, Progress
 from palm.client.durable.shared_state import OpenChunk, SharedState, UnsavedInputs
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
 from palm.ports.journal import Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 CHUNK_MESSAGES = 2048
 CHUNK_BYTES = 1 << 20
@@ -42,7 +42,7 @@ class Claim:
     sent: int
     position: Any
     is_read: bool
-    form: Form
+    form: StringForm
     journal_sinks: Sequence[Connector] = ()
     """The sinks that are in the same database as the journal, and are written in the same transaction."""
     external_sinks: Sequence[int] = ()

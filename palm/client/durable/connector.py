@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Sequence
 
 from palm.ports.journal import Journal, Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 
 class Source(Protocol):
@@ -84,13 +84,13 @@ class Output:
             name, and later outputs have ids that sort later.
         ids: A stable id for each result: its message's id, followed by `/0`, `/1` and so on if there are several.
         payloads: The encoded results. The results of one message are never split between outputs.
-        form: `Form.TEXT` if the route's last function returns `str`, so that the payloads are plain text.
+        form: `StringForm.TEXT` if the route's last function returns `str`, so that the payloads are plain text.
     """
 
     id: str
     ids: Sequence[str]
     payloads: Sequence[bytes]
-    form: Form = Form.OTHER
+    form: StringForm = StringForm.OTHER
 
     def __iter__(self) -> Iterator[tuple[str, bytes]]:
         return zip(self.ids, self.payloads, strict=True)

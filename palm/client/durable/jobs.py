@@ -16,7 +16,7 @@ from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
 from palm.observe.ledger import Ledger
 from palm.ports.journal import Journal, Row, Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 HEARTBEAT_INTERVAL_S = 5.0
 """The longest interval between the commits of a running job. Each commit shows that the job is alive, and lets it
@@ -58,7 +58,7 @@ class JobInfo:
     updated_at: float
     id: int
     token: str
-    form: Form
+    form: StringForm
     ledger: Ledger
 
     @property
@@ -262,7 +262,9 @@ def _info_of(row: Row, now: float) -> JobInfo:
         state = "stopped"
     ledger = Ledger._make((sent, *ended, sent - sum(ended)))
     route, sinks = json.loads(route), json.loads(sinks)
-    return JobInfo(name, state, route, source, sinks, error, created_at, updated_at, id, token, Form(form), ledger)
+    return JobInfo(
+        name, state, route, source, sinks, error, created_at, updated_at, id, token, StringForm(form), ledger
+    )
 
 
 def _outcomes_of(chunk: Chunk, results: dict[int, bytes | list[bytes]], failures: list[Row]) -> list[Outcome]:

@@ -13,7 +13,7 @@ from palm.client.durable.sender_context import Progress
 from palm.client.durable.shared_state import SharedState
 from palm.errors import ResultRejected
 from palm.ports.journal import Row, Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 MAX_OUTPUT_BYTES = 16 << 20
 MAX_OUTPUT_COMMITS = 10_000
@@ -25,7 +25,7 @@ MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]
 
 
 def write_isolating_rejections(
-    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: Form
+    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm
 ) -> dict[int, ResultRejected]:
     """Write the messages' results, bisecting a rejected batch to find the messages that the sink rejects.
 
@@ -46,7 +46,7 @@ def write_isolating_rejections(
     return first | write_isolating_rejections(write, f"{id}b", messages[half:], form)
 
 
-def _output_of(id: str, messages: Sequence[MessageResults], form: Form) -> Output:
+def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm) -> Output:
     ids: list[str] = []
     payloads: list[bytes] = []
     for _, message_id, results in messages:
@@ -111,7 +111,7 @@ class OutboxWriter:
         if rows:
             messages = [message for _, data in rows for message in unpack(data)]
             rejected = write_isolating_rejections(
-                self._write_output, output_id(last_commit), messages, Form(rows[-1][0])
+                self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0])
             )
             shared.record(Progress(write=partial(self._remove, last_commit, rejected)))
             with shared.changed:

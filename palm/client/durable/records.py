@@ -16,14 +16,14 @@ from palm.client.durable.sender_context import Ending, Inputs
 from palm.client.payloads import encoded_payload
 from palm.errors import DeadLettered, DeadlineExpired, MessageFailed, PalmError, PayloadTooLarge
 from palm.ports.journal import Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.payloads import form_of_value
 
 pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
 
 BYTES, VALUE = "-", "v"
-"""The one-character type codes for bytes and for encoded values. A string payload uses its `Form` as its code."""
+"""The one-character type codes for bytes and for encoded values. A string payload uses its `StringForm` as its code."""
 
 
 class NumberedIds(Sequence[str]):
@@ -63,8 +63,8 @@ class Chunk(NamedTuple):
 
     def inputs(self, sequences: Sequence[int]) -> Inputs:
         """Return the chunk's messages that have the given sequence numbers, which must be in ascending order."""
-        forms = self.type_codes.replace(VALUE, Form.OTHER)
-        forms = forms if forms.strip(Form.OTHER) else ""
+        forms = self.type_codes.replace(VALUE, StringForm.OTHER)
+        forms = forms if forms.strip(StringForm.OTHER) else ""
         if len(sequences) == len(self.payloads):
             return Inputs(self.sequences, self.ids, self.payloads, forms)
         indexes = [sequence - self.start for sequence in sequences]
@@ -85,7 +85,7 @@ class Chunk(NamedTuple):
         if type_code in ("", BYTES):
             return payload
         try:
-            return payload.decode() if type_code == Form.TEXT else msgspec.json.decode(payload)
+            return payload.decode() if type_code == StringForm.TEXT else msgspec.json.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError):  # a protobuf message, an array or a table
             return payload
 
@@ -131,7 +131,7 @@ def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes
                 reasons[index] = str(error)
             else:
                 form = form_of_value(value, payload)
-                type_code = BYTES if isinstance(value, bytes) else VALUE if form is Form.OTHER else form
+                type_code = BYTES if isinstance(value, bytes) else VALUE if form is StringForm.OTHER else form
         payloads.append(payload)
         type_codes.append(type_code)
     return payloads, "".join(type_codes), reasons

@@ -29,7 +29,7 @@ from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import BadRequest, JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.ports.journal import Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 STREAM_KEEP_S = 7 * 86_400.0
 """How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
@@ -283,7 +283,7 @@ class JobSender:
     def has_backlog(self) -> bool:
         return self._shared.backlog > 0
 
-    def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
+    def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
         return send(self._shared, self._options, route, inputs)
 
     def _find_instances(self) -> list[Instance]:

@@ -23,7 +23,7 @@ from palm.core.message import Status
 from palm.core.route import Route
 from palm.errors import ClientClosed, PalmError
 from palm.runtime.user_code.scope import complete, raise_if
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_metadata
 
 ROTATE_AFTER_MESSAGES = 16_384
@@ -81,7 +81,7 @@ class Segment:
         first: Inputs,
         next_inputs: Callable[[], Inputs | None],
     ) -> None:
-        self.form = Form.OTHER
+        self.form = StringForm.OTHER
         self.emitted: list[Ending] = []
         """The results of the route's reduction, if it has one."""
         self.explicit_id_count = 0
@@ -187,7 +187,7 @@ def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
     return None
 
 
-def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
+def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
     """Send a batch of messages and wait for their results, as described in `SenderContext.send`."""
     by_index: dict[int, Ending] = {}
     segment = Segment(shared, route, options, inputs, lambda: None)

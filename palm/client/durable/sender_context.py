@@ -14,7 +14,7 @@ from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import PalmError
 from palm.ports.journal import Journal, Transaction
-from palm.wire.declared import Form, convert
+from palm.wire.declared import StringForm, convert
 
 Value = TypeVar("Value")
 
@@ -26,7 +26,7 @@ class Inputs(NamedTuple):
         sequences: The index of each message in the job, in ascending order.
         ids: The stable id of each message.
         payloads: The encoded payloads.
-        forms: The `Form` of each payload, one character each, or "" if none of them is a string.
+        forms: The `StringForm` of each payload, one character each, or "" if none of them is a string.
     """
 
     sequences: Sequence[int]
@@ -34,11 +34,13 @@ class Inputs(NamedTuple):
     payloads: Sequence[bytes]
     forms: str = ""
 
-    def payloads_as(self, form: Form) -> Sequence[bytes]:
+    def payloads_as(self, form: StringForm) -> Sequence[bytes]:
         """Return the payloads, with strings converted to the encoding `form` (plain text or JSON)."""
-        if not self.forms or form is Form.OTHER:
+        if not self.forms or form is StringForm.OTHER:
             return self.payloads
-        return [convert(payload, Form(code), form) for payload, code in zip(self.payloads, self.forms, strict=True)]
+        return [
+            convert(payload, StringForm(code), form) for payload, code in zip(self.payloads, self.forms, strict=True)
+        ]
 
 
 class Progress(NamedTuple):
@@ -58,7 +60,7 @@ class Progress(NamedTuple):
     sequences: Sequence[int] = ()
     endings: Sequence[Ending] = ()
     emitted: Sequence[tuple[str, bytes | PalmError]] = ()
-    form: Form = Form.OTHER
+    form: StringForm = StringForm.OTHER
     write: Callable[[Transaction], None] | None = None
 
 
@@ -88,7 +90,7 @@ class SenderContext(Protocol):
         """
         ...
 
-    def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], Form]:
+    def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
         """Send messages through `route`, which may be a part of the job's route, and wait for them to finish.
 
         Returns the results or the error of each message, in order, and the encoding of string results. Several threads

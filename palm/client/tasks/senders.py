@@ -22,7 +22,7 @@ from palm.core.message import Status, results_bytes
 from palm.core.peers.link import Link
 from palm.errors import BadRequest, FateUnknown, JobCancelled, PalmError
 from palm.runtime.client.engine import ClientEngine
-from palm.wire.declared import Form, convert
+from palm.wire.declared import StringForm, convert
 from palm.wire.metadata import encode_metadata
 
 PREFETCH_S = 0.1
@@ -124,7 +124,7 @@ class QueueSender:
         self._unfinished_bytes += sum(len(claim.payload) for claim in claims)
         engine.node.jobs[self._number].preferred_link = self._local_link()
         payload_form = engine.directory.declared(self._route[0]).argument
-        payloads = [convert(claim.payload, Form(claim.form), payload_form) for claim in claims]
+        payloads = [convert(claim.payload, StringForm(claim.form), payload_form) for claim in claims]
         # Concatenating two encoded protobuf messages merges their fields.
         engine.offer(
             self._number, payloads, metadata=[claim.metadata + encode_metadata(id=claim.id) for claim in claims]

@@ -23,7 +23,7 @@ from palm.client.tasks.requests import FOREVER_S, NewTask, Request
 from palm.errors import BadRequest, JobCancelled, NoSuchTask
 from palm.ports.journal import Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 
 DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""
@@ -40,7 +40,7 @@ class StoredTask(NamedTuple):
     number: int
     info: TaskInfo
     results: list[bytes]
-    form: Form
+    form: StringForm
 
 
 class Backlog(NamedTuple):
@@ -88,7 +88,7 @@ class TaskTable:
                 tx, id, f"number, result_count, result_form, result, {_INFO}"
             )
         results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-        return StoredTask(number, _info(rest), results, Form(form or Form.OTHER))
+        return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER))
 
     def payload(self, id: str) -> bytes:
         with self.journal.transaction(read_only=True) as tx:

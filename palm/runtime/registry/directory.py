@@ -12,7 +12,7 @@ from palm.core.route import Stage
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
-from palm.wire.declared import UNDECLARED, Declared
+from palm.wire.declared import UNDECLARED, DeclaredTypes
 from palm.wire.record import decode_declared, decode_instance, instances_prefix
 
 GOLDEN_RATIO = 0.6180339887498949
@@ -49,7 +49,7 @@ class Directory:
         """The live instances, by server and registry key."""
         self._listed: set[str] = set()
         """The names of the servers whose instances have been read from the registry at least once."""
-        self._declared: dict[str, dict[str, Declared]] = {}
+        self._declared: dict[str, dict[str, DeclaredTypes]] = {}
         """The declared payload and result types, by server and function."""
 
     def follow(self, server: str) -> None:
@@ -70,7 +70,7 @@ class Directory:
     def follows(self, server: str) -> bool:
         return server in self._mirrors
 
-    def declared(self, stage: Stage) -> Declared:
+    def declared(self, stage: Stage) -> DeclaredTypes:
         """Return a function's payload and result types, as declared by the most recently registered instance."""
         return self._declared.get(stage.server, {}).get(stage.function, UNDECLARED)
 

@@ -9,7 +9,7 @@ from palm.core.effect import PublishRole
 from palm.core.message import Address, Instance, RestartStatus
 from palm.ports.host import Host
 from palm.runtime.registry.registration import Registration
-from palm.wire.declared import Declared
+from palm.wire.declared import DeclaredTypes
 from palm.wire.record import encode_instance, instance_key
 
 
@@ -24,7 +24,7 @@ class InstanceRecord:
         host: Host,
         cluster: str,
         instance: Instance,
-        declared: Mapping[str, Declared],
+        declared: Mapping[str, DeclaredTypes],
         *,
         ttl_s: int,
         renew_ns: int,

@@ -12,7 +12,7 @@ import msgspec
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.signatures import Hint, Signature
 from palm.runtime.user_code.type_hints import parameters_of
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.payloads import form_of, is_json, without
 from palm.wire.pydantic_payloads import wants_pydantic
 
@@ -52,7 +52,7 @@ def _describe(route: str, signature: Signature) -> Json:
 
 
 def _content(hint: Hint, prefix: str, schemas: Json, mode: str = "validation") -> Json:
-    if form_of(*hint) is Form.TEXT:
+    if form_of(*hint) is StringForm.TEXT:
         return {"text/plain": {"schema": {"type": "string"}}}
     if not is_json(*hint):
         return _BINARY

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple
 
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.type_hints import hints_of
-from palm.wire.declared import Declared
+from palm.wire.declared import DeclaredTypes
 from palm.wire.numpy_payloads import is_array
 from palm.wire.payloads import (
     Way,
@@ -43,9 +43,9 @@ class Signature(NamedTuple):
     streams: bool
 
     @property
-    def declared(self) -> Declared:
+    def declared(self) -> DeclaredTypes:
         is_optional = not self.streams and allows_none(self.result.type)
-        return Declared(form_of(*self.payload), form_of(*self.result), is_optional)
+        return DeclaredTypes(form_of(*self.payload), form_of(*self.result), is_optional)
 
 
 def signature_of(

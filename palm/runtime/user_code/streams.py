@@ -24,7 +24,7 @@ from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
 from palm.wire import streams
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.json_payloads import encode_json
 from palm.wire.payloads import Way, bare, encode_value, form_of, gives_many, in_words, is_json, items_hint, without
 from palm.wire.streams import MAX_KEY_BYTES, Description, Reply, Request
@@ -179,9 +179,11 @@ class _WindowedStage:
         self._key = _key_function(traits.key, event, codec_name)
         self._time = _hook(traits.time, "time", event, codec_name)
         encoding: Literal["json", "text", "bytes"] = "json" if is_json(event, codec_name) else "bytes"
-        if form_of(event, codec_name) is Form.TEXT:
+        if form_of(event, codec_name) is StringForm.TEXT:
             encoding = "text"
-        self.description = Description(form_of(event, codec_name), Form.OTHER, WindowSpec.of(traits.window), encoding)
+        self.description = Description(
+            form_of(event, codec_name), StringForm.OTHER, WindowSpec.of(traits.window), encoding
+        )
 
     def classify(self, event: bytes, reply: Reply) -> None:
         key, time_us = self._key(event), _microseconds(self._time(event))

@@ -20,7 +20,7 @@ from palm.core.kinds import kind_named
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
 from palm.ports.journal import Row, Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
 Stage = StatelessStages | KeyedStage | WindowedStage
@@ -61,7 +61,8 @@ class StreamSender:
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
         self._size = BatchSize()
         self._waiting: deque[tuple[Event, str]] = deque()
-        """The inputs that are waiting for the next batch, each with the code for its string encoding (see `Form`)."""
+        """The inputs that are waiting for the next batch, each with the code for its string encoding (see
+        `StringForm`)."""
         self._is_finished = False
         self._next_sequence = job.read(self._read_next_sequence)
         """The first sequence number that has not been processed. A message with a lower number must be a retry."""
@@ -90,7 +91,7 @@ class StreamSender:
             if inputs is None or not inputs.payloads:
                 break
             events = map(Event, inputs.sequences, inputs.ids, inputs.payloads)
-            self._waiting += zip(events, inputs.forms or Form.OTHER * len(inputs.payloads), strict=True)
+            self._waiting += zip(events, inputs.forms or StringForm.OTHER * len(inputs.payloads), strict=True)
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
         return [self._waiting.popleft() for _ in range(min(self._size.limit, len(self._waiting)))]
@@ -106,7 +107,7 @@ class StreamSender:
         forms = "".join([form for _, form in batch])
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
         changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
-        self._pass_through(events_by_stage, forms if forms.strip(Form.OTHER) else "", sequences, errors, changes)
+        self._pass_through(events_by_stage, forms if forms.strip(StringForm.OTHER) else "", sequences, errors, changes)
         self._size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
 
     def _resume(

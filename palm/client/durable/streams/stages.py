@@ -20,7 +20,7 @@ from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import JobChanged, LateEvent, PalmError
 from palm.ports.journal import Transaction
-from palm.wire.declared import Form
+from palm.wire.declared import StringForm
 from palm.wire.streams import Description
 
 Value = TypeVar("Value")
@@ -90,7 +90,7 @@ class WindowedStage:
     `closed_results` removes them in batches.
     """
 
-    gives = Form.OTHER
+    gives = StringForm.OTHER
 
     def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         assert description.window is not None, "a windowed stage has a window"
