@@ -10,7 +10,13 @@ from __future__ import annotations
 
 from typing import Callable, Collection
 
-from palm.core.delivery.quarantine import CRASH_WINDOW_NS, ISOLATE_AT_DEATHS, MAX_CLEARING_NS, MAX_ISOLATION_NS
+from palm.core.delivery.quarantine import (
+    CRASH_WINDOW_NS,
+    MAX_CLEARING_NS,
+    MAX_ISOLATION_NS,
+    dead_instances_at_target,
+    needs_isolation,
+)
 from palm.core.message import Batch, Has
 from palm.ports.host import Host
 from palm.runtime.run_queue import RunQueue, WaitingGroup
@@ -23,7 +29,7 @@ the process before the message can crash it.
 
 
 def must_run_alone(batch: Batch) -> bool:
-    return sum(death.server == batch.header.target.server for death in batch.deaths) >= ISOLATE_AT_DEATHS
+    return needs_isolation(dead_instances_at_target(batch.header, batch.deaths))
 
 
 class Isolation:

@@ -7,8 +7,7 @@ from dataclasses import replace
 import pytest
 
 from palm.core.client.resending import MAX_ATTEMPTS
-from palm.core.delivery.lost_messages import MAX_DEATHS
-from palm.core.delivery.quarantine import MAX_SUSPECTS
+from palm.core.delivery.quarantine import MAX_DEATHS, MAX_SUSPECTS
 from palm.core.effect import Send
 from palm.core.event import Bounced, Cancelled, ControlReceived, InstancesListed, InstanceUp
 from palm.core.message import (

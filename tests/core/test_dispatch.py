@@ -9,9 +9,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from palm.core.delivery.lost_messages import MAX_DEATHS
 from palm.core.delivery.parts import Part
-from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_ISOLATION_NS, MAX_SUSPECTS
+from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_DEATHS, MAX_ISOLATION_NS, MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
 from palm.core.parallel.assigner import Assigned
 from palm.core.parallel.dispatch import Dispatch

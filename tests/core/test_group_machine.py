@@ -14,7 +14,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import precondition, rule
 
-from palm.core.delivery.lost_messages import MAX_DEATHS
+from palm.core.delivery.quarantine import MAX_DEATHS
 from palm.core.effect import Effect, PublishRole, Send
 from palm.core.event import Deposed, Elected, InstanceDown, InstancesListed, InstanceUp, RegistryReachable
 from palm.core.message import Direction, Instance, Peer

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from palm.core.client.node import ClientNode
-from palm.core.delivery.lost_messages import MAX_DEATHS
+from palm.core.delivery.quarantine import MAX_DEATHS
 from palm.core.effect import (
     Abandon,
     Deliver,

@@ -10,7 +10,7 @@ from typing import Any, Iterator, Literal, NamedTuple
 
 from hypothesis import strategies as st
 
-from palm.core.delivery.lost_messages import MAX_DEATHS
+from palm.core.delivery.quarantine import MAX_DEATHS
 from palm.core.route import RouteText
 from tests.system.kinds import KINDS, Slots, functions, meaning
 

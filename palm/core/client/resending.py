@@ -28,8 +28,8 @@ from palm.core.client.jobs import JobState
 from palm.core.client.load_balancer import LoadBalancer
 from palm.core.client.send_queue import Waiting
 from palm.core.client.timeouts import RETRY_LEVELS
-from palm.core.delivery.lost_messages import MAX_REPORTED, is_poison
-from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
+from palm.core.delivery.lost_messages import MAX_REPORTED
+from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS, is_poison
 from palm.core.effect import Effect, SendControl
 from palm.core.message import Batch, Failure, Instance, LostMessages, Payload, Peer, Status, WhoHas
 from palm.core.peers.link import Link

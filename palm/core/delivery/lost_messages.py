@@ -12,16 +12,8 @@ from typing import Sequence
 from palm.core.effect import Effect, SendControl
 from palm.core.message import JobId, LostMessages, Peer
 
-MAX_DEATHS = 3
-"""A message is dead-lettered once this many instances have died holding it, since it probably crashed them."""
-
 MAX_REPORTED = 4_096
 """The maximum number of messages in one report."""
-
-
-def is_poison(deaths: Sequence[object]) -> bool:
-    """Whether so many instances died while holding the message that it must not run again."""
-    return len(deaths) >= MAX_DEATHS
 
 
 def report_lost(

@@ -2,16 +2,19 @@
 
 A *suspect* is a message that a process held when the process died. Messages that were involved in one crash are retried
 in small groups, and a message that was involved in two crashes is retried alone. A poison message therefore causes its
-third crash alone, and is dead-lettered without any harmless message reaching three crashes. Clients, leaders and
-child-process queues all apply this retry rule by calling `suspect_room`.
+third crash alone, and is dead-lettered without any harmless message reaching three crashes. Clients, leaders, server
+instances and child-process queues all take their limits from this module.
 """
 
 from __future__ import annotations
 
 from heapq import heappop, heappush
-from typing import Callable, Collection, Container, Generic, TypeVar
+from typing import Callable, Collection, Container, Generic, Sequence, TypeVar
 
-from palm.core.delivery.lost_messages import MAX_DEATHS
+from palm.core.message import Death, Header, Peer
+
+MAX_DEATHS = 3
+"""A message is dead-lettered once this many instances have died holding it, since it probably crashed them."""
 
 MAX_SUSPECTS = 16
 """The maximum number of suspected poison messages that run together. If one message of such a group crashes the
@@ -39,6 +42,25 @@ limit prevents a deadlock if the running message is waiting for a message that i
 """
 
 Group = TypeVar("Group")
+
+
+def dead_instances_at_target(header: Header, deaths: Sequence[Death]) -> list[Peer]:
+    """Return the crashed instances in `deaths` that belong to the server to which the message is addressed.
+
+    Crashes of other servers in the pipeline are not counted, because a single machine failure may take down one
+    instance of every server.
+    """
+    return [death.instance for death in deaths if death.server == header.target.server]
+
+
+def is_poison(deaths: Sequence[object]) -> bool:
+    """Whether so many instances died while holding the message that it must not run again."""
+    return len(deaths) >= MAX_DEATHS
+
+
+def needs_isolation(deaths: Sequence[object]) -> bool:
+    """Whether a message that was involved in these crashes must be retried alone, because one more would be fatal."""
+    return len(deaths) >= ISOLATE_AT_DEATHS
 
 
 def suspect_room(deaths: int, running: Collection[int]) -> int:

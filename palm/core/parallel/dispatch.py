@@ -11,7 +11,7 @@ from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
 from msgspec import structs
 
-from palm.core.delivery.lost_messages import is_poison
+from palm.core.delivery.quarantine import is_poison
 from palm.core.message import Header, JobId, Peer, Recall, Retry, Status, TaskKind
 from palm.core.parallel.assigner import Assigned, Assigner, Assignments
 from palm.core.parallel.unit_table import RemovedMessages, UnitTable

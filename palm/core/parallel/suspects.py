@@ -15,6 +15,7 @@ from palm.core.delivery.quarantine import (
     ISOLATE_AT_DEATHS,
     MAX_CLEARING_NS,
     MAX_ISOLATION_NS,
+    dead_instances_at_target,
     suspect_room,
 )
 from palm.core.message import Death, Header, Peer
@@ -126,15 +127,6 @@ class Suspects:
         if chosen is not None and not is_only_worker:
             reserved.add(chosen)
         return reserved
-
-
-def dead_instances_at_target(header: Header, deaths: Sequence[Death]) -> list[Peer]:
-    """Return the crashed instances in `deaths` that belong to the server to which the message is addressed.
-
-    Crashes of other servers in the pipeline are not counted, because a single machine failure may take down one
-    instance of every server.
-    """
-    return [death.instance for death in deaths if death.server == header.target.server]
 
 
 def _deaths_since(units: list[WorkUnit], since: int) -> list[int]:

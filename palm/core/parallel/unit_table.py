@@ -5,8 +5,9 @@ from __future__ import annotations
 from heapq import heapify, heappop, heappush
 from typing import Collection, Iterable, NamedTuple, Sequence
 
+from palm.core.delivery.quarantine import dead_instances_at_target
 from palm.core.message import Batch, Death, Header, TaskKind, select_messages
-from palm.core.parallel.suspects import Suspects, dead_instances_at_target
+from palm.core.parallel.suspects import Suspects
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 
 MAX_UNIT_MESSAGES = 512

@@ -9,7 +9,7 @@ BUGS = (
     # -- poison messages -----------------------------------------------------------------------------------------------
     Planted(
         "poison-for-ever",
-        "core.delivery.lost_messages:is_poison",
+        "core.delivery.quarantine:is_poison",
         prepend("return False"),
         "a message that kills its worker is given to the next one, forever",
         {

@@ -15,8 +15,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from palm.core.delivery.lost_messages import is_poison
-from palm.core.delivery.quarantine import suspect_room
+from palm.core.delivery.quarantine import is_poison, needs_isolation, suspect_room
 from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, metadata_for, select_messages
 from palm.ports.child import ChildMessages
@@ -62,11 +61,6 @@ class MessageGroup:
 
     def with_indices(self, indices: Sequence[int]) -> MessageGroup:
         return MessageGroup(self.invocation, indices, self.tries, self.deaths)
-
-    @property
-    def must_run_alone(self) -> bool:
-        """Whether these messages would be given up as dead letters if their child process crashed once more."""
-        return is_poison((*self.deaths, ""))
 
     def for_child(self, now: int) -> ChildMessages:
         """Copy these messages into a batch for a child process."""
@@ -153,7 +147,7 @@ class ChildQueue:
             self._reject_queued()
             return
         while self._queue and self._free_slots:
-            if self.isolated >= MAX_ISOLATED_CALLS and self._queue[0].must_run_alone:
+            if self.isolated >= MAX_ISOLATED_CALLS and needs_isolation(self._queue[0].deaths):
                 break
             per_call = self.batch or 1
             waiting, max_count = 0, self._free_slots * self._calls_per_batch * per_call
@@ -280,7 +274,7 @@ class ChildBatch:
             None if queue.batch is None else _call_sizes(sum(len(group.indices) for group in groups), queue.batch)
         )
         # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
-        self._is_isolated = queue.shares_process and groups[0].must_run_alone
+        self._is_isolated = queue.shares_process and needs_isolation(groups[0].deaths)
         self.is_concurrent = queue.shares_process and not self._is_isolated
         queue.isolated += self._is_isolated
         self._queue = queue
