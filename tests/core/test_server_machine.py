@@ -24,6 +24,8 @@ class ServerMachine(RuleBasedStateMachine):
     def __init__(self) -> None:
         super().__init__()
         self.server = Server(max_in_flight=BOUND)
+        # The outbox normally holds at least `MAX_IN_FLIGHT` results, which no run here could reach.
+        self.server.node._forwarder.outbox._limit = BOUND
         self.invoked: dict[JobId, dict[int, None]] = {}
         self.floor = dict.fromkeys(NUMBERS, 0)
         self.ended: set[int] = set()
@@ -169,8 +171,7 @@ class ServerMachine(RuleBasedStateMachine):
             words = text.split()
             if words[0] == "remembers":
                 held[int(words[-1])] += int(words[1])
-            else:
-                assert 0 < int(words[1]) <= BOUND, "buffered results have a separate limit"
+        assert self.server.node._forwarder.outbox.count <= BOUND and self.server.node._replies.count <= BOUND
         for number in NUMBERS:
             ran = self.invoked.get(self.job(number), {})
             expected = 0 if number in self.ended else sum(1 for sequence in ran if sequence >= self.floor[number])
