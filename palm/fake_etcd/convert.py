@@ -1,4 +1,4 @@
-"""Converts between etcd's protobuf messages and the dataclasses in `palm.fake_etcd.values`."""
+"""Converts between etcd's protobuf messages and the structs in `palm.fake_etcd.values`."""
 
 from __future__ import annotations
 

@@ -8,9 +8,10 @@ or delete runs as a transaction with one operation.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from itertools import chain
 from typing import assert_never
+
+from msgspec.structs import replace
 
 from palm.fake_etcd.lessor import Lessor
 from palm.fake_etcd.store import KeySpace

@@ -1,4 +1,4 @@
-"""The requests and responses of etcd's v3 API as plain dataclasses, without protobuf.
+"""The requests and responses of etcd's v3 API as immutable structs, without protobuf.
 
 Fields have the same names and meanings as in etcd. A key range is given by `key` and `range_end`, as in etcd's
 protocol. An empty `range_end` selects the single key, `FROM_KEY` selects all keys from `key` onward, and any other
@@ -8,9 +8,10 @@ value is an exclusive upper bound. Revisions, versions and lease IDs are ints; a
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
 from enum import Enum
 from typing import Literal
+
+from msgspec import Struct
 
 from palm.errors import RegistryRefused
 
@@ -53,8 +54,7 @@ class EtcdRefused(RegistryRefused):
 # -- keys --------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True)
-class KeyValue:
+class KeyValue(Struct, frozen=True):
     """A key at one revision. A deleted key has `version` and `create_revision` 0 and an empty value."""
 
     key: bytes
@@ -75,8 +75,7 @@ CompareTarget = Literal["version", "create", "mod", "lease", "value"]
 CompareOperator = Literal["=", "!=", ">", "<"]
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RangeRequest:
+class RangeRequest(Struct, frozen=True, kw_only=True):
     """A request to read keys. A `revision` of 0 or less means the current revision. A value of 0 disables `limit` and
     each of the minimum and maximum revision filters.
     """
@@ -95,8 +94,7 @@ class RangeRequest:
     max_create_revision: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RangeAnswer:
+class RangeAnswer(Struct, frozen=True, kw_only=True):
     """The keys that a range request has read.
 
     `count` is the number of keys in the whole range, ignoring `limit` and the revision filters. `more` is true if
@@ -109,8 +107,7 @@ class RangeAnswer:
     count: int = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutRequest:
+class PutRequest(Struct, frozen=True, kw_only=True):
     key: bytes
     value: bytes = b""
     lease: int = 0
@@ -119,29 +116,25 @@ class PutRequest:
     ignore_lease: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class PutAnswer:
+class PutAnswer(Struct, frozen=True, kw_only=True):
     revision: int
     prev_kv: KeyValue | None = None
     """The key's previous version, or None if the request did not ask for it or the key did not exist."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteRequest:
+class DeleteRequest(Struct, frozen=True, kw_only=True):
     key: bytes
     range_end: bytes = b""
     prev_kv: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class DeleteAnswer:
+class DeleteAnswer(Struct, frozen=True, kw_only=True):
     revision: int
     deleted: int = 0
     prev_kvs: tuple[KeyValue, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Compare:
+class Compare(Struct, frozen=True, kw_only=True):
     """A condition of a transaction, which must hold for every key in its range.
 
     If the range contains no keys, the condition is evaluated on a key whose fields are all zero. However, a condition
@@ -155,8 +148,7 @@ class Compare:
     value: int | bytes = 0
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TxnRequest:
+class TxnRequest(Struct, frozen=True, kw_only=True):
     """A transaction that runs the `success` operations if all `compare` conditions hold, and the `failure` operations
     otherwise. The conditions of nested transactions are also evaluated on the state before the transaction began.
     """
@@ -166,8 +158,7 @@ class TxnRequest:
     failure: Sequence[Operation] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TxnAnswer:
+class TxnAnswer(Struct, frozen=True, kw_only=True):
     """The result of a transaction, with one response for each operation of the branch that ran. As in etcd, a nested
     transaction's response has `revision` 0.
     """
@@ -181,16 +172,14 @@ Operation = RangeRequest | PutRequest | DeleteRequest | TxnRequest
 OperationAnswer = RangeAnswer | PutAnswer | DeleteAnswer | TxnAnswer
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class CompactAnswer:
+class CompactAnswer(Struct, frozen=True, kw_only=True):
     revision: int
 
 
 # -- leases ------------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeaseAnswer:
+class LeaseAnswer(Struct, frozen=True, kw_only=True):
     """A granted or renewed lease. After a renewal, a `ttl_s` of 0 means that the lease no longer exists."""
 
     revision: int
@@ -198,13 +187,11 @@ class LeaseAnswer:
     ttl_s: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class RevokeAnswer:
+class RevokeAnswer(Struct, frozen=True, kw_only=True):
     revision: int
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class TtlAnswer:
+class TtlAnswer(Struct, frozen=True, kw_only=True):
     """The status of a lease. `ttl_s` is the remaining time, rounded down, or -1 if the lease does not exist. `keys`
     holds the lease's keys in sorted order, if they were requested.
     """
@@ -216,8 +203,7 @@ class TtlAnswer:
     keys: tuple[bytes, ...] = ()
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class LeasesAnswer:
+class LeasesAnswer(Struct, frozen=True, kw_only=True):
     """The live leases, in order of expiry."""
 
     revision: int
@@ -227,8 +213,7 @@ class LeasesAnswer:
 # -- watches -----------------------------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Event:
+class Event(Struct, frozen=True, kw_only=True):
     """A watch event, which is a delete if `kv.deleted` is true and a put otherwise. For a delete, `kv` has only the key
     and `mod_revision`.
     """
@@ -237,8 +222,7 @@ class Event:
     prev_kv: KeyValue | None = None
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WatchRequest:
+class WatchRequest(Struct, frozen=True, kw_only=True):
     """A request to create a watch. A `start_revision` of 0 means from now, a `watch_id` of 0 lets etcd choose the ID,
     and an empty `key` means the lowest key.
     """
@@ -254,8 +238,7 @@ class WatchRequest:
     fragment: bool = False
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WatchAnswer:
+class WatchAnswer(Struct, frozen=True, kw_only=True):
     """One message on a watch stream.
 
     If the message has events, they cover one or more whole revisions in order, unless `fragment` says that more events
@@ -272,4 +255,4 @@ class WatchAnswer:
     compact_revision: int = 0
     cancel_reason: str = ""
     fragment: bool = False
-    events: tuple[Event, ...] = field(default=())
+    events: tuple[Event, ...] = ()

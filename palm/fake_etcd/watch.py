@@ -207,8 +207,7 @@ class Hub:
                 answers.extend(self._fragments(watch, events))
                 watch.is_idle = False
             watch.behind_from = None
-        progress = WatchAnswer(revision=self._store.revision, watch_id=-1)
-        answers.extend([progress] * stream.progress_requests)
+        answers += [WatchAnswer(revision=self._store.revision, watch_id=-1)] * stream.progress_requests
         stream.progress_requests = 0
         return answers
 

@@ -8,9 +8,10 @@ of every lease.
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import replace
 from functools import partial
 from typing import Any, Literal
+
+from msgspec.structs import replace
 
 from palm.fake_etcd import convert
 from palm.fake_etcd import values as v
