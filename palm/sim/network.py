@@ -55,7 +55,7 @@ class Path:
         self.busy_until = 0
         self.rules: tuple[Rule, ...] = ()
         self.cuts: tuple[Rule, ...] = ()
-        self.link = Link()
+        self.link = network.default_link
         self.only_delays = True
         """Whether the route does nothing to a frame but delay it: there are no faults, losses or bandwidth limits."""
         self.version = -1
@@ -66,10 +66,10 @@ class Path:
         network = self._network
         if self.version != network.version:
             self.version = network.version
-            self.link = network.link_between(self.src, self.dst)
+            link = self.link = network.link_between(self.src, self.dst)
             self.rules = network.rules_between(self.src, self.dst)
             self.cuts = tuple(rule for rule in self.rules if type(rule.action) is Cut)
-            self.only_delays = not self.rules and self.link == Link(self.link.delay)
+            self.only_delays = not (self.rules or link.loss or link.twice or link.shuffle or link.rate)
 
 
 class Observer(Protocol):

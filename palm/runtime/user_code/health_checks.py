@@ -11,6 +11,7 @@ from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor, Host, Timer
 from palm.runtime.health import InstanceHealth
+from palm.runtime.user_code.introspection import marked_methods
 from palm.runtime.user_code.method_calls import call_method
 from palm.runtime.user_code.options import nanoseconds
 
@@ -72,23 +73,13 @@ def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: 
     return decorate if method is None else decorate(method)
 
 
-def is_health_check(member: object) -> bool:
-    """Whether an attribute of a server class is decorated with `@palm.health_check`."""
-    function = getattr(member, "__func__", member)
-    return inspect.isfunction(function) and hasattr(function, _ATTRIBUTE)
-
-
 def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
     """Return the server's health checks, including inherited ones. Raises BadRequest if a health check takes arguments.
 
     A method that overrides a health check is also a health check. The overriding method inherits the interval and
     timeout unless it has its own `@palm.health_check` decorator.
     """
-    options: dict[str, tuple[int, int]] = {}
-    for base in reversed(type(server).__mro__):
-        for name, member in vars(base).items():
-            if is_health_check(member):
-                options[name] = getattr(getattr(member, "__func__", member), _ATTRIBUTE)
+    options = marked_methods(server, _ATTRIBUTE)
     checks = tuple(HealthCheck(name, getattr(server, name), *options[name]) for name in options)
     for check in checks:
         try:

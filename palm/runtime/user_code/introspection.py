@@ -1,4 +1,4 @@
-"""Cached signatures and type hints of a server's methods.
+"""Inspects a server's methods, and caches their signatures, type hints and codecs.
 
 Each method is inspected several times whenever an instance starts, and a simulated test starts many instances of the
 same class.
@@ -11,6 +11,8 @@ from collections.abc import Callable, Mapping
 from functools import lru_cache
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
+
+from palm.wire.payloads import ValueCodec, Way, codec_of
 
 MAX_CACHED_METHODS = 256
 
@@ -29,10 +31,44 @@ def resolved_hints(function: Callable[..., Any]) -> Mapping[str, Any]:
     return get_type_hints(function, include_extras=True)
 
 
+def cached_codec(hint: Any, name: Way | None) -> ValueCodec | None:
+    """Return the result of `palm.wire.payloads.codec_of`."""
+    try:
+        hash(hint)
+    except TypeError:
+        return codec_of(hint, name)
+    return _codec(hint, repr(hint), name)  # hints that are equal may list the members of a union in different orders
+
+
+def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
+    """Find the server's methods that a decorator has marked with `attribute`, and return the value of that attribute
+    for each method's name. Methods of base classes come first.
+    """
+    return _marked_methods(type(server).__mro__, attribute)
+
+
 def clear_caches() -> None:
     """Release the cached methods. This must be called when the names in their hints may refer to other classes."""
     _method_signature.cache_clear()
     _method_hints.cache_clear()
+    _codec.cache_clear()
+    _marked_methods.cache_clear()
+
+
+@lru_cache(maxsize=MAX_CACHED_METHODS)
+def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
+    marks = {}
+    for base in reversed(mro):
+        for name, member in vars(base).items():
+            function = getattr(member, "__func__", member)
+            if inspect.isfunction(function) and hasattr(function, attribute):
+                marks[name] = getattr(function, attribute)
+    return marks
+
+
+@lru_cache(maxsize=MAX_CACHED_METHODS)
+def _codec(hint: Any, text: str, name: Way | None) -> ValueCodec | None:
+    return codec_of(hint, name)
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)

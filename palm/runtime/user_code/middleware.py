@@ -20,6 +20,7 @@ from msgspec.structs import replace
 from palm.core.delivery.parts import MAX_PARTS
 from palm.errors import BadRequest, Forbidden
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.runtime.user_code.introspection import marked_methods
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.scope import Middleware, Scope, complete, is_async, raise_if
@@ -106,13 +107,7 @@ def middleware_names(server: object) -> list[str]:
     """Return the names of the server's middleware methods. A method that overrides a middleware method counts as
     middleware too.
     """
-    names: dict[str, None] = {}
-    for base in reversed(type(server).__mro__):
-        for name, member in vars(base).items():
-            function = getattr(member, "__func__", member)
-            if inspect.isfunction(function) and hasattr(function, _ATTRIBUTE):
-                names[name] = None
-    return list(names)
+    return list(marked_methods(server, _ATTRIBUTE))
 
 
 def with_middleware(server: object, name: str, function: Function) -> Function:

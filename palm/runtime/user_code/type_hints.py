@@ -14,7 +14,7 @@ from typing import Any, get_origin
 
 from palm.core.message import PartFailed
 from palm.errors import BadRequest
-from palm.runtime.user_code.introspection import call_signature, resolved_hints
+from palm.runtime.user_code.introspection import cached_codec, call_signature, resolved_hints
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.results import RefusedResult
 from palm.runtime.user_code.rpc import Parameters, with_dict_argument, with_dict_arguments
@@ -25,7 +25,6 @@ from palm.wire.payloads import (
     ValueCodec,
     Way,
     bare,
-    codec_of,
     gives_many,
     in_words,
     items_hint,
@@ -197,7 +196,7 @@ def _items(hint: Any, name: str, codec_name: Way | None) -> list[Any]:
 
 def _codec(hint: Any, name: str, codec_name: Way | None) -> ValueCodec | None:
     try:
-        return codec_of(hint, codec_name)
+        return cached_codec(hint, codec_name)
     except TypeError as error:
         raise BadRequest(
             f"function {name!r}: {error}; use types that JSON has, numpy.ndarray, bytes, or codec='pickle'"

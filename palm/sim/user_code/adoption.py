@@ -23,7 +23,7 @@ from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.locks import SIMULATED, allocate
 from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.references import Reference, references_in
+from palm.sim.user_code.references import ModuleScan, Reference, references_in
 from palm.sim.user_code.user_files import is_library
 
 _NativeLocal = threading.local
@@ -50,7 +50,7 @@ class Adoption:
         """The references found in each module or class, with the number of attributes that it had when it was
         searched.
         """
-        self._libraries: set[str] = set()
+        self._scan = ModuleScan()
         self._in_libraries: list[Reference] = []
         self._locals: dict[int, _LocalProxy] = {}
 
@@ -68,8 +68,8 @@ class Adoption:
 
     def adopt_libraries(self) -> None:
         """Replace the clocks, random functions and thread primitives that installed packages imported by name."""
-        for name in sys.modules.keys() - self._libraries:
-            self._libraries.add(name)
+        for name in self._scan.new_names():
+            self._scan.known.add(name)
             module, package = sys.modules.get(name), name.partition(".")[0]
             if type(module) is ModuleType and package not in _TOOLS and is_library(vars(module).get("__file__") or ""):
                 wanted = self._is_local_or_for_libraries if package in _NEED_LOCALS else self._is_for_libraries

@@ -72,13 +72,13 @@ class UserEnvironment:
     that the next message gets.
     """
 
-    __slots__ = ("_key", "_name", "_random", "invocation", "pid", "process", "service_ends", "thread")
+    __slots__ = ("_key", "_name", "_random", "invocation", "_pid", "process", "service_ends", "thread")
 
     refuses = True
 
     def __init__(self, host: UserCodeHost, name: str) -> None:
         self.process = host
-        self.pid = DrawKey(host.kernel.seed, f"{host.label}/pid").random(0).randrange(2, 1 << 22)
+        self._pid = 0
         self._key = DrawKey(host.kernel.seed, f"{host.label}/{name}/user")
         self._random: Random | None = None
         self._name = name
@@ -91,6 +91,12 @@ class UserEnvironment:
         """Prepare for the next invocation of user code, which gets a new random generator."""
         self.invocation += 1
         self._random = None
+
+    @property
+    def pid(self) -> int:
+        if not self._pid:
+            self._pid = DrawKey(self.process.kernel.seed, f"{self.process.label}/pid").random(0).randrange(2, 1 << 22)
+        return self._pid
 
     @property
     def world(self) -> object:

@@ -125,22 +125,41 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
     function.__defaults__ = tuple(defaults)
 
 
-_library_modules: set[str] = set()
-"""The names of loaded modules that are not the user's own. Caching the names of third-party modules saves each
-simulation from examining thousands of modules.
-"""
+class ModuleScan:
+    """Finds the modules that have been imported since the last scan. Each simulation would otherwise have to examine
+    thousands of modules.
+    """
+
+    def __init__(self) -> None:
+        self.known: set[str] = set()
+        """The names of the modules that `new_names` no longer returns."""
+        self._names: set[str] = set()
+        self._fingerprint: tuple[int, object] = (0, None)
+        """The number of loaded modules and the newest one. Every import changes at least one of the two."""
+
+    def new_names(self) -> set[str]:
+        """Return the names of the loaded modules that are not in `known`."""
+        fingerprint = len(sys.modules), next(reversed(sys.modules.items()))
+        if fingerprint != self._fingerprint:
+            self._fingerprint, self._names = fingerprint, set(sys.modules)
+        self._names = self._names - self.known
+        return set(self._names)
+
+
+_scan = ModuleScan()
+"""A scan that skips the modules that are not the user's own."""
 
 
 def related_modules(modules: Iterable[ModuleType]) -> list[ModuleType]:
     """Return the given modules, the other loaded modules of their packages, and all loaded modules that the user
     wrote.
     """
-    names = sys.modules.keys() - _library_modules
+    names = _scan.new_names()
     for name in list(names):
         module = sys.modules.get(name)
         if not isinstance(module, ModuleType) or not is_user_file(getattr(module, "__file__", None) or "<none>"):
             names.remove(name)
-            _library_modules.add(name)
+            _scan.known.add(name)
     if packages := {module.__name__.partition(".")[0] for module in modules if module.__name__ not in names}:
         names.update(name for name in list(sys.modules) if name.partition(".")[0] in packages)
     return [module for name in sorted(names) if isinstance(module := sys.modules.get(name), ModuleType)]
