@@ -68,6 +68,8 @@ class Ping(NamedTuple):
     """The names of the servers to which the receiver will forward results for the client's open jobs."""
     draining: bool = False
     """True if the sender is an instance that is about to exit, so that messages must not be returned to it."""
+    drain_notice: int = 0
+    """The number of the drain notice that this ping acknowledges. Such a ping is not a heartbeat and gets no reply."""
 
 
 class FunctionCounts(NamedTuple):
@@ -120,6 +122,8 @@ class Pong(NamedTuple):
     to each listed instance, so that it can receive results from them. A `Pong` with number 0 and a list of referrals
     carries no other information.
     """
+    drain_notice: int = 0
+    """If not 0, this message is not a reply but a numbered notice that the instance is draining."""
 
 
 class Done(NamedTuple):

@@ -176,13 +176,12 @@ class ServerInstance:
         self._record: InstanceRecord | None = None
         self._shutdown = Shutdown(
             host,
-            name,
+            self.node,
             self.driver,
             self.store,
             self.store_io,
             self.handover,
             election=lambda: self.election,
-            must_keep_leading=lambda: isinstance(self.node, ButterflyNode) and self.node.must_keep_leading,
             warn=self._warn,
         )
         max_payload_bytes = settings.max_payload_bytes or traits.max_payload_bytes

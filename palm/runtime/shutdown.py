@@ -6,7 +6,9 @@ from __future__ import annotations
 
 from typing import Callable, Coroutine
 
-from palm.core.event import Deposed
+from palm.core.event import Deposed, DrainRequested
+from palm.core.parallel.butterfly import ButterflyNode
+from palm.core.server.node import ServerNode
 from palm.core.store.node import StoreNode
 from palm.ports.host import Host
 from palm.runtime.driver import Driver
@@ -29,41 +31,43 @@ and its registry keys expire with its lease.
 """
 
 LINGER_NS = 200_000_000
-"""How long an instance that has finished its work keeps running before it exits, so that it can answer peers that do
-not know yet that it is leaving.
+"""The minimum time for which an instance keeps running after it has finished its work. It can then still reject
+messages from peers that are just connecting, or whose release does not support drain notices.
 """
+
+MAX_LINGER_NS = 3_000_000_000
+"""How long an instance that has finished its work waits for a peer that does not acknowledge the drain."""
 
 
 class Shutdown:
-    """Shuts down one instance of `server` gracefully.
+    """Shuts down one server instance gracefully.
 
-    The `election` callback returns the instance's `Election`, or None if the instance is not registered yet. The
-    `must_keep_leading` callback returns whether the instance has work that only the current leader can finish.
+    The `election` callback returns the instance's `Election`, or None if the instance is not registered yet.
     """
 
     def __init__(
         self,
         host: Host,
-        server: str,
+        node: ServerNode | ButterflyNode,
         driver: Driver,
         store: StoreNode,
         store_io: StoreIO,
         handover: StoreHandover,
         *,
         election: Callable[[], Election | None],
-        must_keep_leading: Callable[[], bool],
         warn: Callable[[str], None],
     ) -> None:
         self.is_drained = False
         """Whether the instance's state machine has reported that it has no messages left."""
         self._host = host
-        self._server = server
+        self._node = node
+        self._server_node = node if isinstance(node, ServerNode) else node.server
+        self._server = self._server_node.server
         self._driver = driver
         self._store = store
         self._store_io = store_io
         self._handover = handover
         self._election = election
-        self._must_keep_leading = must_keep_leading
         self._warn = warn
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
 
@@ -89,7 +93,8 @@ class Shutdown:
             if not self._store.is_being_copied:
                 if self.is_drained:
                     break
-                should_resign = host.now() >= started_at + HANDOVER_TIMEOUT_NS and not self._must_keep_leading()
+                must_lead = isinstance(self._node, ButterflyNode) and self._node.must_keep_leading
+                should_resign = host.now() >= started_at + HANDOVER_TIMEOUT_NS and not must_lead
                 if should_resign and (election := self._election()) is not None and election.is_leader:
                     await self.run_request(self._resign(election))
             await host.sleep(POLL_INTERVAL_NS)
@@ -98,8 +103,25 @@ class Shutdown:
         if not await self._handover.wait(until):
             self._warn(f"{self._server} exits before another instance has a replica of its store (raise --drain)")
         is_drained = self.is_drained
-        await host.sleep(LINGER_NS)
+        await self._linger(min(until, host.now() + MAX_LINGER_NS))
         return is_drained
+
+    async def _linger(self, until: int) -> None:
+        """Wait until all peers have confirmed that nothing is in transit to or from this instance.
+
+        A peer drops its connection when the instance leaves the registry. An at-most-once message that is still in
+        transit then fails with `FateUnknown`, because its client cannot know whether it ran.
+        """
+        host, node = self._host, self._server_node
+        while True:
+            announced_at, rejected = host.now(), node.counters.rejected
+            had_sent_everything = node.has_sent_everything(announced_at)
+            self._driver.post_now(DrainRequested())
+            await host.sleep(LINGER_NS)
+            while host.now() < until and not self._node.is_drain_confirmed(announced_at):
+                await host.sleep(POLL_INTERVAL_NS)
+            if host.now() >= until or (had_sent_everything and node.counters.rejected == rejected):
+                return
 
     async def run_request(self, request: Coroutine[object, object, None]) -> None:
         """Run a registry request, and cancel it once all such requests together have used `DEREGISTER_TIMEOUT_NS`."""

@@ -162,6 +162,7 @@ def decode_control(raw: bytes) -> ControlWord:
                 Peer(ping.unheard[:64]),
                 tuple(filter(is_name, ping.onward[:_MAX_NEXT_SERVERS])),
                 ping.draining,
+                ping.drain_notice,
             )
         case "pong":
             pong = control.pong
@@ -183,6 +184,7 @@ def decode_control(raw: bytes) -> ControlWord:
                 tuple(zip(pong.held_flow[:_MAX_FLOWS], pong.held_count[:_MAX_FLOWS], strict=False)),
                 pong.worker_trip_us,
                 tuple(Peer(peer[:64]) for peer in pong.referrals[:_MAX_REFERRALS]),
+                pong.drain_notice,
             )
         case "done":
             return Done(control.done.flow, control.done.messages, control.done.succeeded, control.done.failed)

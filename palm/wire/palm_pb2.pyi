@@ -378,7 +378,7 @@ class Early(_message.Message):
     def __init__(self, incarnation: _Optional[int] = ..., pipeline: _Optional[str] = ..., sequence: _Optional[int] = ..., first: _Optional[int] = ..., result: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Ping(_message.Message):
-    __slots__ = ("number", "open_jobs", "next_job", "cancel", "counts", "watermark", "unheard", "who_has", "onward", "give_back", "draining")
+    __slots__ = ("number", "open_jobs", "next_job", "cancel", "counts", "watermark", "unheard", "who_has", "onward", "give_back", "draining", "drain_notice")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     OPEN_JOBS_FIELD_NUMBER: _ClassVar[int]
     NEXT_JOB_FIELD_NUMBER: _ClassVar[int]
@@ -390,6 +390,7 @@ class Ping(_message.Message):
     ONWARD_FIELD_NUMBER: _ClassVar[int]
     GIVE_BACK_FIELD_NUMBER: _ClassVar[int]
     DRAINING_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_NOTICE_FIELD_NUMBER: _ClassVar[int]
     number: int
     open_jobs: _containers.RepeatedScalarFieldContainer[int]
     next_job: int
@@ -401,7 +402,8 @@ class Ping(_message.Message):
     onward: _containers.RepeatedScalarFieldContainer[str]
     give_back: Held
     draining: bool
-    def __init__(self, number: _Optional[int] = ..., open_jobs: _Optional[_Iterable[int]] = ..., next_job: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., counts: bool = ..., watermark: _Optional[_Iterable[int]] = ..., unheard: _Optional[str] = ..., who_has: _Optional[_Union[Held, _Mapping]] = ..., onward: _Optional[_Iterable[str]] = ..., give_back: _Optional[_Union[Held, _Mapping]] = ..., draining: bool = ...) -> None: ...
+    drain_notice: int
+    def __init__(self, number: _Optional[int] = ..., open_jobs: _Optional[_Iterable[int]] = ..., next_job: _Optional[int] = ..., cancel: _Optional[_Union[Cancel, _Mapping]] = ..., counts: bool = ..., watermark: _Optional[_Iterable[int]] = ..., unheard: _Optional[str] = ..., who_has: _Optional[_Union[Held, _Mapping]] = ..., onward: _Optional[_Iterable[str]] = ..., give_back: _Optional[_Union[Held, _Mapping]] = ..., draining: bool = ..., drain_notice: _Optional[int] = ...) -> None: ...
 
 class Held(_message.Message):
     __slots__ = ("incarnation", "pipeline", "sequence", "alone")
@@ -428,7 +430,7 @@ class Cancel(_message.Message):
     def __init__(self, client: _Optional[str] = ..., incarnation: _Optional[int] = ..., pipeline: _Optional[str] = ..., sequence: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Pong(_message.Message):
-    __slots__ = ("number", "in_flight", "handled", "failed", "duplicates", "busy_us", "busy_in", "draining", "bad_frames", "uptime_us", "functions", "has", "unable", "held_flow", "held_count", "worker_trip_us", "referrals")
+    __slots__ = ("number", "in_flight", "handled", "failed", "duplicates", "busy_us", "busy_in", "draining", "bad_frames", "uptime_us", "functions", "has", "unable", "held_flow", "held_count", "worker_trip_us", "referrals", "drain_notice")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FIELD_NUMBER: _ClassVar[int]
     HANDLED_FIELD_NUMBER: _ClassVar[int]
@@ -446,6 +448,7 @@ class Pong(_message.Message):
     HELD_COUNT_FIELD_NUMBER: _ClassVar[int]
     WORKER_TRIP_US_FIELD_NUMBER: _ClassVar[int]
     REFERRALS_FIELD_NUMBER: _ClassVar[int]
+    DRAIN_NOTICE_FIELD_NUMBER: _ClassVar[int]
     number: int
     in_flight: int
     handled: int
@@ -463,7 +466,8 @@ class Pong(_message.Message):
     held_count: _containers.RepeatedScalarFieldContainer[int]
     worker_trip_us: int
     referrals: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, number: _Optional[int] = ..., in_flight: _Optional[int] = ..., handled: _Optional[int] = ..., failed: _Optional[int] = ..., duplicates: _Optional[int] = ..., busy_us: _Optional[int] = ..., busy_in: _Optional[str] = ..., draining: bool = ..., bad_frames: _Optional[int] = ..., uptime_us: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[FunctionCounts, _Mapping]]] = ..., has: _Optional[_Union[Held, _Mapping]] = ..., unable: _Optional[_Iterable[str]] = ..., held_flow: _Optional[_Iterable[int]] = ..., held_count: _Optional[_Iterable[int]] = ..., worker_trip_us: _Optional[int] = ..., referrals: _Optional[_Iterable[str]] = ...) -> None: ...
+    drain_notice: int
+    def __init__(self, number: _Optional[int] = ..., in_flight: _Optional[int] = ..., handled: _Optional[int] = ..., failed: _Optional[int] = ..., duplicates: _Optional[int] = ..., busy_us: _Optional[int] = ..., busy_in: _Optional[str] = ..., draining: bool = ..., bad_frames: _Optional[int] = ..., uptime_us: _Optional[int] = ..., functions: _Optional[_Iterable[_Union[FunctionCounts, _Mapping]]] = ..., has: _Optional[_Union[Held, _Mapping]] = ..., unable: _Optional[_Iterable[str]] = ..., held_flow: _Optional[_Iterable[int]] = ..., held_count: _Optional[_Iterable[int]] = ..., worker_trip_us: _Optional[int] = ..., referrals: _Optional[_Iterable[str]] = ..., drain_notice: _Optional[int] = ...) -> None: ...
 
 class Done(_message.Message):
     __slots__ = ("flow", "messages", "succeeded", "failed")

@@ -123,3 +123,35 @@ def test_drain_leaves_no_outcome_unknown_when_frames_are_duplicated_and_reordere
         sim.at(sim.now + after_s, lambda: sim.drain(drained))
         assert len(list(sim.client(timeout=100).map(payloads, ["front.work", "work.once"]))) == len(payloads)
     assert runs == Counter(payloads)
+
+
+@pytest.mark.parametrize(
+    ("base", "drained"),
+    [(RegisteredServer, "work[0]"), (RegisteredServer, "front[0]")]
+    + [(ButterflyServer, f"work[{number}]") for number in range(3)],
+)
+def test_drain_waits_for_frames_that_are_slower_than_the_registry(base: type, drained: str) -> None:
+    """Peers drop their connections when the instance leaves the registry, so it must not leave too early."""
+    runs: Counter[bytes] = Counter()
+
+    class Work(base):
+        @palm.function(at_most_once=True)
+        def once(self, message):
+            runs[message] += 1
+            return message
+
+    payloads = [b"%d" % number for number in range(60)]
+    with Simulation(seed=1) as sim:
+        sim.serve(Work, name="work", instances=3, service_s=0.02)
+        sim.serve(Plain, name="front", instances=2, service_s=0)
+        sim.run(2)
+        client = sim.client(timeout=100)
+        client.call(["front.work", "work.once"], b"first")
+        for peer in ("client", "front[0]", "front[1]", "work[0]", "work[1]", "work[2]"):
+            if peer != drained:
+                sim.link(f"{drained} <-> {peer}", Link(delay=Fixed(400 * MS)))
+        sim.when("handling", lambda _: sim.drain(drained), nth=20)
+        assert len(list(client.map(payloads, ["front.work", "work.once"]))) == len(payloads)
+        sim.run(4)
+        assert not sim.instance(drained).is_up
+    assert runs == Counter([b"first", *payloads])

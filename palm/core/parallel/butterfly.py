@@ -242,6 +242,10 @@ class ButterflyNode:
     def counters(self) -> Counters:
         return self.server.counters
 
+    def is_drain_confirmed(self, announced_at: int) -> bool:
+        """Whether all peers, including this worker's leader, have acknowledged the latest `DrainRequested` event."""
+        return self.server.is_drain_confirmed(announced_at) and self.leader_link.has_confirmed(announced_at)
+
     def pong(self, number: int, now: int) -> Pong:
         return self.server.pong(number, now)
 

@@ -103,7 +103,11 @@ class LeaderLink:
     def leave(self, now: int) -> list[Effect]:
         """Tell the leader to send no more work."""
         self.is_leaving = True
-        return self._request_work(now)
+        return self._request_work(now) + self._links.announce_drain(now)
+
+    def has_confirmed(self, left_at: int) -> bool:
+        """Whether the leader has received everything that was sent up to the call of `leave` at the time `left_at`."""
+        return self._links.has_confirmed(left_at)
 
     def set_able(self, able: bool, now: int) -> list[Effect]:
         """Tell the leader whether this worker is able to run its functions. If the worker is not, the leader reassigns

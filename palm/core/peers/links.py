@@ -23,11 +23,6 @@ from palm.core.route import Route, Stage, servers_after
 HEARTBEAT_INTERVAL_NS = 500_000_000
 SUSPECT_AFTER_NS = 1_500_000_000
 
-DRAIN_NOTICE = Pong(0, draining=True)
-"""The message with which an instance tells its callers that it has begun a graceful shutdown. Callers are told directly
-because the update in the registry may not reach them until the instance has already exited.
-"""
-
 
 class Links:
     """Connects to instances, pings them, and detects those that stop responding.
@@ -201,8 +196,9 @@ class Links:
         if link is None:
             return []
         match control:
-            case Pong(number=0) if control == DRAIN_NOTICE:
+            case Pong(number=0) if control.drain_notice:
                 link.draining = True
+                return [SendControl(peer, Ping(0, drain_notice=control.drain_notice))]
             case Pong(number=0):
                 if not control.referrals:
                     link.functions = control.functions
@@ -264,6 +260,19 @@ class Links:
         self._ping_number += 1
         link.record_ping(self._ping_number, now)
         return SendControl(link.instance.peer, Ping(self._ping_number, draining=self.draining))
+
+    def announce_drain(self, now: int) -> list[Effect]:
+        """Tell the connected instances that this process is about to exit, so that they stop returning messages."""
+        self.draining = True
+        return [self.ping(link, now) for link in self._open.values() if link.instance.slots is not None]
+
+    def has_confirmed(self, announced_at: int) -> bool:
+        """Whether all responsive instances have answered the pings that `announce_drain` sent at `announced_at`."""
+        return all(
+            link.confirmed_until >= announced_at
+            for link in self._open.values()
+            if link.instance.slots is not None and not link.suspected
+        )
 
     def _mark_superseded(self, server: str) -> None:
         """Mark the instances of a server that have been replaced by a more recently elected leader. A replaced leader's

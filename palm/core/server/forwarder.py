@@ -296,8 +296,7 @@ class Forwarder:
         """Tell the instances of later stages that this instance is about to exit, so that they stop sending rejected
         messages back to it. After this call, `flush` sends queued results without regard to flow control.
         """
-        self._links.draining = True
-        return [self._links.ping(link, now) for link in self._links.open_links() if link.instance.slots is not None]
+        return self._links.announce_drain(now)
 
     # -- results that come back ---------------------------------------------------------------------------------------
 

@@ -125,9 +125,10 @@ class Rejections:
         )  # a leader counts cancelled messages until it gets a reply
         if not items or (header.direction and not self._state.leader_accepts_returns):
             return []
-        if not header.direction and (
-            header.stage == 0 or accepted.header.direction or not self._callers.accepts_returns(accepted.sender)
-        ):
+        # A sender that has begun to drain since it recalled the messages is still waiting for them.
+        is_recalled = retry is None and accepted.sender in self._callers.paced_callers()
+        accepts_returns = self._callers.accepts_returns(accepted.sender) or is_recalled
+        if not header.direction and (header.stage == 0 or accepted.header.direction or not accepts_returns):
             return self.send_rejection(table, header, items, status, now, retry if header.stage == 0 else None)
         attempts = table.mark_rejected(items) if header.at_most_once else None
         batch = Batch(header, 0, items, [b""] * len(items), None, attempts, [status] * len(items))
@@ -138,7 +139,7 @@ class Rejections:
                 [Status.BUSY] * len(items),
             )
             return self._state.send_to_leader(batch)
-        assert accepted.sender is not None, "takes_back is false without a sender"
+        assert accepted.sender is not None, "messages are returned only if there is a sender"
         payload_of = dict(zip(accepted.batch.sequences, accepted.batch.payloads, strict=True))
         batch.payloads = [payload_of[item] for item in items]
         batch.remaining = None if accepted.expires is None else max(0, accepted.expires - now)

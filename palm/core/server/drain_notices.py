@@ -1,0 +1,44 @@
+"""Tells callers that an instance is draining, and finds out when they have received everything that it sent."""
+
+from __future__ import annotations
+
+from palm.core.effect import Effect, SendControl
+from palm.core.message import Peer, Pong
+from palm.core.peers.callers import Callers
+
+
+class DrainNotices:
+    """Sends numbered drain notices to an instance's callers, and collects their acknowledgements.
+
+    Callers are notified directly, because the registry may tell them about the drain only after the instance has
+    exited. Connections deliver data in order, so an acknowledgement proves two things: the caller has received all
+    earlier results and rejections, and all of its own messages have arrived. Callers of release 0.2.0 and earlier get
+    no notices.
+    """
+
+    def __init__(self, callers: Callers) -> None:
+        self._callers = callers
+        self._number = 0
+        """The number of the latest notice, or 0 if the instance is not draining."""
+        self._acknowledged_by: set[Peer] = set()
+
+    @property
+    def are_acknowledged(self) -> bool:
+        """Whether every connected caller has acknowledged the latest notice."""
+        return self._acknowledged_by.issuperset(self._callers.paced_callers())
+
+    def send(self) -> list[Effect]:
+        """Send a new notice to all connected callers."""
+        self._number += 1
+        self._acknowledged_by.clear()
+        return [effect for peer in self._callers.paced_callers() for effect in self.send_to(peer)]
+
+    def send_to(self, peer: Peer) -> list[Effect]:
+        """Send the latest notice, if there is one, to a single caller."""
+        if not self._number or not self._callers.is_paced(peer):
+            return []
+        return [SendControl(peer, Pong(0, draining=True, drain_notice=self._number))]
+
+    def on_acknowledged(self, peer: Peer, number: int) -> None:
+        if number == self._number:
+            self._acknowledged_by.add(peer)
