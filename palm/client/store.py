@@ -32,9 +32,9 @@ RunSteps = Callable[[Callable[[Wake], Steps[Any]]], Any]
 class _StoreBase:
     """The state that `Store` and `AsyncStore` share."""
 
-    def __init__(self, operations: StoreOperations, run_steps: RunSteps) -> None:
+    def __init__(self, operations: StoreOperations, perform: RunSteps) -> None:
         self._operations = operations
-        self._run_steps = run_steps
+        self._run_steps = perform
 
     def _session_operations(self, name: str, ttl: float | None) -> StoreOperations:
         parent = self._operations

@@ -111,6 +111,10 @@ def belongs_to_job(entry_job: str, job: str) -> bool:
     return entry_job == job or entry_job.partition("[")[0] == job
 
 
+is_of = belongs_to_job
+"""The name of `belongs_to_job` in release 0.2.0, which custom checks may import."""
+
+
 class Entry(NamedTuple):
     """One event in the history of a run.
 

@@ -166,7 +166,7 @@ class PalmMachine(RuleBasedStateMachine):
     # -- invariants ---------------------------------------------------------------------------------------------------
 
     @invariant()
-    def check_ledgers(self) -> None:
+    def the_ledger_is_exact(self) -> None:
         """Internal: the invariant, checked after every step, that each job's message counts add up to the number
         sent.
         """

@@ -119,7 +119,7 @@ def as_argument(value: Any, hint: Any) -> Any:
 def as_result(value: Any, hint: Any, returns: Any) -> Any:
     codec, values = codec_of(hint), ResultDecoder(returns)
     assert codec is not None
-    values.given = form_of(hint)
+    values.source_form = form_of(hint)
     return values.decode(0, codec.encode(value), "stage")
 
 

@@ -80,7 +80,7 @@ DEFAULT_OPTIONS = Options()
 
 
 @overload
-def function(method: F, /) -> F: ...
+def function(given: F, /) -> F: ...
 
 
 @overload
@@ -101,7 +101,7 @@ def function(
 
 
 def function(
-    method: F | None = None,
+    given: F | None = None,
     /,
     *,
     retries: int = 0,
@@ -119,7 +119,7 @@ def function(
     """Set the options of a server function. Without options, the decorator has no effect.
 
     Args:
-        method: The method, when the decorator is used without parentheses.
+        given: The method, when the decorator is used without parentheses.
         retries: How many times to run the function again after it raises, within the message's deadline. If all
             attempts fail, the caller gets the last error.
         backoff: Seconds before the first retry. The delay doubles for each further retry, up to a minute.
@@ -198,7 +198,7 @@ def function(
         set_options(decorated, options)
         return decorated
 
-    return decorate if method is None else decorate(method)
+    return decorate if given is None else decorate(given)
 
 
 def set_options(method: Callable[..., Any], options: Options) -> None:
