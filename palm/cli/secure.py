@@ -18,7 +18,7 @@ from palm.cli.subcommands import SUBCOMMANDS
 from palm.errors import PalmError
 from palm.runtime.security.revocation import ADMIN, Revocation, revoke
 from palm.runtime.security.roles import commands, roles
-from palm.runtime.security.secure_mode import Security, open_again, secure, security
+from palm.runtime.security.secure_mode import Security, disable_security, secure, security
 
 SUMMARY = SUBCOMMANDS["secure"]
 
@@ -73,7 +73,7 @@ def run(args: argparse.Namespace) -> int:
             if args.operation == "status":
                 status = client.operate(security)
             else:
-                change = secure if args.operation == "on" else open_again
+                change = secure if args.operation == "on" else disable_security
                 status = client.operate(partial(change, timeout_ns=round(args.wait * 1e9)))
     except PalmError as error:
         print_error("secure", error, debug=args.debug)

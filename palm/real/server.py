@@ -85,7 +85,7 @@ class ServerProcess:
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
             on_retire=self._start_drain,
-            inside=context,
+            context=context,
             start_child=self._child_starter(context),
             secure_listener=SecureListener(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
         )

@@ -11,7 +11,7 @@ from typing import Callable, Final, Generic, Protocol, TypeVar
 
 from palm.core.message import Address, Peer
 
-FAREWELL_S: Final = 2.0
+OLD_LINK_LINGER_S: Final = 2.0
 """How long an old connection stays open for reading after it was replaced. No message is lost, because none stays in
 transit for longer than the heartbeat timeout.
 """
@@ -36,7 +36,7 @@ class LinkHandover(Generic[L]):
     """Tracks the connections that are being replaced because their peer has a new address.
 
     Once a peer's new connection is established, it is passed to the `switch_link` callback, which must return the old
-    connection. The `call_later` callback must schedule the function that it receives to run after `FAREWELL_S`
+    connection. The `call_later` callback must schedule the function that it receives to run after `OLD_LINK_LINGER_S`
     seconds.
     """
 
@@ -53,7 +53,7 @@ class LinkHandover(Generic[L]):
         if link.is_up:
             self._on_link_up(peer, link)
 
-    def is_dialing(self, peer: Peer, address: Address) -> bool:
+    def is_connecting(self, peer: Peer, address: Address) -> bool:
         pending = self._pending.get(peer)
         return pending is not None and pending.address == address
 

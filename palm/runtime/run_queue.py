@@ -140,7 +140,7 @@ class RunQueue:
         """
         self.progress_at = 0
         """The time at which a message last finished, or at which a message was started while none was running."""
-        self.interval = 1e9 / capacity.rate if capacity.rate else 0.0
+        self.interval_ns = 1e9 / capacity.rate if capacity.rate else 0.0
         """The minimum time between calls (ns) that keeps this instance within its share of the function's rate
         limit.
         """
@@ -167,11 +167,11 @@ class RunQueue:
             startable = int(free_ns + 1 >= QUANTUM_NS)
         else:
             startable = ceil((free_ns - 1) / accepted.cost.per_message_ns) if calls else _UNLIMITED
-        if self.interval:
+        if self.interval_ns:
             # Delayed calls may catch up on at most `QUANTUM_NS`, so that a pause is not followed by a burst.
             self.next_call_at = max(self.next_call_at, now - QUANTUM_NS)
-            startable = min(startable, int((now - self.next_call_at) // self.interval) + 1)
-        if self.capacity.reduces and startable > 0 and not self.interval:
+            startable = min(startable, int((now - self.next_call_at) // self.interval_ns) + 1)
+        if self.capacity.reduces and startable > 0 and not self.interval_ns:
             return _UNLIMITED  # splitting would only make more partial results
         return startable * (batch or 1) if startable > 0 else 0
 
@@ -197,7 +197,7 @@ class RunQueue:
             self._reserved_priority, self._reserved_until = header.effective_priority, inf
         self.running[accepted] = None
         self.work_ns += work_ns
-        self.next_call_at += calls * self.interval
+        self.next_call_at += calls * self.interval_ns
         accepted.work_ns += work_ns
         accepted.started += count
         accepted.started_at = now
@@ -256,7 +256,13 @@ class RunQueue:
         message also has a lower priority than the new one. Without that condition, a stream of high-priority messages
         could starve the preempted message.
         """
-        if self.capacity.calls != 1 or self.capacity.batch or self.interval or self._in_order or len(self.running) > 2:
+        if (
+            self.capacity.calls != 1
+            or self.capacity.batch
+            or self.interval_ns
+            or self._in_order
+            or len(self.running) > 2
+        ):
             return []
         running = list(self.running)
         if sum(other.started for other in running) != 2:

@@ -107,8 +107,8 @@ class Scheduler:
             self._preempt(running)
         self._enqueue(WaitingGroup(accepted, range(count), invoke.batch.tries))
         self._dispatch(run_queue)
-        if run_queue.interval and not run_queue.capacity.calls and invoke.returnable:
-            excess = run_queue.waiting - ceil(MAX_RATE_WAIT_NS / run_queue.interval)
+        if run_queue.interval_ns and not run_queue.capacity.calls and invoke.returnable:
+            excess = run_queue.waiting - ceil(MAX_RATE_WAIT_NS / run_queue.interval_ns)
             if excess > 0:
                 self._withdraw_waiting(accepted, excess)
 
@@ -186,7 +186,7 @@ class Scheduler:
         for name, run_queue in self._run_queues.items():
             if run_queue.capacity.rate:
                 instances = sum(name in worker.functions for worker in workers) or len(workers) or 1
-                run_queue.interval = 1e9 * instances / run_queue.capacity.rate
+                run_queue.interval_ns = 1e9 * instances / run_queue.capacity.rate
 
     @property
     def has_rate_limits(self) -> bool:

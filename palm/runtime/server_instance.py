@@ -92,7 +92,7 @@ class ServerInstance:
         storage: Storage | None = None,
         on_retire: Callable[[], object] = lambda: None,
         hooks: Mapping[str, Function] | None = None,
-        inside: ProcessContext | None = None,
+        context: ProcessContext | None = None,
         start_child: StartChild | None = None,
         secure_listener: SecureListener | None = None,
     ) -> None:
@@ -240,11 +240,11 @@ class ServerInstance:
         self.monitor.unhealthy = lambda: self.health.unhealthy
         self.monitor.backlog = self.node.backlog
         self.driver.on_monitoring = self.monitor.on_message
-        self._process_context = inside
-        if inside is not None:
-            inside.server = name
+        self._process_context = context
+        if context is not None:
+            context.server = name
             if instrument is not None:
-                inside.marks = bind_marks(instrument.marks)
+                context.marks = bind_marks(instrument.marks)
 
     async def start(self) -> str:
         """Run `on_start`, listen and register. Returns the listening address.
@@ -280,7 +280,7 @@ class ServerInstance:
             warn=self._warn,
         )
         self.registration = self._record.registration
-        self.registration.on_return = self._reload_registry_views
+        self.registration.on_reregistered = self._reload_registry_views
         if self._secure_listener is not None:
             self._secure_listener.on_move = self._record.publish_address
             self._secure_listener.membership.on_roll_call = self.registration.rewrite

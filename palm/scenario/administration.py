@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Collection
 from palm.core.message import Peer
 from palm.errors import BadRequest, RegistryError
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.security.secure_mode import open_again, secure, security
+from palm.runtime.security.secure_mode import disable_security, secure, security
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import parse_member_key
 
@@ -53,7 +53,7 @@ async def enable_secure_mode(engine: ClientEngine, affected: set[Peer]) -> None:
 
 async def disable_secure_mode(engine: ClientEngine, affected: set[Peer]) -> None:
     affected.update(instance.peer for instance in (await security(engine)).guarded)
-    await open_again(engine, TIMEOUT_NS)
+    await disable_security(engine, TIMEOUT_NS)
 
 
 async def revoke(engine: ClientEngine, affected: set[Peer], members: Collection[Peer]) -> None:

@@ -294,7 +294,7 @@ class Cluster:
             lifecycle=lifecycle_of(server),
             hooks={name: self.wrap(instance.name, hook) for name, hook in hooks_of(server).items()},
             on_retire=lambda: self.drain(instance),
-            inside=context,
+            context=context,
             start_child=partial(self._start_child, instance, host),
             secure_listener=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
         )

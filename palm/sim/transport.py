@@ -25,7 +25,7 @@ from palm.ports.transport import (
     TransportCounters,
     Undeliverable,
 )
-from palm.runtime.link_handover import FAREWELL_S, LinkHandover
+from palm.runtime.link_handover import OLD_LINK_LINGER_S, LinkHandover
 from palm.sim.connections import Connection, Fabric
 from palm.sim.endpoint import Process
 from palm.sim.endpoint import TransportSettings as TransportSettings
@@ -118,7 +118,7 @@ class SimTransport:
         old = self._dialed.get(peer)
         if self._closed or (old is not None and old.address == address):
             return
-        if self._moving.is_dialing(peer, address):
+        if self._moving.is_connecting(peer, address):
             return
         self._dials += 1
         connection = Connection(self._fabric, self, peer, address, self._dials)
@@ -136,7 +136,7 @@ class SimTransport:
         return previous
 
     def _call_after_handover(self, callback: Callable[[], None]) -> None:
-        self.process.call_at(self.process.now() + round(FAREWELL_S * NANOSECONDS), callback)
+        self.process.call_at(self.process.now() + round(OLD_LINK_LINGER_S * NANOSECONDS), callback)
 
     def disconnect(self, peer: Peer) -> None:
         self._moving.give_up(peer)

@@ -31,7 +31,7 @@ def test_old_link_is_replaced_once_the_new_one_is_up() -> None:
     handover = LinkHandover(switch_link, delayed.append)
     first, never, second, third = current[PEER], Link("b"), Link("c"), Link("d", is_up=True)
     handover.begin(PEER, never)
-    assert PEER in handover and handover.is_dialing(PEER, "b") and not handover.is_dialing(PEER, "c")
+    assert PEER in handover and handover.is_connecting(PEER, "b") and not handover.is_connecting(PEER, "c")
     handover.begin(PEER, second)
     never.on_up()
     assert not never.is_open and current[PEER] is first

@@ -137,7 +137,7 @@ class RunningInstance:
             warn=self.warned.append,
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
-            inside=self.context,
+            context=self.context,
             secure_listener=self.secure_listener,
         )
 

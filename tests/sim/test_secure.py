@@ -14,7 +14,7 @@ from palm.runtime.client.cancelling import cancel_job
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.observer import observe
 from palm.runtime.client.survey import recent_logs
-from palm.runtime.security.secure_mode import open_again, secure, security
+from palm.runtime.security.secure_mode import disable_security, secure, security
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.testing.simulate import Simulation
@@ -145,7 +145,7 @@ def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
     sim.run(5)
     assert len(admin.operate(security).guarded) == 2
     assert sim.client().call("echo.echo", b"member") == b"member"
-    assert len(admin.operate(partial(open_again, timeout_ns=PATIENCE)).open) == 2
+    assert len(admin.operate(partial(disable_security, timeout_ns=PATIENCE)).open) == 2
 
 
 @pytest.mark.parametrize("seed", SEEDS)

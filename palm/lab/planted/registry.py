@@ -36,7 +36,7 @@ BUGS = (
     Planted(
         "renewal-missed-until-the-next-is-due",
         "runtime.registry.registration:Registration._keep_alive",
-        remove_statements("RETRY_DELAY_NS", "_renew"),
+        remove_statements("RETRY_DELAY_NS", "_renew_ns"),
         "a failed lease renewal is retried only after a whole renewal interval",
         {"registry/two-outages": "never deposed server clean"},
     ),

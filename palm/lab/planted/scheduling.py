@@ -82,7 +82,7 @@ BUGS = (
     Planted(
         "rate-per-instance",
         "runtime.scheduler:Scheduler.on_registry_event",
-        remove_statements("interval"),
+        remove_statements("interval_ns"),
         "each instance uses the whole rate limit of its server",
         {"load/rate-limit": "custom"},
     ),

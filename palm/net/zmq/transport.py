@@ -34,7 +34,7 @@ from palm.ports.transport import (
     TransportCounters,
     Undeliverable,
 )
-from palm.runtime.link_handover import FAREWELL_S, LinkHandover
+from palm.runtime.link_handover import OLD_LINK_LINGER_S, LinkHandover
 
 __all__ = ["TransportSettings", "ZmqTransport"]
 
@@ -63,7 +63,7 @@ class ZmqTransport:
         self._context: Context | None = None
         self._links: dict[Peer, ZmqLink] = {}
         self._watched: dict[Peer, ZmqLink] = {}
-        self._moving = LinkHandover(self._move, lambda callback: self._loop.call_later(FAREWELL_S, callback))
+        self._moving = LinkHandover(self._move, lambda callback: self._loop.call_later(OLD_LINK_LINGER_S, callback))
         self._zap: ZapHandler | None = None
         self._router: RouterSocket | None = None
         self._old_router: RouterSocket | None = None
@@ -127,7 +127,7 @@ class ZmqTransport:
         replaced = self._links.get(peer)
         if replaced is not None and replaced.address == address:
             return
-        if self._moving.is_dialing(peer, address):
+        if self._moving.is_connecting(peer, address):
             return
         link = self._dial(peer, address)
         if replaced is not None and replaced.is_up:

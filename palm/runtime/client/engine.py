@@ -134,7 +134,7 @@ class ClientEngine:
             renew=renew,
             log=log,
         )
-        self.registration.on_return = self._reload_registry_views
+        self.registration.on_reregistered = self._reload_registry_views
         if membership is not None:
             membership.on_roll_call = self.registration.rewrite
         self._sinks: dict[int, JobSink] = {}

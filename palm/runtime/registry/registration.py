@@ -74,7 +74,7 @@ class Registration:
         """The time (`host.now()`) until which the lease is known to be valid."""
         self._host = host
         self._ttl_s = ttl_s
-        self._renew = renew
+        self._renew_ns = renew
         self._log = log
         self._warn = warn or log
         self.before_renewal: Callable[[], None] = lambda: None
@@ -95,7 +95,7 @@ class Registration:
         """The number of consecutive renewals without traffic."""
         self._frames = 0
         """The number of frames that this process had sent and received at the last renewal."""
-        self.on_return: Callable[[], None] = lambda: None
+        self.on_reregistered: Callable[[], None] = lambda: None
         """Called after the process has registered again with a new lease, so that it can reload its cached registry
         data.
 
@@ -291,20 +291,20 @@ class Registration:
         is_quiet = self._frames == previous and self.may_idle() and not self.is_awaited()
         self._quiet_renewals = self._quiet_renewals + 1 if is_quiet else 0
         if not self.is_idle:
-            return self._renew
-        return max(self._renew, min(2 * self._renew, ttl_s * 1_000_000_000 // 2))
+            return self._renew_ns
+        return max(self._renew_ns, min(2 * self._renew_ns, ttl_s * 1_000_000_000 // 2))
 
     async def _keep_alive(self) -> None:
         host = self._host
         round_number = 0
-        pause_ns = self._renew
+        pause_ns = self._renew_ns
         lost_at, has_warned = 0, False
         while True:
             await host.sleep(pause_ns)
             round_number += 1
             self.before_renewal()
             lease = self._lease
-            pause_ns = self._renew
+            pause_ns = self._renew_ns
             try:
                 if lease is not None:
                     sent_at = host.now()
@@ -321,7 +321,7 @@ class Registration:
                     pause_ns = max(0, sent_at + self._next_interval_ns(ttl_s) - host.now())
                 else:
                     await self._register()
-                    self.on_return()
+                    self.on_reregistered()
                     unregistered_s = (host.now() - lost_at) / 1e9
                     self._warn(f"the lease of {self.key} was lost; it is registered again after {unregistered_s:.1f} s")
             except LeaseLost:
@@ -347,7 +347,9 @@ class Registration:
                 if not error.definite or isinstance(error, AuthRefused):
                     self.on_silence(error)
                 # Retry soon: between two etcd elections there may be only a moment in which to renew.
-                pause_ns = self._renew if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew)
+                pause_ns = (
+                    self._renew_ns if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew_ns)
+                )
 
 
 def _find_other_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:

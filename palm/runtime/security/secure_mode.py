@@ -68,7 +68,7 @@ async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
     await _write_state(engine, "securing")
     status = await _wait_for_instances(engine, timeout_ns, guarded=True)
     if status.open:
-        await open_again(engine, timeout_ns)
+        await disable_security(engine, timeout_ns)
         names = ", ".join(f"{instance.server} {instance.peer} on {instance.host}" for instance in status.open)
         raise BadRequest(
             f"the cluster is still open: {len(status.open)} of its instances did not switch, because they run an older "
@@ -78,7 +78,7 @@ async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
     return await security(engine)
 
 
-async def open_again(engine: ClientEngine, timeout_ns: int) -> Security:
+async def disable_security(engine: ClientEngine, timeout_ns: int) -> Security:
     """Switch secure mode off, so that anybody who can reach the cluster's ports can use it. If a `RegistryError` is
     raised, call this function again to complete the switch.
     """
