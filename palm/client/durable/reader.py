@@ -16,12 +16,13 @@ from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
 from palm.client.durable.sender_context import Inputs
 from palm.client.durable.shared_state import Retry, SharedState, UnsavedInputs
+from palm.core.backoff import Backoff
 from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.ports.journal import Transaction
 from palm.wire.metadata import MAX_ID_BYTES
 
-MIN_IDLE_S, MAX_IDLE_S = 0.001, 0.05
+IDLE_BACKOFF = Backoff(first_ns=1_000_000, max_ns=50_000_000)
 """The pause after a read that returned nothing. The pause doubles after each further empty read."""
 
 MAX_REMEMBERED_IDS = 65_536
@@ -137,7 +138,7 @@ class Reader:
     # -- the source ---------------------------------------------------------------------------------------------------
 
     def _read_all(self) -> None:
-        shared, idle_s = self._shared, MIN_IDLE_S
+        shared, empty_reads = self._shared, 0
         while True:
             if self._retries != shared.retries:
                 self._queue_retries()
@@ -150,12 +151,12 @@ class Reader:
                 self._queue_batch(Batch((), self._position), is_last=True)
                 return
             if self._queue_batch(batch):
-                idle_s = MIN_IDLE_S
+                empty_reads = 0
             else:
                 self.is_stream = True
+                empty_reads += 1
                 with self._waiting_for_source():
-                    shared.wait(self._can_ack, idle_s)
-                idle_s = min(MAX_IDLE_S, 2 * idle_s)
+                    shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
 
     def _read(self) -> Batch | None:
         try:
@@ -167,7 +168,7 @@ class Reader:
                 shared.warn(f"stopping after the messages in flight, because the source raised {error!r}")
             while shared.backlog or (shared.open_chunks and not shared.is_reducing):
                 self._ack()
-                shared.wait(self._can_ack, MAX_IDLE_S)
+                shared.wait(self._can_ack, IDLE_BACKOFF.max_ns / 1e9)
             self._ack()
             raise
 

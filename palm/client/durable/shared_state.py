@@ -12,6 +12,7 @@ from typing import Any, Callable, Literal, Sequence, TypeVar
 from palm.client.client_core import ClientCore
 from palm.client.durable.records import results_of
 from palm.client.durable.sender_context import Inputs, JobStopped, Progress
+from palm.core.backoff import Backoff
 from palm.errors import JournalError, PalmError
 from palm.ports.journal import Transaction
 
@@ -27,7 +28,7 @@ during a slow commit.
 
 JOURNAL_RETRY_S = 30.0
 """How long a running job keeps trying while the journal is unavailable, unless the client has a `timeout`."""
-MAX_BACKOFF_S = 1.0
+JOURNAL_BACKOFF = Backoff(first_ns=50_000_000, max_ns=1_000_000_000)
 FOREVER_S = 1e9
 
 
@@ -169,7 +170,7 @@ class SharedState:
         self, work: Callable[[Transaction], Value], *, read_only: bool = False, retry_for_s: float = JOURNAL_RETRY_S
     ) -> Value:
         """Run `work` in a transaction, retrying while the journal is unavailable. `work` must be idempotent."""
-        deadline, backoff_s = None, 0.05
+        deadline, failures = None, 0
         while True:
             try:
                 with self.core.journal.transaction(read_only=read_only) as tx:
@@ -183,8 +184,8 @@ class SharedState:
                     self.warn(f"retrying for up to {retry_for_s:g} s: {error}")
                 if time.monotonic() >= deadline:
                     raise
-            time.sleep(backoff_s)
-            backoff_s = min(MAX_BACKOFF_S, 2 * backoff_s)
+            failures += 1
+            time.sleep(JOURNAL_BACKOFF.delay_ns(failures) / 1e9)
 
     def warn(self, text: str) -> None:
         if self.core.world.warn is not None:
