@@ -54,7 +54,7 @@ def test_call_with_json_encodes_binary_results_in_base64(letters: Cluster) -> No
         (("letters.shot", "x"), ["'letters' has no function 'shot'", "did you mean 'shout'?", "echo"]),
         (("leters.shout", "x", "--wait", "1"), ["'leters'", "did you mean 'letters'?", "palm run"]),
         (("letters.fail", "x"), ["letters.fail raised KeyError: 'x'", "instance"]),
-        (("letters.text", "x"), ["'text' of server 'letters' returned str, bytes are needed"]),
+        (("letters.text", "x"), ["'text' of server 'letters' returned str, but bytes are needed"]),
         (("letters.doze", "30", "--timeout", "1.2"), ["no answer from letters.doze within 1.2 s", "busy in doze"]),
     ],
 )

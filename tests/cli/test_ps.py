@@ -172,7 +172,7 @@ def test_ps_explains_why_a_server_has_no_leader() -> None:
     output = leader_notes([*well, *lost, *leaving, *new, *equal, *far])
     leaderless_ones = ("lost", "leaving", "new", "the store of equal")
     assert [line.partition(":")[0] for line in output] == [f"{name} has no leader" for name in leaderless_ones]
-    assert "i7 on h led it, and has been silent for 2 s or longer" in output[0]
+    assert "i7 on h was the leader, but has been silent for 2 s or longer" in output[0]
     assert "all instances are draining" in output[1]
     assert "none has been elected yet" in output[2]
 

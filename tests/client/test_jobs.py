@@ -178,7 +178,7 @@ def test_errors_skip_only_counts_failures(client: Client) -> None:
 
 def test_result_that_is_not_bytes_is_explained(client: Client) -> None:
     """The error names the function, the type that it returned, and the fix."""
-    with pytest.raises(HandlerFailed, match="'text' of server 'letters' returned str, bytes are needed: encode it"):
+    with pytest.raises(HandlerFailed, match="'text' of server 'letters' returned str, but bytes are needed: encode it"):
         client.call("letters.text", b"x")
 
 

@@ -254,7 +254,7 @@ def message_that_cannot_be_reduced_fails_alone(client: Client) -> None:
     job = client.job([b"a", b"?", b"b"], ["folded.join"], errors="yield")
     first, second = sorted(client.submit(), key=lambda result: isinstance(result, bytes))
     assert isinstance(first, HandlerFailed) and (first.sequence, first.function) == (1, "key")
-    assert "function 'key' of server 'folded' returned int, bytes or str are needed" in str(first)
+    assert "function 'key' of server 'folded' returned int, but bytes or str are needed" in str(first)
     assert second == b"ab" and tuple(job.ledger) == (3, 2, 1, 0, 0, 0)
     for bad, kind in ((b"x", "ValueError"), (b"y", "TypeError")):
         job = client.job([b"a", bad, b"k=a", b"k=b"], ["folded.picky"], errors="yield")

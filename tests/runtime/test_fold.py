@@ -188,8 +188,8 @@ def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServ
     """The error names the responsible function, and the next message starts a new table."""
     scene = Scene(kind)
     outcomes = scene.outcomes({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd"})
-    assert "'key' of server 'one' returned int, bytes " in str(outcomes.pop(2))
-    assert "'both' of server 'one' returned int, bytes " in str(outcomes.pop(6))
+    assert "'key' of server 'one' returned int, but bytes " in str(outcomes.pop(2))
+    assert "'both' of server 'one' returned int, but bytes " in str(outcomes.pop(6))
     assert outcomes == {
         0: {b"a": (b"a0", 0)},
         1: "key: no key",

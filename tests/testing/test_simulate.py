@@ -260,7 +260,7 @@ def test_result_that_is_not_bytes_is_reported() -> None:
     """The error names the function, the returned type and the fix."""
     with (
         cluster() as sim,
-        pytest.raises(HandlerFailed, match=r"'text' of server 'worker' returned str, bytes are needed"),
+        pytest.raises(HandlerFailed, match=r"'text' of server 'worker' returned str, but bytes are needed"),
     ):
         sim.client().call("worker.text", b"x")
 

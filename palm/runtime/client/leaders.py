@@ -27,8 +27,8 @@ def find_leaderless(statuses: Iterable[InstanceStatus]) -> Iterator[tuple[str, s
             yield (
                 subject,
                 (
-                    f"{leader.peer} on {leader.host} led it, and has been silent for {latest.silent_s:.0f} s or "
-                    "longer; another instance is elected when its lease expires"
+                    f"{leader.peer} on {leader.host} was the leader, but has been silent for "
+                    f"{latest.silent_s:.0f} s or longer; another instance is elected when its lease expires"
                 ),
             )
         elif not leader.term and all(status.state == "draining" for status in instances):

@@ -226,7 +226,9 @@ class FoldCall(RunningFold):
         result = copy_context().run(self._function, left, right)
         if type(result) is not bytes:
             hint = ": encode it, e.g. result.encode()" if isinstance(result, str) else ""
-            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(result).__name__}, bytes are needed{hint}")
+            raise RefusedResult(
+                "BAD_RESULT", "TypeError", f"returned {type(result).__name__}, but bytes are needed{hint}"
+            )
         if len(result) > self._limit:
             text = f"returned {len(result)} bytes, over the limit of {self._limit} (keep less for each key)"
             raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
@@ -240,7 +242,9 @@ class FoldCall(RunningFold):
         if key is None:
             return b""
         if type(key) is not bytes:
-            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, bytes or str are needed")
+            raise RefusedResult(
+                "BAD_RESULT", "TypeError", f"returned {type(key).__name__}, but bytes or str are needed"
+            )
         return key
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:

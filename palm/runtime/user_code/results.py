@@ -153,7 +153,9 @@ class ResultRouter:
                 hint = ": await it, in an async def"
             elif holds_array(payload):
                 hint = ": give the function the type hint -> numpy.ndarray"
-            raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(payload).__name__}, bytes are needed{hint}")
+            raise RefusedResult(
+                "BAD_RESULT", "TypeError", f"returned {type(payload).__name__}, but bytes are needed{hint}"
+            )
         if len(payload) > self._limit:
             raise RefusedResult(
                 "TOO_LARGE",
