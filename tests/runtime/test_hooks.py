@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
+from contextvars import copy_context
 
 import pytest
 
 from palm import ReduceServer, ScatterGatherServer
 from palm.core.kinds import ScatterPolicy, traits_of
 from palm.errors import BadRequest
+from palm.net.children import child_main
 from palm.net.threads.executor import ThreadExecutor
 from palm.observe.log_ring import LogRing
 from palm.runtime.user_code.envelope import CURRENT, Work
@@ -202,3 +204,11 @@ def test_async_hook_that_raises_cancelled_error_is_reported() -> None:
         run_hook(world.host("me").executor("one"), on_start, (), errors.append)
         world.kernel.run(world.kernel.now + 1_000_000_000)
     assert len(errors) == 1 and "CancelledError" in errors[0]
+
+
+def test_hook_in_a_child_process_does_not_see_the_last_message() -> None:
+    """A real child process runs its messages and its hooks on the same thread."""
+    context, seen = copy_context(), list[object]()
+    context.run(CURRENT.set, Work(batch_of(0), 1, lambda: 2))
+    context.run(child_main._run_hook, lambda: seen.append(CURRENT.get()))
+    assert seen == [None]

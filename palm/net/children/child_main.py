@@ -31,6 +31,7 @@ from palm.net.system import forks
 from palm.observe.log_ring import log_to_parent, restore_logging
 from palm.observe.logged_exception import exception_of
 from palm.runtime.children.server import ChildServer
+from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.hooks import Hook, lifecycle_of
 from palm.wire import worker
 from palm.wire.worker_messages import Native, OutcomesReady, ServerDescription, StartFailure, WorkerReady
@@ -234,6 +235,7 @@ def _kill_if_closed(parent_alive: int, timeout_s: float | None = None) -> None:
 
 def _run_hook(hook: Hook | None) -> None:
     if hook is not None:
+        CURRENT.set(None)  # otherwise the hook would inherit the deadline of the last message
         result = hook()
         if inspect.isawaitable(result):
             asyncio.run(_awaited(result))
