@@ -170,7 +170,7 @@ class EmbeddedRegistry:
                 # Writing blocks on a slow reader. Nothing is queued meanwhile: the store's history is the queue.
                 while await wake.wait():
                     wake.clear()
-                    for answer in self._etcd.watch_take(stream):
+                    for answer in self._etcd.watch_read(stream):
                         await context.write(self._with_member_header(convert.watch_response(answer)))
         finally:
             del self._wakes[stream]

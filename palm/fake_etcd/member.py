@@ -37,7 +37,7 @@ class Etcd:
     response header.
 
     Each watch belongs to a stream: open a stream with `watch_open`, then call `watch_create` on it. After any call,
-    `ready()` lists the streams that have pending responses, and `watch_take` returns those responses. Events are read
+    `ready()` lists the streams that have pending responses, and `watch_read` returns those responses. Events are read
     from the revision history instead of being queued for each stream. A slow reader receives the events that it missed,
     with several revisions per response, or a notice that those revisions have been compacted.
     """
@@ -225,7 +225,7 @@ class Etcd:
         self.tick(now)
         self._hub.request_progress(stream)
 
-    def watch_take(self, stream: int) -> list[v.WatchAnswer]:
+    def watch_read(self, stream: int) -> list[v.WatchAnswer]:
         """Remove and return the stream's pending responses, oldest first."""
         return self._hub.read(stream)
 

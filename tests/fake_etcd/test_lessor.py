@@ -49,9 +49,9 @@ def test_expiry_deletes_all_keys_of_a_lease_in_one_revision() -> None:
         etcd.put(PutRequest(key=key, lease=lease), 0)
     stream = etcd.watch_open(0)
     etcd.watch_create(stream, WatchRequest(key=b"a", range_end=b"z"), 0)
-    etcd.watch_take(stream)
+    etcd.watch_read(stream)
     etcd.tick(5 * SECOND)
-    (answer,) = etcd.watch_take(stream)
+    (answer,) = etcd.watch_read(stream)
     assert [(event.kv.key, event.kv.mod_revision, event.kv.deleted) for event in answer.events] == [
         (b"a", 5, True),
         (b"b", 5, True),

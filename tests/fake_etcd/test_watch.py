@@ -26,7 +26,7 @@ def started(etcd: Etcd, request: WatchRequest = ALL, *, now: int = 0) -> int:
     """Open a stream with one watch, and consume its `created` response."""
     stream = etcd.watch_open(now)
     etcd.watch_create(stream, request, now)
-    assert etcd.watch_take(stream)[0].created
+    assert etcd.watch_read(stream)[0].created
     return stream
 
 
@@ -36,10 +36,10 @@ def test_watch_delivers_each_revision_as_it_happens() -> None:
     stream = started(etcd)
     put(etcd, b"a", b"b")
     assert etcd.ready() == [stream]
-    (answer,) = etcd.watch_take(stream)
+    (answer,) = etcd.watch_read(stream)
     assert (read_events([answer]), answer.revision) == ([(2, b"a"), (2, b"b")], 2)
     assert etcd.ready() == []
-    assert etcd.watch_take(stream) == []
+    assert etcd.watch_read(stream) == []
 
 
 def test_watch_from_a_past_revision_replays_history() -> None:
@@ -49,7 +49,7 @@ def test_watch_from_a_past_revision_replays_history() -> None:
         put(etcd, key)
     stream = etcd.watch_open(0)
     etcd.watch_create(stream, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=3), 0)
-    created, history = etcd.watch_take(stream)
+    created, history = etcd.watch_read(stream)
     assert created == WatchAnswer(revision=4, watch_id=0, created=True)
     assert read_events([history]) == [(3, b"b"), (4, b"c")]
 
@@ -60,7 +60,7 @@ def test_watch_from_a_future_revision_waits_for_it() -> None:
     stream = started(etcd, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=4))
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
-    assert read_events(etcd.watch_take(stream)) == [(4, b"c")]
+    assert read_events(etcd.watch_read(stream)) == [(4, b"c")]
 
 
 def test_watch_delivers_only_its_range_and_event_types() -> None:
@@ -71,9 +71,9 @@ def test_watch_delivers_only_its_range_and_event_types() -> None:
     puts = started(etcd, WatchRequest(key=b"b", range_end=FROM_KEY, no_delete=True))
     put(etcd, b"a", b"b", b"c")
     etcd.delete_range(DeleteRequest(key=b"a", range_end=FROM_KEY), 0)
-    assert read_events(etcd.watch_take(one)) == [(2, b"b"), (3, b"b")]
-    assert read_events(etcd.watch_take(deletes)) == [(3, b"a"), (3, b"b")]
-    assert read_events(etcd.watch_take(puts)) == [(2, b"b"), (2, b"c")]
+    assert read_events(etcd.watch_read(one)) == [(2, b"b"), (3, b"b")]
+    assert read_events(etcd.watch_read(deletes)) == [(3, b"a"), (3, b"b")]
+    assert read_events(etcd.watch_read(puts)) == [(2, b"b"), (2, b"c")]
 
 
 def test_event_includes_the_previous_value_on_request() -> None:
@@ -83,7 +83,7 @@ def test_event_includes_the_previous_value_on_request() -> None:
     for value in (b"1", b"2"):
         etcd.put(PutRequest(key=b"k", value=value), 0)
     etcd.delete_range(DeleteRequest(key=b"k"), 0)
-    (answer,) = etcd.watch_take(stream)
+    (answer,) = etcd.watch_read(stream)
     assert [event.prev_kv and event.prev_kv.value for event in answer.events] == [None, b"1", b"2"]
 
 
@@ -93,7 +93,7 @@ def test_late_reader_gets_whole_revisions_in_bounded_responses() -> None:
     stream = started(etcd)
     for _ in range(MAX_REVISIONS + 1):
         put(etcd, b"a", b"b")
-    first, second = etcd.watch_take(stream)
+    first, second = etcd.watch_read(stream)
     assert (len(first.events), len(second.events)) == (2 * MAX_REVISIONS, 2)
 
 
@@ -103,16 +103,16 @@ def test_compacted_watch_is_cancelled_with_the_compaction_revision() -> None:
     slow, even = started(etcd), started(etcd)
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
-    etcd.watch_take(even)
+    etcd.watch_read(even)
     etcd.compact(4, 0)
     gone = WatchAnswer(revision=0, watch_id=0, canceled=True, compact_revision=4)
-    assert etcd.watch_take(slow) == [gone]
+    assert etcd.watch_read(slow) == [gone]
     late = etcd.watch_open(0)
     etcd.watch_create(late, WatchRequest(key=b"a", start_revision=3), 0)
-    assert etcd.watch_take(late)[1:] == [gone]
+    assert etcd.watch_read(late)[1:] == [gone]
     put(etcd, b"d")
-    assert read_events(etcd.watch_take(even)) == [(5, b"d")]
-    assert etcd.watch_take(slow) == []
+    assert read_events(etcd.watch_read(even)) == [(5, b"d")]
+    assert etcd.watch_read(slow) == []
 
 
 def test_watch_from_the_compacted_revision_itself_is_served() -> None:
@@ -123,7 +123,7 @@ def test_watch_from_the_compacted_revision_itself_is_served() -> None:
     etcd.compact(3, 0)
     stream = etcd.watch_open(0)
     etcd.watch_create(stream, WatchRequest(key=b"a", start_revision=3), 0)
-    assert read_events(etcd.watch_take(stream)) == [(3, b"a")]
+    assert read_events(etcd.watch_read(stream)) == [(3, b"a")]
 
 
 def test_cancelled_watch_delivers_nothing_more() -> None:
@@ -133,7 +133,7 @@ def test_cancelled_watch_delivers_nothing_more() -> None:
     put(etcd, b"a")
     etcd.watch_cancel(stream, 0, 0)
     put(etcd, b"b")
-    assert etcd.watch_take(stream) == [WatchAnswer(revision=2, watch_id=0, canceled=True)]
+    assert etcd.watch_read(stream) == [WatchAnswer(revision=2, watch_id=0, canceled=True)]
 
 
 def test_requested_progress_comes_after_all_events() -> None:
@@ -144,7 +144,7 @@ def test_requested_progress_comes_after_all_events() -> None:
     stream = started(etcd)
     put(etcd, b"a")
     etcd.progress(stream, 0)
-    events, progress = etcd.watch_take(stream)
+    events, progress = etcd.watch_read(stream)
     assert read_events([events]) == [(2, b"a")]
     assert progress == WatchAnswer(revision=2, watch_id=-1)
 
@@ -160,14 +160,14 @@ def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
     etcd.tick(10 * SECOND - 1)
     assert etcd.ready() == []
     etcd.tick(10 * SECOND)
-    assert etcd.watch_take(stream) == [WatchAnswer(revision=1, watch_id=0)]
+    assert etcd.watch_read(stream) == [WatchAnswer(revision=1, watch_id=0)]
     put(etcd, b"a")
-    etcd.watch_take(stream)
+    etcd.watch_read(stream)
     etcd.tick(20 * SECOND)
-    assert etcd.watch_take(stream) == []
+    assert etcd.watch_read(stream) == []
     etcd.tick(30 * SECOND)
-    assert etcd.watch_take(stream) == [WatchAnswer(revision=2, watch_id=0)]
-    assert not any(answer.watch_id == 0 and not answer.events for answer in etcd.watch_take(silent))
+    assert etcd.watch_read(stream) == [WatchAnswer(revision=2, watch_id=0)]
+    assert not any(answer.watch_id == 0 and not answer.events for answer in etcd.watch_read(silent))
 
 
 def test_large_response_is_fragmented_on_request() -> None:
@@ -178,10 +178,10 @@ def test_large_response_is_fragmented_on_request() -> None:
     for key in (b"a", b"b", b"c"):
         for _ in range(70):
             etcd.put(PutRequest(key=key, value=b"x" * 4000), 0)
-    parts = etcd.watch_take(joining)
+    parts = etcd.watch_read(joining)
     assert [part.fragment for part in parts] == [True] * (len(parts) - 1) + [False]
     assert len(parts) > 1
-    (whole,) = etcd.watch_take(plain)
+    (whole,) = etcd.watch_read(plain)
     assert read_events(parts) == read_events([whole])
 
 
@@ -192,7 +192,7 @@ def test_invalid_watch_is_created_and_cancelled_in_one_response() -> None:
     assert etcd.watch_create(stream, WatchRequest(key=b"b", range_end=b"a"), 0) == -1
     assert etcd.watch_create(stream, WatchRequest(key=b"a", watch_id=5), 0) == 5
     assert etcd.watch_create(stream, WatchRequest(key=b"a", watch_id=5), 0) == -1
-    empty, created, twice = etcd.watch_take(stream)
+    empty, created, twice = etcd.watch_read(stream)
     assert (empty.canceled, empty.cancel_reason) == (True, "mvcc: watcher range is empty")
     assert created.watch_id == 5 and not created.canceled
     assert (twice.canceled, twice.cancel_reason) == (True, "mvcc: duplicate watch ID provided on the WatchStream")
@@ -238,7 +238,7 @@ def test_watch_delivers_every_change_once_and_in_order(
             answer = etcd.delete_range(DeleteRequest(key=keys[0]), 0)
             happened += [(answer.revision, keys[0])] * answer.deleted
         else:
-            answers += etcd.watch_take(stream)
+            answers += etcd.watch_read(stream)
     assert since is not None
     assert read_events(answers) == [(revision, key) for revision, key in happened if revision >= since]
     newest = [answer.events[-1].kv.mod_revision for answer in answers if answer.events]

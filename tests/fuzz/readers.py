@@ -101,7 +101,7 @@ def development_registry(data: bytes) -> None:
                 path = list(CALLS)[number // 2 % len(CALLS)]
                 CALLS[path](registry, etcd.METHODS[path].parse_request(body), now).SerializeToString()
             registry.tick(now)
-            for answer in registry.watch_take(stream):
+            for answer in registry.watch_read(stream):
                 convert.watch_response(answer).SerializeToString()
         except (EtcdRefused, DecodeError):  # the client would get these as errors
             pass

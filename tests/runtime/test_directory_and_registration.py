@@ -36,9 +36,9 @@ class LossyEtcd(Etcd):
         super().__init__()
         self.hidden: set[bytes] = set()
 
-    def watch_take(self, stream: int) -> list[v.WatchAnswer]:
+    def watch_read(self, stream: int) -> list[v.WatchAnswer]:
         answers = []
-        for answer in super().watch_take(stream):
+        for answer in super().watch_read(stream):
             if not any(event.kv.key in self.hidden for event in answer.events):
                 answers.append(answer)
         return answers

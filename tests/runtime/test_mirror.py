@@ -36,9 +36,9 @@ def test_mirror_recovers_from_an_outage_and_a_missed_event(
     registry.up()
     do(near.sleep(10 * S))
     assert changes[1:] == [("/a/old", None)]
-    read = registry.etcd.watch_take
+    read = registry.etcd.watch_read
     with monkeypatch.context() as faulty:
-        faulty.setattr(registry.etcd, "watch_take", lambda stream: [one for one in read(stream) if not one.events])
+        faulty.setattr(registry.etcd, "watch_read", lambda stream: [one for one in read(stream) if not one.events])
         do(writer.put("/a/new", b"2"))
     do(writer.put("/a/seen", b"3"))
     do(near.sleep(RESYNC_INTERVAL_NS + 20 * S))

@@ -126,14 +126,14 @@ def test_view_follows_a_registry_that_lost_its_data() -> None:
 def hide(scene: Scene, change: Callable[[], None]) -> None:
     """Make a change that the registry hides from its watchers."""
     etcd = scene.registry.etcd
-    read = etcd.watch_take
+    read = etcd.watch_read
 
     def hiding(stream: int) -> list[Any]:
         return [answer for answer in read(stream) if not answer.events]
 
-    etcd.watch_take = hiding  # type: ignore[method-assign] the injected fault
+    etcd.watch_read = hiding  # type: ignore[method-assign] the injected fault
     change()
-    etcd.watch_take = read  # type: ignore[method-assign]
+    etcd.watch_read = read  # type: ignore[method-assign]
 
 
 def test_rule_12_missed_event_is_detected_counted_and_repaired() -> None:

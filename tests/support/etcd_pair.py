@@ -147,7 +147,7 @@ class Pair:
         """
         self.settle()
         self.fake.progress(self._fake_stream, 0)
-        (expected,) = self.fake.watch_take(self._fake_stream)
+        (expected,) = self.fake.watch_read(self._fake_stream)
         self._stream.send(wire.WatchRequest(progress_request=wire.WatchProgressRequest()))
         real = self._stream.wait_for(lambda answer: answer.watch_id == -1 and not answer.created)
         self._normalize(real)
@@ -175,7 +175,7 @@ class Pair:
             assert ends == wanted_ends, f"watch {id} ended with {ends}, in the fake with {wanted_ends}"
 
     def _take(self) -> list[v.WatchAnswer]:
-        answers = self.fake.watch_take(self._fake_stream)
+        answers = self.fake.watch_read(self._fake_stream)
         for answer in answers:
             if not answer.created:
                 self._expected[answer.watch_id].append(answer)

@@ -72,7 +72,7 @@ class ObservedEtcd(Etcd):
         self._report_events("lease-expired")
 
     def _report_events(self, deletion_kind: str) -> None:
-        for answer in self.watch_take(self._stream):
+        for answer in self.watch_read(self._stream):
             for event in answer.events:
                 key = event.kv.key.decode()
                 if event.kv.deleted:

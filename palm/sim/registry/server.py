@@ -424,7 +424,7 @@ class RegistryServer:
         for stream in self.etcd.ready():
             session, number = self._streams[stream]
             if self.members.serves(session.member):
-                for answer in self.etcd.watch_take(stream):
+                for answer in self.etcd.watch_read(stream):
                     self._send_to_watch(session, number, answer)
         deadline = self.etcd.deadline
         if deadline is not None and (self._tick is None or deadline < self._tick_at):
