@@ -259,10 +259,11 @@ class Driver:
                     effects, wake_at = self._node.handle(event, now), -1
                 if self.instrument is not None:
                     self.instrument.step(now, event, effects)
+                last = effects[-1] if effects else None
                 for effect in effects:
                     if type(effect) not in _CONNECTION_EFFECTS:
                         self._perform_own(effect)
-                    elif type(effect) is not Send or inbox or self._outbox or self._deferred or len(effects) > 1:
+                    elif type(effect) is not Send or inbox or self._outbox or self._deferred or effect is not last:
                         self._perform(effect)
                     else:
                         self.send_now(effect.peer, effect.batch)

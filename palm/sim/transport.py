@@ -186,14 +186,15 @@ class SimTransport:
             self.return_undeliverable(peer, [frame], "full")
             return
         assert pipe is not None, "an up connection has two pipes"
-        fits = pipe.in_flight_bytes + size <= self.settings.high_water_bytes
-        is_stalled = (
-            pipe.in_flight_bytes > STALLED_QUEUE_BYTES and self._fabric.kernel.now - pipe.moved_at >= STALLED_AFTER_NS
-        )
-        if pipe.in_flight >= self.settings.high_water_frames or not fits or is_stalled:
+        settings, queued_bytes = self.settings, pipe.in_flight_bytes
+        if (
+            pipe.in_flight >= settings.high_water_frames
+            or queued_bytes + size > settings.high_water_bytes
+            or (queued_bytes > STALLED_QUEUE_BYTES and self._fabric.kernel.now - pipe.moved_at >= STALLED_AFTER_NS)
+        ):
             self.return_undeliverable(peer, [frame], "full")
-            return
-        self.send_through(pipe, frame, size)
+        else:
+            self.send_through(pipe, frame, size)
 
     def send_through(self, pipe: Pipe[Frame], frame: Frame, size: int) -> None:
         """Send a frame on an established connection."""

@@ -251,8 +251,10 @@ class ClientFastPath:
         return [deliver, *self._continue(job, now)]
 
     def _continue(self, job: JobState, now: int) -> list[Effect]:
-        effects = self._pool.prepend_effects(self._continue_job(job, now))
-        due = job.next_timer_at()
+        effects = self._continue_job(job, now)
+        if self._pool.effects:
+            effects = self._pool.prepend_effects(effects)
+        due = job.grows_at  # the job's other timers are already known to the state machine
         if due is not None:
             self._tick_at(due)
             self._wake_at = min(self._wake_at, due)

@@ -181,7 +181,11 @@ class ServerFastPath:
             if has_backlog:
                 effects += reporter.due_reports(now)
                 done_counter = None
-        return effects + self._due_reports(done_counter, now) if reporter.pending else effects
+        if not reporter.pending:
+            return effects
+        # The driver sends control messages first in either case, and sends a batch fastest if it comes last.
+        reports = self._due_reports(done_counter, now)
+        return reports + effects if len(effects) == 1 else effects + reports
 
     def _due_reports(self, changed: DoneCounter | None, now: int) -> list[Effect]:
         reporter = self._done_reporter

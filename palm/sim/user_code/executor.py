@@ -313,7 +313,7 @@ class SimExecutor:
                 takes_time = (service > 0 or cpu_ns > 0) and (type(outcome) is bytes or was_run(outcome))
                 if takes_time and is_single and not cpu_ns:
                     # No user code is left to run, so a timer can do the waiting instead of the greenlet.
-                    host.call_at(now + service, partial(host.call_next, partial(self._finish, batch, outcome)))
+                    host.call_at(now + service, partial(self._on_service_end, batch, [outcome]))
                     return
                 if takes_time:
                     host.compute(cpu_ns)
@@ -331,10 +331,18 @@ class SimExecutor:
         outcomes, self._ended = self._ended, []
         host.call_soon(partial(self._end, batch, outcomes) if outcomes else self._start_next)
 
-    def _finish(self, batch: _Batch, outcome: Any) -> None:
+    def _on_service_end(self, batch: _Batch, outcomes: list[Any]) -> None:
+        if self._host.kernel.has_more_now:
+            self._host.call_soon(partial(self._finish, batch, outcomes))
+        else:
+            self._is_running = False
+            self._open -= 1
+            self._end(batch, outcomes)
+
+    def _finish(self, batch: _Batch, outcomes: list[Any]) -> None:
         self._is_running = False
         self._open -= 1
-        self._host.call_next(partial(self._end, batch, [outcome]))
+        self._host.call_next(partial(self._end, batch, outcomes))
 
     def _report_finished(self, batch: _Batch) -> None:
         outcomes, self._ended = self._ended, []
