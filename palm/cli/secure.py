@@ -112,7 +112,7 @@ def _count_members(status: Security) -> str:
     counts = [
         (f"instances of {name}", count) for name, count in Counter(member.server for member in status.guarded).items()
     ]
-    counts += [(f"{member.place} {member.name}".strip(), count) for member, count in sorted(status.members.items())]
+    counts += [(f"{member.role} {member.name}".strip(), count) for member, count in sorted(status.members.items())]
     return ", ".join(f"{label}: {count}" for label, count in counts) or "none"
 
 

@@ -61,7 +61,7 @@ from palm.runtime.user_code.results import MAX_RESULTS_BYTES
 from palm.runtime.user_code.signatures import signature_of
 from palm.wire import store as store_codec
 from palm.wire.control import encode_control
-from palm.wire.record import client_key, count_key, leader_key
+from palm.wire.record import client_key, leader_key, term_offset_key
 
 CLIENT_LOOKUP_INTERVAL_NS = 1_000_000_000
 """How often to check whether a disconnected client is still in the registry."""
@@ -294,7 +294,7 @@ class ServerInstance:
             self.registration,
             self._leader_key,
             self.driver.post,
-            count_key=count_key(settings.cluster, self.name),
+            count_key=term_offset_key(settings.cluster, self.name),
             latest=self._latest_term,
             log=self._log,
             warn=self._warn,

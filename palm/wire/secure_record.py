@@ -16,20 +16,20 @@ state `on`, all connections are encrypted. In the state `opening`, servers are s
 connections. A namespace that has no security record in the registry is in the state `open`, and uses no encryption.
 """
 
-PLACES: Final = ("operators", "instances", "callers", "clients")
+ROLE_PREFIXES: Final = ("operators", "instances", "callers", "clients")
 """The registry key prefixes under which members of a secure cluster register, one for each role. etcd's access control
 decides who may write under each prefix.
 """
 
 
 class MemberRecord(NamedTuple):
-    """The role of a member of a secure cluster, as given by the prefix (`place`) of the member's registry key.
+    """The role of a member of a secure cluster, as given by the prefix (`role`) of the member's registry key.
 
     A member is an operator, an instance of the server called `name`, a client that makes calls under the identity
     `name`, or an ordinary client.
     """
 
-    place: str
+    role: str
     name: str = ""
 
 
@@ -77,8 +77,8 @@ def caller_key(cluster: str, name: str, peer: Peer) -> str:
 def parse_member_key(key: str) -> tuple[Peer, MemberRecord] | None:
     """Return the peer and role that a member's key describes, or None for any other key."""
     match key.split("/"):
-        case ["", "palm", _, ("operators" | "clients") as place, peer]:
-            return Peer(peer), MemberRecord(place)
-        case ["", "palm", _, ("instances" | "callers") as place, name, peer]:
-            return Peer(peer), MemberRecord(place, name)
+        case ["", "palm", _, ("operators" | "clients") as role, peer]:
+            return Peer(peer), MemberRecord(role)
+        case ["", "palm", _, ("instances" | "callers") as role, name, peer]:
+            return Peer(peer), MemberRecord(role, name)
     return None

@@ -14,7 +14,7 @@ from palm.errors import AuthRefused, Indefinite, LeaseLost, NameTaken, RegistryE
 from palm.ports.host import Host, Task
 from palm.ports.registry import Committed, Compare, Get, Lease, LeaseId, Put, Record, Revision
 from palm.runtime.etcd.failures import TlsRejected
-from palm.wire.record import decode_instance, instances_prefix, kind_key, shown_kind
+from palm.wire.record import decode_instance, instances_prefix, kind_key, published_kind
 
 LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
@@ -247,7 +247,7 @@ class Registration:
         Every registration also rewrites the key that stores the server's kind, attaching its own lease to that key. If
         two different kinds of server start under one name at the same moment, only one of them can register.
         """
-        value, kind = self.value, shown_kind(instance).encode()
+        value, kind = self.value, published_kind(instance).encode()
         key = kind_key(cluster, instance.server)
         puts = [Put(key=key, value=kind, lease=lease.id), Put(key=self.key, value=value, lease=lease.id)]
         reads = [Get(key=key), Get(key=instances_prefix(cluster, instance.server), prefix=True)]

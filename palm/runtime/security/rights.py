@@ -49,7 +49,7 @@ class Rights:
         if callers is None or self._membership.state != "on":
             return ""
         member = self._membership.member(header.job.client)
-        if member is not None and (member.name in callers or (member.place == "operators" and function != COPY)):
+        if member is not None and (member.name in callers or (member.role == "operators" and function != COPY)):
             return ""
         caller = "this client" if member is None or not member.name else f"{member.name!r}"
         return (
@@ -69,7 +69,7 @@ class Rights:
 
     def may_read_logs(self, peer: Peer) -> bool:
         member = self._membership.member(peer)
-        return self._membership.state != "on" or member is not None and member.place == "operators"
+        return self._membership.state != "on" or member is not None and member.role == "operators"
 
     def may_send(self, peer: Peer, message: Header | Control) -> bool:
         """Return whether `peer` is allowed to send this message. Only server instances may send messages that belong to
@@ -81,11 +81,11 @@ class Rights:
         if member is None:
             return False
         if isinstance(message, Leave):
-            is_operator = member.place == "operators"
+            is_operator = member.role == "operators"
             if not is_operator:
                 self._warn(f"ignored a drain request from {peer}: not an operator")
             return is_operator
-        if member.place == "instances":
+        if member.role == "instances":
             return True
         if isinstance(message, Header):
             return message.job.client == peer

@@ -16,7 +16,7 @@ from palm.errors import BadRequest
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import (
-    PLACES,
+    ROLE_PREFIXES,
     MemberRecord,
     State,
     decode_state,
@@ -49,8 +49,9 @@ async def security(engine: ClientEngine) -> Security:
     parsed = [
         pair for pair in map(parse_member_key, values) if pair is not None and pair[0] != engine.host.transport.peer
     ]
-    by_peer = dict(sorted(parsed, key=lambda pair: -PLACES.index(pair[1].place)))  # the most privileged record wins
-    members = Counter(member for member in by_peer.values() if member.place != "instances")
+    # The most privileged record wins.
+    by_peer = dict(sorted(parsed, key=lambda pair: -ROLE_PREFIXES.index(pair[1].role)))
+    members = Counter(member for member in by_peer.values() if member.role != "instances")
     instances = await engine.instances()
     encrypted = [instance for instance in instances if without_key(instance.address)[1]]
     state = decode_state(values.get(secure_key(engine.cluster)))
