@@ -136,7 +136,7 @@ async def _serve(args: argparse.Namespace) -> None:
     from palm.gateway.headers import ForwardedHeaders
     from palm.gateway.memory import MIB, MemoryBudget
     from palm.gateway.remote import RemoteClient
-    from palm.gateway.serve import Listening, serve
+    from palm.gateway.serve import ListenSettings, serve
     from palm.gateway.tokens import Scope
 
     token_files = {
@@ -145,7 +145,7 @@ async def _serve(args: argparse.Namespace) -> None:
         Scope.CALL: args.call_token_file,
         Scope.OPERATE: args.operator_token_file,
     }
-    listening = Listening(
+    listening = ListenSettings(
         host=args.host,
         port=args.port,
         token_files={scope: file for scope, file in token_files.items() if file},

@@ -11,7 +11,7 @@ import signal
 import sys
 
 from palm.dev_registry.registry import serve
-from palm.net.system.parent_death import end_with
+from palm.net.system.parent_death import signal_on_parent_exit
 
 
 def report_ready(port: int) -> None:
@@ -22,7 +22,7 @@ if __name__ == "__main__":
     host, port, parent = sys.argv[1:]
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # service managers signal every process of a unit
-    end_with(int(parent), signal.SIGKILL)
+    signal_on_parent_exit(int(parent), signal.SIGKILL)
     try:
         asyncio.run(serve(host, int(port), report_ready, has_takeover=True))
     except OSError:

@@ -30,7 +30,7 @@ period.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Listening:
+class ListenSettings:
     """The gateway's address, TLS and token settings. Raises BadRequest if the settings are incomplete or unsafe."""
 
     host: str
@@ -75,7 +75,7 @@ class Listening:
 async def serve(
     client: RemoteClient,
     namespace: str,
-    listening: Listening,
+    settings: ListenSettings,
     memory: MemoryBudget,
     *,
     stop: asyncio.Event,
@@ -91,10 +91,10 @@ async def serve(
         BadRequest: A token file, the certificate or the gRPC port cannot be used.
         OSError: The HTTP address cannot be used.
     """
-    tokens = Tokens(listening.token_files)
-    tls = listening.tls_context()
+    tokens = Tokens(settings.token_files)
+    tls = settings.tls_context()
     hide_request_text()
-    gateway = Gateway(client, namespace, tokens, memory, listening.public_urls)
+    gateway = Gateway(client, namespace, tokens, memory, settings.public_urls)
     runner = web.AppRunner(
         gateway.app,
         handler_cancellation=True,  # a client that disconnects cancels its call or job
@@ -106,15 +106,15 @@ async def serve(
     await runner.setup()
     assert runner.server is not None, "the runner is set up"
     gateway.bypass_router(runner.server)
-    rpc = None if listening.grpc_port is None else RpcServer(client, tokens, memory)
+    rpc = None if settings.grpc_port is None else RpcServer(client, tokens, memory)
     try:
-        site = web.TCPSite(runner, listening.host, listening.port, ssl_context=tls)
+        site = web.TCPSite(runner, settings.host, settings.port, ssl_context=tls)
         await site.start()
         host, port = runner.addresses[0][:2]
         name = f"[{host}]" if ":" in host else host
         url = f"{'https' if tls else 'http'}://{name}:{port}/"
         if rpc is not None:
-            bound = await rpc.start(host, listening.grpc_port or 0, listening.tls_cert, listening.tls_key)
+            bound = await rpc.start(host, settings.grpc_port or 0, settings.tls_cert, settings.tls_key)
             url += f" and by gRPC at {name}:{bound}"
         on_ready(url)
         await stop.wait()

@@ -82,7 +82,7 @@ class Channel:
         self._on_close: Callable[[], object] = lambda: None
         os.set_inheritable(fd, False)
         os.set_blocking(fd, False)
-        forks.keep_fd(fd)
+        forks.register_fd(fd)
 
     def send(self, message: Message) -> None:
         """Send a message to the other process. The message is dropped if that process has exited."""
@@ -104,7 +104,7 @@ class Channel:
         """Deliver the messages that have already arrived, and close this end."""
         self._read()
         self.stop_listening()
-        forks.close(self.fd)
+        forks.close_fd(self.fd)
 
     def _read(self) -> None:
         while self._on_message is not None:

@@ -76,7 +76,7 @@ class ProbeServer:
         try:
             os.makedirs(_folder(), mode=0o700, exist_ok=True)
             self._listening = await asyncio.start_unix_server(self._answer, self.path)
-            forks.part_with(self.path)
+            forks.register_addresses(self.path)
         except OSError as error:
             logging.getLogger("palm.server").warning("`palm health` will not find this instance: %s", error)
 

@@ -19,7 +19,7 @@ def end_with_parent() -> None:
     parent = os.environ.pop(PARENT, "")  # not meant for this process's own children
     if parent:
         from palm.net.system.parent_death import (
-            end_with,  # imported late, because most commands have no such parent
+            signal_on_parent_exit,  # imported late, because most commands have no such parent
         )
 
-        end_with(int(parent), signal.SIGTERM)
+        signal_on_parent_exit(int(parent), signal.SIGTERM)

@@ -232,7 +232,7 @@ class RealEtcd:
         try:
             while True:
                 states = await registry.status()
-                if all(not state.trouble and state.leader_id for state in states):
+                if all(not state.problem and state.leader_id for state in states):
                     return
                 ended = any(not member.is_up for member in self._members)
                 if ended or asyncio.get_running_loop().time() > until:

@@ -19,7 +19,7 @@ import sys
 from palm.errors import PalmError
 from palm.net.children.fork_server import run_fork_server
 from palm.net.system import forks
-from palm.net.system.parent_death import end_with
+from palm.net.system.parent_death import signal_on_parent_exit
 from palm.net.threads.main_thread import MainThread
 from palm.real.agent import Agent
 from palm.real.channel import Channel
@@ -34,14 +34,14 @@ SWITCH_INTERVAL_S = 1e-4
 
 def main(text: str, requests: str) -> None:
     start = RunSettings(**json.loads(text))
-    end_with(start.parent, signal.SIGKILL)
+    signal_on_parent_exit(start.parent, signal.SIGKILL)
     scenario = load_scaled(start.file, start.scale, start.seed)
     channel, log = run_fork_server(int(requests))
     os.dup2(log, 1)
     os.dup2(log, 2)
     os.close(log)
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    forks.guard(lambda: None)
+    forks.install_hooks(lambda: None)
     main_thread = MainThread()
     main_thread.run(lambda: _main(scenario, start.seed, socket.socket(fileno=channel), main_thread), _loop)
     os._exit(0)  # do not wait for user code threads that are still sleeping

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Callable, Sequence
 
 from palm.errors import ScenarioError
-from palm.net.system.parent_death import kernel_can
+from palm.net.system.parent_death import has_parent_death_signal
 from palm.observe.ledger import Ledger
 from palm.real.capabilities import ignored_settings, unsupported_parts
 from palm.real.etcd import RealEtcd, local_etcd
@@ -68,7 +68,7 @@ def run_real(
 
     Raises ScenarioError if the scenario is invalid, and HarnessError if the test infrastructure fails.
     """
-    if not kernel_can():
+    if not has_parent_death_signal():
         raise ScenarioError("scenarios on real processes need Linux: omit --world real, or use a container")
     scaled_scenario = scaled(expand_chaos(scenario, seed), scale)
     if unsupported := unsupported_parts(scaled_scenario):

@@ -12,7 +12,7 @@ import pytest
 from aiohttp import ClientSession, TCPConnector
 
 from palm.errors import BadRequest
-from palm.gateway.serve import Listening
+from palm.gateway.serve import ListenSettings
 from palm.gateway.tokens import Scope, read_token
 from tests.gateway.conftest import Served, gateway
 from tests.support.aio import in_loop
@@ -94,12 +94,12 @@ def test_https_gateway_requires_its_token(tmp_path: Path) -> None:
 def test_public_address_requires_a_token_and_tls(host: str) -> None:
     """A host counts as public unless it is certainly a loopback address."""
     with pytest.raises(BadRequest, match="--token-file"):
-        Listening(host=host, port=0)
+        ListenSettings(host=host, port=0)
     with pytest.raises(BadRequest, match="--tls-cert"):
-        Listening(host=host, port=0, token_files={Scope.READ: "token"})
-    Listening(host=host, port=0, token_files={Scope.READ: "token"}, tls_cert="cert.pem")
-    Listening(host=host, port=0, token_files={Scope.READ: "token"}, behind_proxy=True)
-    Listening(host="127.0.0.1", port=0)
+        ListenSettings(host=host, port=0, token_files={Scope.READ: "token"})
+    ListenSettings(host=host, port=0, token_files={Scope.READ: "token"}, tls_cert="cert.pem")
+    ListenSettings(host=host, port=0, token_files={Scope.READ: "token"}, behind_proxy=True)
+    ListenSettings(host="127.0.0.1", port=0)
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])

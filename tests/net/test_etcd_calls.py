@@ -508,5 +508,5 @@ async def test_status_reports_each_member(one: Cluster) -> None:
         up, down = await registry.status()
     assert up.version.startswith("3.")
     assert up.member_id == up.leader_id != 0
-    assert not up.trouble
-    assert "connection refused" in down.trouble
+    assert not up.problem
+    assert "connection refused" in down.problem

@@ -12,8 +12,8 @@ from palm.process.palm_command import environment
 
 CHILD = """
 import os, signal
-from palm.net.system.parent_death import end_with
-end_with(os.getppid(), signal.SIGTERM)
+from palm.net.system.parent_death import signal_on_parent_exit
+signal_on_parent_exit(os.getppid(), signal.SIGTERM)
 print("tethered", flush=True)
 signal.pause()
 """

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from palm.net.system.temp_folder import PREFIX, own_folder
+from palm.net.system.temp_folder import PREFIX, locked_temp_folder
 
 
 def test_only_folders_of_killed_processes_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -18,9 +18,9 @@ def test_only_folders_of_killed_processes_are_removed(tmp_path: Path, monkeypatc
     for folder in (abandoned, new, other):
         folder.mkdir()
         (folder / "worker").touch()
-    with own_folder() as in_use:
+    with locked_temp_folder() as in_use:
         for folder in (abandoned, other, Path(in_use)):
             os.utime(folder, (0, 0))
-        with own_folder() as second:
+        with locked_temp_folder() as second:
             assert set(tmp_path.iterdir()) == {new, other, Path(in_use), Path(second)}
     assert set(tmp_path.iterdir()) == {new, other}

@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from palm import Client
-from palm.net.system.temp_folder import own_folder
+from palm.net.system.temp_folder import locked_temp_folder
 from palm.process.health import ProbeServer, ProbeState
 from palm.process.stopping import SIGNALS, stop_signals
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
@@ -118,7 +118,7 @@ def test_socket_paths_fit_the_system_limit(folder: str, monkeypatch: pytest.Monk
     path = ProbeServer("s" * 128, "0" * 22, ProbeState).path
     assert len(path) <= 103 and path.startswith(folder if len(folder) < 50 else "/tmp")
     monkeypatch.setattr(tempfile, "tempdir", f"/srv/{'deep/' * 40}")
-    with own_folder() as own, socket.socket(socket.AF_UNIX) as listener:
+    with locked_temp_folder() as own, socket.socket(socket.AF_UNIX) as listener:
         listener.bind(f"{own}/worker")
 
 

@@ -16,7 +16,7 @@ from importlib import import_module
 from palm.cli.main import main
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.net.children.fork_server import run_fork_server
-from palm.net.system.forks import leave
+from palm.net.system.forks import flush_and_exit
 from palm.process.palm_command import command
 from palm.process.parent import PARENT
 
@@ -59,4 +59,4 @@ if __name__ == "__main__":
     # third of a short process's work.
     threading._shutdown()
     atexit._run_exitfuncs()
-    leave(code)
+    flush_and_exit(code)

@@ -98,7 +98,7 @@ class ChildMain:
         for fd in pipes:
             os.set_inheritable(fd, False)
         _exit_with_parent(pipes.parent_alive)
-        forks.guard(_reset_after_fork, _SIGNALS)
+        forks.install_hooks(_reset_after_fork, _SIGNALS)
         control_socket = socket.socket(fileno=pipes.control_socket)
         self.channel = ParentChannel(control_socket)
         self._commands = worker.decode_commands(_read_frames(control_socket))
@@ -168,7 +168,7 @@ class ChildMain:
             began = time.monotonic_ns() if after else 0
             outcomes = child_server.run(function, call)
             if forks.is_child:
-                forks.end(outcomes)
+                forks.exit_with_outcome(outcomes)
             restore_logging()
             if after:
                 after(time.monotonic_ns() - began)

@@ -318,8 +318,8 @@ class WorkerDriver:
             accepted, _ = connection.listener.accept()
         except BlockingIOError:
             return
-        forks.keep_fd(accepted.fileno())
-        connection.resources.callback(lambda: forks.close(accepted.detach()))
+        forks.register_fd(accepted.fileno())
+        connection.resources.callback(lambda: forks.close_fd(accepted.detach()))
         accepted.setblocking(False)
         if connection.control_socket is None:  # nothing is sent on further connections
             connection.control_socket = accepted

@@ -21,7 +21,7 @@ from palm.net.children.connection import ChildConnection, Process
 from palm.net.children.process import describe_exit
 from palm.net.children.shared_memory import CallMemory
 from palm.net.system import forks
-from palm.net.system.temp_folder import own_folder
+from palm.net.system.temp_folder import locked_temp_folder
 from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.outcomes import Outcomes
@@ -111,7 +111,7 @@ def start_worker(
 
 def _create_listener(opened: ExitStack) -> tuple[str, socket.socket]:
     """Create a listening socket in a private directory, and return its path and the socket."""
-    path = os.path.join(opened.enter_context(own_folder()), "worker")
+    path = os.path.join(opened.enter_context(locked_temp_folder()), "worker")
     listener = opened.enter_context(socket.socket(socket.AF_UNIX))
     listener.bind(path)
     listener.listen()
@@ -163,8 +163,8 @@ def create_connection(started: StartedWorker | None) -> ChildConnection:
             path, listener = started.path, started.listener
             startup_resources.push(started.opened)
             started.control_socket.setblocking(False)
-            forks.keep_fd(started.control_socket.fileno())
-            opened.callback(lambda: forks.close(started.control_socket.detach()))
+            forks.register_fd(started.control_socket.fileno())
+            opened.callback(lambda: forks.close_fd(started.control_socket.detach()))
         listener.setblocking(False)
         for name in (TURNS_SUFFIX, ENDED_SUFFIX):
             os.mkfifo(path + name)

@@ -19,7 +19,7 @@ from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
 
-from palm.net.system.parent_death import end_with
+from palm.net.system.parent_death import signal_on_parent_exit
 
 _NUMBER = struct.Struct("!i")
 
@@ -143,7 +143,7 @@ def run_fork_server(requests: int) -> list[int]:
                 for sock in (request_socket, wakeup_reader, wakeup_writer, requester, *running.values()):
                     sock.close()
                 os.setsid()
-                end_with(server_pid, signal.SIGKILL)  # SIGKILL also ends a stopped process
+                signal_on_parent_exit(server_pid, signal.SIGKILL)  # SIGKILL also ends a stopped process
                 return fds[1:]
             for fd in fds[1:]:
                 os.close(fd)

@@ -47,8 +47,8 @@ class PythonAdapter:
             cancelled, cancel = _pipe(opened, opened)
             parent_alive, parent_alive_writer = os.pipe()
             startup_resources.callback(os.close, parent_alive)
-            forks.keep_fd(parent_alive_writer)
-            opened.callback(forks.close, parent_alive_writer)
+            forks.register_fd(parent_alive_writer)
+            opened.callback(forks.close_fd, parent_alive_writer)
             control_socket.setblocking(False)
             for fd in (permits_reader, permits_writer, outcomes_reader):
                 os.set_blocking(fd, False)

@@ -19,7 +19,7 @@ __all__ = ["EtcdRegistry", "EtcdSettings", "MemberStatus"]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class MemberStatus:
-    """The status of one etcd endpoint. `trouble` holds the member's alarms or the reason why it cannot be reached, and
+    """The status of one etcd endpoint. `problem` holds the member's alarms or the reason why it cannot be reached, and
     is empty if the member is healthy.
     """
 
@@ -30,7 +30,7 @@ class MemberStatus:
     leader_id: int = 0
     revision: int = 0
     db_bytes: int = 0
-    trouble: str = ""
+    problem: str = ""
 
 
 class EtcdRegistry(EtcdClient):
@@ -86,7 +86,7 @@ class EtcdRegistry(EtcdClient):
         try:
             status = await member.calls.send(wire.STATUS, wire.StatusRequest())
         except RegistryError as error:
-            return MemberStatus(endpoint=endpoint, trouble=str(error))
+            return MemberStatus(endpoint=endpoint, problem=str(error))
         finally:
             await member.aclose()
         return MemberStatus(
@@ -97,5 +97,5 @@ class EtcdRegistry(EtcdClient):
             leader_id=status.leader,
             revision=status.header.revision,
             db_bytes=status.db_size,
-            trouble="; ".join(status.errors),
+            problem="; ".join(status.errors),
         )

@@ -35,7 +35,7 @@ def raise_limit() -> int:
     return allowed
 
 
-class Watcher:
+class DescriptorMonitor:
     """Warns once when file descriptors run low.
 
     The system always assigns the lowest free number, so a new descriptor's number shows how many are in use.

@@ -24,13 +24,13 @@ from palm.runtime.user_code.runner import Raised
 _GRPC_FORK_VARIABLE = "GRPC_ENABLE_FORK_SUPPORT"
 
 is_child = False
-"""Whether this process was forked from one that called `guard`."""
+"""Whether this process was forked from one that called `install_hooks`."""
 
 _addresses: set[int | str] = set()
 _fds: set[int] = set()
 
 
-def guard(detach: Callable[[], None], signal_numbers: Iterable[int] = ()) -> None:
+def install_hooks(detach: Callable[[], None], signal_numbers: Iterable[int] = ()) -> None:
     """Install fork hooks that detach future child processes from this server.
 
     Each child calls the `detach` callback immediately after the fork. The signals in `signal_numbers` are blocked until
@@ -55,34 +55,34 @@ def guard(detach: Callable[[], None], signal_numbers: Iterable[int] = ()) -> Non
     os.register_at_fork(before=block_signals, after_in_parent=restore_signals, after_in_child=detach_child)
 
 
-def part_with(*addresses: int | str) -> None:
+def register_addresses(*addresses: int | str) -> None:
     """Register listening ports and socket paths that forked children must close. A child that kept the listening
     sockets open would keep their addresses in use after this process exits."""
     _addresses.update(addresses)
 
 
-def keep_fd(fd: int) -> None:
+def register_fd(fd: int) -> None:
     """Register a file descriptor that forked children must close. Another process detects this process's exit by the
     descriptor closing, which would not happen while a child held a copy.
     """
     _fds.add(fd)
 
 
-def close(fd: int) -> None:
+def close_fd(fd: int) -> None:
     _fds.remove(fd)
     os.close(fd)
 
 
-def end(outcome: Any) -> None:
+def exit_with_outcome(outcome: Any) -> None:
     """Exit a forked child once the user's function has returned, so that only the parent continues to serve."""
     if isinstance(outcome, list):  # the outcomes of a batch call
         [outcome, *_] = outcome
     if isinstance(outcome, Raised):
         outcome = outcome.failure
-    leave(_exit_code(outcome) if isinstance(outcome, Failure) else 0)
+    flush_and_exit(_exit_code(outcome) if isinstance(outcome, Failure) else 0)
 
 
-def leave(code: int) -> NoReturn:
+def flush_and_exit(code: int) -> NoReturn:
     flush()
     os._exit(code)
 

@@ -17,11 +17,11 @@ POLL_INTERVAL_S = 0.2
 _PR_SET_PDEATHSIG = 1
 
 
-def end_with(parent: int, signal_number: signal.Signals) -> None:
+def signal_on_parent_exit(parent: int, signal_number: signal.Signals) -> None:
     """Arrange for this process to receive the signal `signal_number` when the process with the PID `parent` exits. If
     the parent has already exited, this process exits immediately.
     """
-    if kernel_can():
+    if has_parent_death_signal():
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal_number)
     else:
         threading.Thread(target=_poll_parent, args=(parent, signal_number), name="palm-tether", daemon=True).start()
@@ -29,7 +29,7 @@ def end_with(parent: int, signal_number: signal.Signals) -> None:
         os._exit(1)
 
 
-def kernel_can() -> bool:
+def has_parent_death_signal() -> bool:
     """Return whether the kernel can signal a process when its parent exits. Linux supports this, and the setting
     survives an exec.
     """

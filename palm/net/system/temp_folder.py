@@ -53,7 +53,7 @@ def _working_directory() -> str:
 
 
 @contextmanager
-def own_folder() -> Iterator[str]:
+def locked_temp_folder() -> Iterator[str]:
     """Create a temporary directory and yield its path, which leaves room for a socket name of 10 characters.
 
     The directory is locked while it is in use. The kernel releases the lock if the process dies.

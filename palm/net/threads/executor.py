@@ -284,7 +284,7 @@ class ThreadExecutor:
                 continue
             outcomes = [batch.run(batch.items[0])]
             if forks.is_child:
-                forks.end(outcomes[0])
+                forks.exit_with_outcome(outcomes[0])
             cpu_ns = begin and thread_time_ns() - begin
             # Take over the event loop only if no earlier outcomes are queued for it, so that outcomes stay in order.
             if shared is None or self._loop_callbacks or not shared.borrow():
@@ -305,7 +305,7 @@ class ThreadExecutor:
         for item in batch.items:
             outcomes.append(run(item))
             if forks.is_child:
-                forks.end(outcomes[-1])
+                forks.exit_with_outcome(outcomes[-1])
             now = perf_counter_ns()
             if now - last > FLUSH_INTERVAL_NS:
                 self._call_on_loop(batch.deliver)
@@ -364,7 +364,7 @@ class ThreadExecutor:
             async with asyncio.timeout(None if within is None else within / 1e9):
                 outcome = await run(item)
             if forks.is_child:
-                forks.end(outcome)
+                forks.exit_with_outcome(outcome)
             self._call_on_loop(lambda: finish(index, outcome))
 
         def ended(index: int, task: asyncio.Task[None]) -> None:
@@ -394,7 +394,7 @@ class ThreadExecutor:
             run, item, done = work
             outcome = run(item)
             if forks.is_child:
-                forks.end(outcome)
+                forks.exit_with_outcome(outcome)
             self._call_on_loop(partial(done, outcome))
             del work, run, item, done, outcome  # hold no payload while waiting for the next
 
@@ -490,7 +490,7 @@ class _CoroutineLoop:
         finally:
             if forks.is_child:
                 sys.stderr.write("palm: a forked child cannot await on its parent's event loop, so it exits\n")
-                forks.leave(1)
+                forks.flush_and_exit(1)
         for task in self._tasks:
             task.cancel()
         self._loop.run_until_complete(asyncio.gather(*self._tasks, return_exceptions=True))

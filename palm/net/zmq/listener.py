@@ -16,7 +16,7 @@ from typing import Final
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
-from palm.net.system.descriptors import Watcher
+from palm.net.system.descriptors import DescriptorMonitor
 from palm.net.zmq import tcp
 from palm.net.zmq.receive_throttle import ReceiveThrottle
 from palm.ports.transport import TransportCounters
@@ -41,7 +41,11 @@ class Listener:
     """
 
     def __init__(
-        self, socket: zmq.Socket[bytes], descriptors: Watcher, counters: TransportCounters, throttle: ReceiveThrottle
+        self,
+        socket: zmq.Socket[bytes],
+        descriptors: DescriptorMonitor,
+        counters: TransportCounters,
+        throttle: ReceiveThrottle,
     ) -> None:
         self._socket = socket
         self._throttle = throttle

@@ -14,7 +14,7 @@ import zmq
 
 from palm.core.peers.address import with_key
 from palm.net.system import forks
-from palm.net.system.descriptors import Watcher
+from palm.net.system.descriptors import DescriptorMonitor
 from palm.net.zmq.backpressure import Backpressure
 from palm.net.zmq.channel import ZmqChannel
 from palm.net.zmq.keys import KeyPair
@@ -44,7 +44,7 @@ class RouterSocket:
         settings: TransportSettings,
         counters: TransportCounters,
         sink: Sink,
-        descriptors: Watcher,
+        descriptors: DescriptorMonitor,
         port: int,
         guard: tuple[KeyPair, MayJoin] | None,
     ) -> None:
@@ -144,7 +144,7 @@ class RouterSocket:
             raise OSError(refusal.errno, f"cannot listen on {endpoint}: {refusal.strerror}") from refusal
         taken = self._socket.get_string(zmq.LAST_ENDPOINT).rpartition(":")[2]
         self.port = int(taken)
-        forks.part_with(self.port)
+        forks.register_addresses(self.port)
         return with_key(
             _advertised_address(self._settings.advertise_host or self._settings.bind_host, taken), self._key
         )

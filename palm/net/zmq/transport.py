@@ -16,7 +16,7 @@ from typing import Final, Literal, Mapping, Sequence
 import zmq
 
 from palm.errors import PayloadTooLarge
-from palm.net.system.descriptors import Watcher, raise_limit
+from palm.net.system.descriptors import DescriptorMonitor, raise_limit
 from palm.net.zmq.keys import KeyPair
 from palm.net.zmq.link import ZmqLink
 from palm.net.zmq.options import Context, TransportSettings, new_context
@@ -76,7 +76,7 @@ class ZmqTransport:
         self._loop = asyncio.get_running_loop()
         self._sink = sink
         self._pid = os.getpid()
-        self._descriptors = Watcher(raise_limit())
+        self._descriptors = DescriptorMonitor(raise_limit())
         self._context = new_context()
 
     def bind(self) -> Address:
