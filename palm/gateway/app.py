@@ -108,7 +108,7 @@ class Gateway:
                 response = await handler(request)
         except ConnectionError:
             raise  # the client has disconnected
-        except Exception as error:
+        except Exception as error:  # every error becomes a response
             response = problem_response(request, error)
         finally:
             drain.requests -= 1
