@@ -29,6 +29,7 @@ from typing import AsyncIterator, Callable, Iterator, TypeVar
 import lmdb
 
 from palm.errors import StorageError
+from palm.net.threads.shared_loop import shared_loop_of
 from palm.ports.storage import Changes, next_chunk
 
 MAP_BYTES = 4 << 30
@@ -64,7 +65,7 @@ _Work = tuple[Changes, Callable[[str], None]]
 
 class LmdbStorage:
     """Stores a replica's data in LMDB. Implements `palm.ports.storage.Storage`. Call its methods on the thread of the
-    running event loop; the `done` callback of a commit also runs on that thread.
+    running event loop. The `done` callback of a commit runs on that loop, which the writer thread may borrow for it.
     """
 
     def __init__(self, base: str, server: str, *, map_bytes: int = MAP_BYTES) -> None:
@@ -138,9 +139,16 @@ class LmdbStorage:
     # -- the thread ---------------------------------------------------------------------------------------------------
 
     def _work(self) -> None:
+        shared = shared_loop_of(self._loop)
         while (work := self._queue.get()) is not None:
             changes, done = work
             error = self._write(changes)
+            if shared is not None and shared.borrow():  # faster than waking the event loop's thread
+                try:
+                    shared.call(self._notify, done, error)
+                finally:
+                    shared.give_back()
+                continue
             try:
                 self._loop.call_soon_threadsafe(self._notify, done, error)
             except RuntimeError:
@@ -153,12 +161,12 @@ class LmdbStorage:
     def _write(self, changes: Changes) -> str:
         """Write one batch. Return "" on success, or the reason for the failure."""
         try:
-            large_bytes = max(LARGE_BATCH_BYTES, (self.path / DATA).stat().st_size // 4)
+            large_bytes = LARGE_BATCH_BYTES
             first, rest, size = deque[tuple[bytes, bytes | None]](), iter(changes), 0
             for change in rest:
                 first.append(change)
                 size += _bytes_of(change)
-                if size > large_bytes:
+                if size > large_bytes and size > (large_bytes := max(large_bytes, self._file_bytes() // 4)):
                     self._write_via_copy(chain(_consume(first), rest))
                     return ""
             _put(self._env, _consume(first), sys.maxsize)
@@ -168,6 +176,9 @@ class LmdbStorage:
         except (lmdb.Error, OSError) as error:
             self._reopen()
             return f"{self.path}: {_reason(error)} (free space on that disk, or move --db to another one)"
+
+    def _file_bytes(self) -> int:
+        return (self.path / DATA).stat().st_size
 
     def _write_via_copy(self, changes: Iterator[tuple[bytes, bytes | None]]) -> None:
         """Write a large batch atomically, with bounded memory, by replacing the data file."""
