@@ -68,7 +68,7 @@ class AsyncCalls:
             try:
                 if not waiter.is_woken:
                     await future
-            except BaseException:
+            except BaseException:  # includes cancellation and Ctrl-C
                 call.cancel()
                 raise
             finally:

@@ -137,7 +137,7 @@ class CallMethods(JobMethods):
                 answer = call.answer
                 if type(answer) is not bytes:
                     return run_steps(call.finish(), signal)
-        except BaseException:
+        except BaseException:  # includes cancellation and Ctrl-C
             call.cancel()
             raise
         return answer if returns is None else call.result(answer)

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Mapping, NamedTuple
+from math import inf
+from typing import Any, Mapping
+
+from msgspec import Struct
 
 from palm.client.calls import CallJob, PendingCall, not_one_result
 from palm.client.dead_letters import DeadLetterStore
@@ -17,7 +20,7 @@ from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.declared import StringForm
-from palm.wire.metadata import encode_metadata
+from palm.wire.metadata import encode_call_metadata
 from palm.wire.payloads import form_of_value
 
 CALL_TIMEOUT_S = 60.0
@@ -33,7 +36,7 @@ MAX_IDLE_CALL_JOBS = 64
 _OTHER = StringForm.OTHER
 
 
-class _Limits(NamedTuple):
+class _Limits(Struct):
     """The time limits of a call."""
 
     timeout_s: float
@@ -66,7 +69,7 @@ class Caller:
         self.is_intercepted = False
         """Whether the simulator has wrapped `ClientCore.call`, so that every call must be made through that method."""
         self._timeout_s = timeout_s or CALL_TIMEOUT_S
-        self._ready_timeout_s = ready_timeout_s
+        self._ready_timeout_s = ready_timeout_s or inf
         self._dead_letter_store = dead_letter_store
         self.default_limits = self.limits_for(None, None)
 
@@ -94,7 +97,7 @@ class Caller:
             call.send(engine, wake, max_unbatched)
             if not call.is_answered:
                 yield call.limits.first_wait_s
-        except BaseException:
+        except BaseException:  # includes cancellation and Ctrl-C
             call.cancel()
             raise
         return (yield from call.finish())
@@ -104,8 +107,8 @@ class Caller:
         deadline_s, waits_for_deadline = DEADLINE_FACTOR * timeout_s, False
         if deadline is not None and check_seconds("deadline", deadline) and deadline <= deadline_s:
             timeout_s, deadline_s, waits_for_deadline = DEADLINE_FACTOR * deadline + POLL_INTERVAL_S, deadline, True
-        ready_timeout_s = min(timeout_s, self._ready_timeout_s or timeout_s)
-        first_wait_s = min(POLL_INTERVAL_S, ready_timeout_s)
+        ready_timeout_s = self._ready_timeout_s if self._ready_timeout_s < timeout_s else timeout_s
+        first_wait_s = POLL_INTERVAL_S if ready_timeout_s > POLL_INTERVAL_S else ready_timeout_s
         return _Limits(timeout_s, ready_timeout_s, first_wait_s, int(deadline_s * 1e9), waits_for_deadline)
 
     def job_for(
@@ -163,7 +166,7 @@ class Call(PendingCall):
             self.form = form_of_value(payload, self.payload)
         if type(trace) is not bytes or len(trace) not in (0, 16):
             check_trace(trace)
-        self.metadata = b"" if headers is None and not trace else encode_metadata(headers, trace=trace)
+        self.metadata = b"" if headers is None and not trace else encode_call_metadata(headers, trace)
         if priority or type(priority) is not int:
             check_priority(priority)
         is_default = timeout is None and deadline is None

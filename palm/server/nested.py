@@ -136,14 +136,16 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
     """
     if work is None:
         return {"headers": headers}
-    headers, trace = inherited_metadata(work, headers)
+    batch, trace = work.batch, b""
+    if batch.metadata or batch.header.metadata or batch.header.trace:
+        headers, trace = inherited_metadata(work, headers)
     remaining_s = None if work.expires is None else (work.expires - work.now()) / 1e9
     if remaining_s is not None and remaining_s <= 0:
         raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
     return {
         "deadline": remaining_s,
         "trace": trace,
-        "priority": work.batch.header.effective_priority // 2,
+        "priority": batch.header.effective_priority // 2,
         "headers": headers,
     }
 

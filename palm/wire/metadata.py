@@ -31,6 +31,8 @@ MAX_ID_BYTES = 4 * 1024
 MAX_METADATA_BYTES = 16 * 1024
 """The size limit for encoded metadata. The limit leaves room for headers and a message ID of the maximum size."""
 
+_TRACE_FIELD = MetadataMessage(trace=bytes(16)).SerializeToString()[:-16]
+"""The protobuf tag and length that precede a trace id."""
 
 _TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
 
@@ -68,6 +70,22 @@ def encode_metadata(
         raise BadRequest(f"the message id {id[:40]!r}... is longer than {MAX_ID_BYTES} bytes")
     texts = None if headers is None else _flatten_headers(headers)
     return MetadataMessage(header=texts, trace=trace, id=id, id_offset=id_offset).SerializeToString()
+
+
+def encode_call_metadata(headers: Mapping[str, str] | None, trace: bytes) -> bytes:
+    """Like `encode_metadata`, but faster when calls repeat their headers. `trace` must have 16 bytes or none."""
+    encoded = b""
+    if headers is not None:
+        try:
+            encoded = _encode_headers(*headers.items()) if type(headers) is dict else encode_metadata(headers)
+        except TypeError:  # an unhashable value, for which `encode_metadata` raises a clearer error
+            encoded = encode_metadata(headers)
+    return encoded + _TRACE_FIELD + trace if trace else encoded
+
+
+@lru_cache(maxsize=64)
+def _encode_headers(*items: tuple[str, str]) -> bytes:
+    return encode_metadata(dict(items))
 
 
 def _flatten_headers(headers: Mapping[str, str]) -> list[str]:

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.message import Batch
-from palm.errors import BadFrame
+from palm.errors import BadFrame, BadRequest
 from palm.wire.codec import MAX_TABLE_BYTES
 from palm.wire.metadata import (
     MAX_HEADERS,
@@ -17,6 +17,7 @@ from palm.wire.metadata import (
     MAX_ID_BYTES,
     MAX_METADATA_BYTES,
     Metadata,
+    encode_call_metadata,
     encode_metadata,
     metadata_of,
 )
@@ -40,6 +41,18 @@ def test_message_sees_its_own_headers_over_those_of_its_job(
     batch.metadata = {5 + index: encode_metadata(one) for index, one in enumerate(own) if one}
     expected = [job, *(job | (one or {}) for one in own)]
     assert [one.headers for one in metadata_after_round_trip([plain(b"", header=header), batch])] == expected
+
+
+@settings(max_examples=drawn(20))
+@given(st.none() | HEADERS, st.sampled_from([b"", b"0123456789abcdef"]))
+def test_metadata_of_a_call_has_the_general_encoding(headers: dict[str, str] | None, trace: bytes) -> None:
+    assert encode_call_metadata(headers, trace) == encode_metadata(headers, trace=trace)
+
+
+@pytest.mark.parametrize("value", [1, ["unhashable"]])
+def test_header_of_a_call_must_be_a_string(value: object) -> None:
+    with pytest.raises(BadRequest, match="must be strings"):
+        encode_call_metadata({"name": value}, b"")
 
 
 def test_largest_metadata_fits_and_is_spread_over_frames() -> None:
