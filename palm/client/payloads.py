@@ -15,19 +15,19 @@ from palm.runtime.user_code.signatures import Hint
 from palm.wire.declared import StringForm, convert
 from palm.wire.payloads import (
     BadPayload,
+    CodecName,
     ValueCodec,
-    Way,
     allows_none,
     codec_of,
+    describe_hint,
     encode_value,
     form_of,
     form_of_value,
-    in_words,
 )
 
 
 @lru_cache(maxsize=256)
-def _decoder_for(returns: Any, way: Way | None) -> tuple[ValueCodec | None, StringForm, bool]:
+def _decoder_for(returns: Any, way: CodecName | None) -> tuple[ValueCodec | None, StringForm, bool]:
     """Return how to decode the type `returns`. The result is cached, because building a decoder takes longer than
     decoding a value.
     """
@@ -49,7 +49,9 @@ class ResultDecoder:
         try:
             self._codec, self._form, self.allows_none = _decoder_for(*hint)
         except TypeError as error:
-            raise BadRequest(f"returns is {in_words(returns)}: {error}; use bytes or a JSON-compatible type") from error
+            raise BadRequest(
+                f"returns is {describe_hint(returns)}: {error}; use bytes or a JSON-compatible type"
+            ) from error
 
     def decode(self, sequence: int, result: bytes, stage: object) -> Any:
         """Decode a result from stage `stage`. Raises MessageFailed if it is not of the expected type."""

@@ -32,31 +32,31 @@ from palm.wire.json_payloads import encode_json, json_codec
 from palm.wire.numpy_payloads import array_codec, holds_array, is_array
 from palm.wire.pydantic_payloads import encode_model, is_model, pydantic_check, pydantic_codec, wants_pydantic
 from palm.wire.table_payloads import is_table, table_codec
-from palm.wire.values import BadPayload, ValueCodec, mentioned
+from palm.wire.values import BadPayload, ValueCodec, nested_hints
 
 __all__ = [
     "BadPayload",
+    "CodecName",
     "JsonOrBytes",
     "ValueCodec",
-    "Way",
     "allows_none",
-    "bare",
     "codec_of",
+    "describe_hint",
     "encode_value",
     "form_of",
     "form_of_value",
-    "gives_many",
-    "in_words",
+    "is_iterator_hint",
     "is_json",
     "items_hint",
     "json_codec_of",
-    "named_hints",
+    "remove_from_union",
+    "resolve_alias",
     "result_hint",
-    "unaliased",
-    "without",
+    "split_named_outputs",
+    "unwrap_hint",
 ]
 
-Way = Literal["bytes", "text", "json", "pickle"]
+CodecName = Literal["bytes", "text", "json", "pickle"]
 
 _RAW_HINTS = (Any, object, bytes, types.NoneType, type(None))
 _ALIAS: Any = getattr(typing, "TypeAliasType", ())
@@ -75,18 +75,18 @@ class JsonOrBytes:
     """The type hint that PALM assumes for the result of an `rpc` method that has no return hint."""
 
 
-def codec_of(hint: Any, way: Way | None = None) -> ValueCodec | None:
+def codec_of(hint: Any, codec_name: CodecName | None = None) -> ValueCodec | None:
     """Return the codec for a type hint, or None for raw bytes. Raises TypeError if no codec supports the hint."""
-    hint = unaliased(hint)
-    if way == "bytes":
+    hint = resolve_alias(hint)
+    if codec_name == "bytes":
         return None
-    if way == "text":
+    if codec_name == "text":
         return TEXT
-    if way == "pickle":
+    if codec_name == "pickle":
         return PICKLE
-    if way == "json":
+    if codec_name == "json":
         return json_codec_of(Any if hint is bytes or hint is None else hint)
-    value = bare(without(hint, types.NoneType))
+    value = unwrap_hint(remove_from_union(hint, types.NoneType))
     if value is None or value in _RAW_HINTS or _mentions_bytes(value):
         return _with_constraints(BYTES, hint) if value is bytes and value is not hint else None
     if value is JsonOrBytes:
@@ -165,11 +165,11 @@ def _is_pydantic_dataclass(kind: type) -> bool:
         return False
 
 
-def is_json(hint: Any, way: Way | None = None) -> bool:
+def is_json(hint: Any, codec_name: CodecName | None = None) -> bool:
     """Whether values with this type hint are encoded as JSON."""
-    if way is not None:
-        return way == "json"
-    value = bare(without(unaliased(hint), types.NoneType))
+    if codec_name is not None:
+        return codec_name == "json"
+    value = unwrap_hint(remove_from_union(resolve_alias(hint), types.NoneType))
     if value is None or value in _RAW_HINTS or _mentions_bytes(value) or value is str:
         return False
     return not (is_array(value) or is_table(value) or isinstance(value, type) and issubclass(value, Message))
@@ -180,14 +180,14 @@ def allows_none(hint: Any) -> bool:
     return types.NoneType in _members(hint)
 
 
-def form_of(hint: Any, way: Way | None = None) -> StringForm:
+def form_of(hint: Any, codec_name: CodecName | None = None) -> StringForm:
     """Return the way in which strings are encoded (as plain text or as JSON) for this type hint."""
-    if way is not None:
+    if codec_name is not None:
         return (
             StringForm.TEXT
-            if way == "text"
+            if codec_name == "text"
             else StringForm.QUOTED
-            if way == "json" and hint is str
+            if codec_name == "json" and hint is str
             else StringForm.OTHER
         )
     members = [item for item in _members(hint) if item is not types.NoneType]
@@ -212,7 +212,7 @@ def form_of_value(value: object, payload: bytes) -> StringForm:
 
 
 def _members(hint: Any) -> list[Any]:
-    hint = bare(hint)
+    hint = unwrap_hint(hint)
     is_union = get_origin(hint) in (Union, types.UnionType)
     return [member for item in get_args(hint) for member in _members(item)] if is_union else [hint]
 
@@ -230,14 +230,14 @@ def _is_quoted(hint: Any) -> bool:
     return issubclass(hint, str) or hint.__module__ in ("datetime", "uuid")
 
 
-def gives_many(hint: Any) -> bool:
+def is_iterator_hint(hint: Any) -> bool:
     """Whether this return hint, such as `Iterator[str]`, means that the function yields several results."""
     return get_origin(hint) in _ITERATOR_TYPES
 
 
 def result_hint(hint: Any) -> Any:
     """Return the type hint of a single result of a function: for example, `str` for the return hint `Iterator[str]`."""
-    return (get_args(hint) or (None,))[0] if gives_many(hint) else hint
+    return (get_args(hint) or (None,))[0] if is_iterator_hint(hint) else hint
 
 
 def items_hint(hint: Any) -> list[Any] | None:
@@ -245,7 +245,7 @@ def items_hint(hint: Any) -> list[Any] | None:
 
     For example, the result is `[str]` for `list[str]`, and `[str, int]` for `tuple[str, int]`.
     """
-    value = bare(hint)
+    value = unwrap_hint(hint)
     arguments = get_args(value)
     if get_origin(value) is tuple and arguments[1:] != (...,):
         return list(arguments) or None
@@ -254,7 +254,7 @@ def items_hint(hint: Any) -> list[Any] | None:
     return None
 
 
-def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
+def split_named_outputs(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
     """Split a return type hint into its named outputs and the remaining members of the union.
 
     A named output is a `(name, value)` pair, hinted as for example `tuple[str, int]` or `tuple[Literal["even"], int]`.
@@ -272,7 +272,7 @@ def named_hints(hint: Any) -> tuple[list[tuple[tuple[str, ...], Any]], Any]:
     return pairs, reduce(or_, rest) if rest else None
 
 
-def without(hint: Any, kind: type) -> Any:
+def remove_from_union(hint: Any, kind: type) -> Any:
     """Remove the type `kind` and its subclasses from a union type hint. For example, `X | kind` becomes `X`."""
     if get_origin(hint) not in (Union, types.UnionType):
         return hint
@@ -280,16 +280,16 @@ def without(hint: Any, kind: type) -> Any:
     return reduce(or_, others) if others else hint
 
 
-def unaliased(hint: Any) -> Any:
+def resolve_alias(hint: Any) -> Any:
     """Resolve aliases made with Python 3.12's `type` statement, such as numpy's `NDArray[...]`."""
     while isinstance(alias := get_origin(hint) or hint, _ALIAS):
         hint = alias.__value__[get_args(hint)] if get_args(hint) else alias.__value__
     return hint
 
 
-def bare(hint: Any) -> Any:
+def unwrap_hint(hint: Any) -> Any:
     """Resolve type aliases and strip `Annotated`."""
-    while get_origin(hint := unaliased(hint)) is Annotated:
+    while get_origin(hint := resolve_alias(hint)) is Annotated:
         hint = get_args(hint)[0]
     return hint
 
@@ -300,7 +300,7 @@ def _mentions_bytes(hint: Any) -> bool:
     The hints `dict[str, bytes]` and `WindowResult[str, bytes]` do not count as containing raw bytes, because their
     values are encoded as JSON.
     """
-    return bytes in map(bare, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
+    return bytes in map(unwrap_hint, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
 
 
 def _encode_bytes(value: Any) -> bytes:
@@ -358,9 +358,9 @@ def json_codec_of(hint: Any) -> ValueCodec:
     """
     try:
         make = pydantic_codec if wants_pydantic(hint) else json_codec
-        return make(hint, in_words(hint))
+        return make(hint, describe_hint(hint))
     except NameError as error:  # an unresolvable hint on a field
-        raise TypeError(f"the type hints in {in_words(hint)} cannot be resolved: {error}") from error
+        raise TypeError(f"the type hints in {describe_hint(hint)} cannot be resolved: {error}") from error
 
 
 def _with_constraints(codec: ValueCodec, hint: Any) -> ValueCodec | None:
@@ -372,7 +372,7 @@ def _with_constraints(codec: ValueCodec, hint: Any) -> ValueCodec | None:
     check: Callable[[Any], Any]
     if wants_pydantic(hint):
         check = pydantic_check(hint)
-    elif any(isinstance(item, msgspec.Meta) for item in mentioned(hint)):
+    elif any(isinstance(item, msgspec.Meta) for item in nested_hints(hint)):
         check = partial(msgspec.convert, type=hint)
     else:
         return None if codec is BYTES else codec
@@ -406,5 +406,5 @@ def _protobuf(kind: type[Message]) -> ValueCodec:
     return ValueCodec(kind.__name__, decode, encode)
 
 
-def in_words(hint: Any) -> str:
+def describe_hint(hint: Any) -> str:
     return hint.__name__ if isinstance(hint, type) and not get_args(hint) else str(hint).replace("typing.", "")

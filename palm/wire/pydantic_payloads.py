@@ -15,7 +15,7 @@ from typing import Any, get_args
 
 import msgspec
 
-from palm.wire.values import BadPayload, ValueCodec, check_finite, check_subclasses, mentioned
+from palm.wire.values import BadPayload, ValueCodec, check_finite, check_subclasses, nested_hints
 
 _LIBRARIES = ("pydantic", "annotated_types")
 
@@ -24,7 +24,7 @@ def wants_pydantic(hint: Any) -> bool:
     """Whether the type hint contains a pydantic model, or a pydantic constraint such as `Field(ge=1)` that the other
     codecs would ignore.
     """
-    return any(map(_belongs_to_pydantic, mentioned(hint)))
+    return any(map(_belongs_to_pydantic, nested_hints(hint)))
 
 
 def is_model(value: object) -> bool:
@@ -148,7 +148,7 @@ def _may_serialization_change(model: object, name: str, field: Any) -> bool:
     if field is None:
         return False
     decorators = getattr(model, "__pydantic_decorators__")  # noqa: B009  # models and dataclasses share no base class
-    hooks = [type(item).__name__ for item in (*field.metadata, *mentioned(field.annotation))]
+    hooks = [type(item).__name__ for item in (*field.metadata, *nested_hints(field.annotation))]
     has_serializer = (
         decorators.model_serializers
         or any({name, "*"} & set(item.info.fields) for item in decorators.field_serializers.values())

@@ -32,7 +32,7 @@ class ValueCodec:
     encode: Callable[[Any], bytes]
 
 
-def mentioned(hint: Any) -> Iterator[Any]:
+def nested_hints(hint: Any) -> Iterator[Any]:
     """Yield all types and annotations that are nested in a type hint, including the hints of dataclass and Struct
     fields.
     """
@@ -85,7 +85,9 @@ def _field_names(kind: Any) -> list[str]:
             name
             for name, field in declared.items()
             if not field.exclude
-            and all(type(item).__name__ != "SerializeAsAny" for item in (*field.metadata, *mentioned(field.annotation)))
+            and all(
+                type(item).__name__ != "SerializeAsAny" for item in (*field.metadata, *nested_hints(field.annotation))
+            )
         ]
     return [item.name for item in fields(kind)] if is_dataclass(kind) else list(getattr(kind, "__struct_fields__", ()))
 

@@ -12,7 +12,7 @@ from functools import lru_cache
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
-from palm.wire.payloads import ValueCodec, Way, codec_of
+from palm.wire.payloads import CodecName, ValueCodec, codec_of
 
 MAX_CACHED_METHODS = 256
 
@@ -31,7 +31,7 @@ def resolved_hints(function: Callable[..., Any]) -> Mapping[str, Any]:
     return get_type_hints(function, include_extras=True)
 
 
-def cached_codec(hint: Any, name: Way | None) -> ValueCodec | None:
+def cached_codec(hint: Any, name: CodecName | None) -> ValueCodec | None:
     """Return the result of `palm.wire.payloads.codec_of`."""
     try:
         hash(hint)
@@ -67,7 +67,7 @@ def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
-def _codec(hint: Any, text: str, name: Way | None) -> ValueCodec | None:
+def _codec(hint: Any, text: str, name: CodecName | None) -> ValueCodec | None:
     return codec_of(hint, name)
 
 

@@ -13,7 +13,7 @@ from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.signatures import Hint, Signature
 from palm.runtime.user_code.type_hints import parameters_of
 from palm.wire.declared import StringForm
-from palm.wire.payloads import form_of, is_json, without
+from palm.wire.payloads import form_of, is_json, remove_from_union
 from palm.wire.pydantic_payloads import wants_pydantic
 
 Json = dict[str, Any]
@@ -41,7 +41,7 @@ def _describe(route: str, signature: Signature) -> Json:
         payload = _content(signature.payload, f"{route}.payload", schemas)
         if "text/plain" in payload:
             payload |= _BINARY  # some client generators cannot send text
-    result = signature.result._replace(type=without(signature.result.type, types.NoneType))
+    result = signature.result._replace(type=remove_from_union(signature.result.type, types.NoneType))
     return {
         "payload": payload,
         "result": _content(result, f"{route}.result", schemas, "serialization"),

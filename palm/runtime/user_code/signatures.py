@@ -13,15 +13,15 @@ from palm.runtime.user_code.type_hints import hints_of
 from palm.wire.declared import DeclaredTypes
 from palm.wire.numpy_payloads import is_array
 from palm.wire.payloads import (
-    Way,
+    CodecName,
     allows_none,
-    bare,
     form_of,
-    gives_many,
+    is_iterator_hint,
     items_hint,
-    named_hints,
+    remove_from_union,
     result_hint,
-    without,
+    split_named_outputs,
+    unwrap_hint,
 )
 
 
@@ -29,7 +29,7 @@ class Hint(NamedTuple):
     """The type hint of a payload or result (None if there is no hint), together with the function's `codec` option."""
 
     type: Any = None
-    codec_name: Way | None = None
+    codec_name: CodecName | None = None
 
 
 class Signature(NamedTuple):
@@ -57,23 +57,27 @@ def signature_of(
     """
     first, last = hooks.get("scatter", function), hooks.get("gather", function)
     payload, result = _hints(first)[0], _hints(last)[1]
-    streams = gives_many(result.type) or inspect.isgeneratorfunction(inspect.unwrap(last))
+    streams = is_iterator_hint(result.type) or inspect.isgeneratorfunction(inspect.unwrap(last))
     streams = streams or inspect.isasyncgenfunction(inspect.unwrap(last))
     hint = result_hint(result.type)
-    if names_branches and (pairs := named_hints(hint)[0]):
+    if names_branches and (pairs := split_named_outputs(hint)[0]):
         hint = pairs[0][1] if all(branch_hint == pairs[0][1] for _, branch_hint in pairs) else None
     return Signature(first, payload, result._replace(type=hint), streams)
 
 
 def _hints(function: Callable[..., Any]) -> tuple[Hint, Hint]:
     options = options_of(function)
-    codec_name: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
+    codec_name: CodecName | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
     function = inspect.unwrap(function, stop=inspect.ismethod)  # a wrapper does not have the hints of a `partial`
     payloads, result = hints_of(function, getattr(function, "__name__", "function"), codec_name)
     payload = payloads[0] if payloads and not options.rpc else None
     if options.batch:
         payload = (items_hint(payload) or [None])[0]
-        result = result if is_array(bare(result)) else without((items_hint(result) or [None])[0], BaseException)
+        result = (
+            result
+            if is_array(unwrap_hint(result))
+            else remove_from_union((items_hint(result) or [None])[0], BaseException)
+        )
     return Hint(payload, None if options.rpc else codec_name), Hint(result, codec_name)
 
 

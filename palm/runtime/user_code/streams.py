@@ -26,7 +26,17 @@ from palm.runtime.user_code.type_hints import decoder_and_encoder, hints_of, wit
 from palm.wire import streams
 from palm.wire.declared import StringForm
 from palm.wire.json_payloads import encode_json
-from palm.wire.payloads import Way, bare, encode_value, form_of, gives_many, in_words, is_json, items_hint, without
+from palm.wire.payloads import (
+    CodecName,
+    describe_hint,
+    encode_value,
+    form_of,
+    is_iterator_hint,
+    is_json,
+    items_hint,
+    remove_from_union,
+    unwrap_hint,
+)
 from palm.wire.streams import MAX_KEY_BYTES, Description, Reply, Request
 
 Function = Callable[..., Any]
@@ -205,11 +215,11 @@ class _WindowedStage:
             states[slot] = value
 
 
-def _codec_name_of(function: Function) -> Way | None:
+def _codec_name_of(function: Function) -> CodecName | None:
     return options_of(function).codec or None  # type: ignore[return-value]  # checked by the decorator
 
 
-def _hook(hook: Function, name: str, event_hint: Any, codec_name: Way | None) -> Callable[[bytes], Any]:
+def _hook(hook: Function, name: str, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], Any]:
     """Wrap the user's `key` or `time` method so that it takes an encoded event. If the method has no type hint or codec
     of its own, those of the server function are used.
     """
@@ -220,7 +230,7 @@ def _hook(hook: Function, name: str, event_hint: Any, codec_name: Way | None) ->
     return lambda event: hook(decode(event))
 
 
-def _key_function(hook: Function | None, event_hint: Any, codec_name: Way | None) -> Callable[[bytes], bytes]:
+def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], bytes]:
     if hook is None:
         return lambda event: b"null"
     get_key = _hook(hook, "key", event_hint, codec_name)
@@ -274,12 +284,16 @@ def _state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
         if pair in (tuple, Any):
             continue
         items = items_hint(pair) or []
-        if get_origin(bare(pair)) is not tuple or len(items) != 2:
-            raise BadRequest(f"function {name!r} has the return hint {in_words(returned)}; write tuple[State, Result]")
+        if get_origin(unwrap_hint(pair)) is not tuple or len(items) != 2:
+            raise BadRequest(
+                f"function {name!r} has the return hint {describe_hint(returned)}; write tuple[State, Result]"
+            )
         states += _members(items[0])
         for result in _members(items[1]):
-            is_many = gives_many(result) or get_origin(bare(result)) is not tuple and items_hint(result)
-            results += _members(get_args(bare(result))[0]) if is_many else [] if result in (list, Any) else [result]
+            is_many = is_iterator_hint(result) or get_origin(unwrap_hint(result)) is not tuple and items_hint(result)
+            results += (
+                _members(get_args(unwrap_hint(result))[0]) if is_many else [] if result in (list, Any) else [result]
+            )
     return reduce(or_, states) if states else None, reduce(or_, results) if results else None
 
 
@@ -289,4 +303,4 @@ def _members(hint: Any) -> list[Any]:
 
 
 def _without_none(hint: Any) -> Any:
-    return without(hint, types.NoneType) if _members(hint) else None
+    return remove_from_union(hint, types.NoneType) if _members(hint) else None

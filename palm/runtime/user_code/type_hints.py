@@ -21,17 +21,17 @@ from palm.runtime.user_code.rpc import Parameters, with_dict_argument, with_dict
 from palm.wire.numpy_payloads import holds_array, is_array
 from palm.wire.payloads import (
     BadPayload,
+    CodecName,
     JsonOrBytes,
     ValueCodec,
-    Way,
-    bare,
-    gives_many,
-    in_words,
+    describe_hint,
+    is_iterator_hint,
     items_hint,
-    named_hints,
+    remove_from_union,
+    resolve_alias,
     result_hint,
-    unaliased,
-    without,
+    split_named_outputs,
+    unwrap_hint,
 )
 
 Function = Callable[..., Any]
@@ -59,7 +59,7 @@ def with_codec(
     """
     options = options_of(function)
     batched = options.batch is not None
-    codec_name: Way | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
+    codec_name: CodecName | None = options.codec or None  # type: ignore[assignment]  # checked by the decorator
     hints, result = hints_of(function, name, codec_name)
     payload = hints[0] if hints else None
     if options.rpc:
@@ -72,7 +72,7 @@ def with_codec(
         function, payload = (with_dict_arguments if batched else with_dict_argument)(function), None
     elif batched or zips:
         decoders = [
-            _decoder(_codec(without(item_hint, PartFailed), name, codec_name))
+            _decoder(_codec(remove_from_union(item_hint, PartFailed), name, codec_name))
             for item_hint in _items(payload, name, codec_name)
         ]
     elif items_hint(payload) == [bytes]:
@@ -81,17 +81,17 @@ def with_codec(
         )
     else:
         decoders = [_decoder(_codec(payload, name, codec_name))]
-    if batched and not is_array(bare(result)):  # an array's rows have its own type
-        result = without(_items(result, name, codec_name)[0], BaseException)
+    if batched and not is_array(unwrap_hint(result)):  # an array's rows have its own type
+        result = remove_from_union(_items(result, name, codec_name)[0], BaseException)
     listed = items_hint(result) if parts else None
     returns = not inspect.isasyncgenfunction(function)  # an async generator can only yield
-    many = parts and bool(listed or gives_many(result)) and returns
+    many = parts and bool(listed or is_iterator_hint(result)) and returns
     encode = _result_encoder(listed[0] if listed else result_hint(result), name, codec_name, names=names)
     if encode is _identity and not many and all(decode is _identity for decode in decoders):
         return function
     # Only yielding gives several results. A returned list is one result, even if the hint is `Iterable[int]`.
     encode_list = encode
-    if gives_many(result) and returns:
+    if is_iterator_hint(result) and returns:
         encode_list = _encoder(_codec(list[result_hint(result)], name, codec_name))  # type: ignore[misc]  # a hint is any expression
     if batched:
         wrapped = _wrapped(function, _sequence_type(payload, list), _batch_encoder(encode))
@@ -118,13 +118,13 @@ def with_reduce_codec(function: Function, name: str) -> Function:
     Raises BadRequest unless both parameters and the result have the same type hint, because each result is passed back
     in as an argument of the next call.
     """
-    codec_name: Way | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
+    codec_name: CodecName | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
     hints, result = hints_of(function, name, codec_name)
     first, second = [*hints, None, None][:2]
     decode, encode = _decoder(_codec(first, name, codec_name)), _encoder(_codec(result, name, codec_name))
     is_typed = decode is not _identity or _codec(second, name, codec_name) is not None
     if codec_name is None and (is_typed and first != second or encode is not _identity and result != first):
-        hint_names = [in_words(hint) for hint in (first, second, result)]
+        hint_names = [describe_hint(hint) for hint in (first, second, result)]
         raise BadRequest(
             f"function {name!r} is a reduction, so its two payloads and its result must have the same "
             f"type, but its hints are {hint_names[0]}, {hint_names[1]} -> {hint_names[2]}"
@@ -141,7 +141,7 @@ def with_reduce_codec(function: Function, name: str) -> Function:
 
 
 def decoder_and_encoder(
-    hint: Any, name: str, codec_name: Way | None
+    hint: Any, name: str, codec_name: CodecName | None
 ) -> tuple[Callable[[bytes], Any], Callable[[Any], Any]]:
     """Return a decoder and an encoder for one type hint of the function `name`. The decoder and the encoder raise
     RefusedResult for an invalid value.
@@ -153,7 +153,7 @@ def decoder_and_encoder(
 # -- type hints --------------------------------------------------------------------------------------------------------
 
 
-def hints_of(function: Function, name: str, codec_name: Way | None) -> tuple[list[Any], Any]:
+def hints_of(function: Function, name: str, codec_name: CodecName | None) -> tuple[list[Any], Any]:
     """Return the type hints of the payloads and of the result.
 
     A missing hint is None, except that the result of an `rpc` method defaults to `JsonOrBytes | None`.
@@ -178,23 +178,23 @@ def hints_of(function: Function, name: str, codec_name: Way | None) -> tuple[lis
             f"function {name!r}: its type hints cannot be read ({type(error).__name__}: {error}); "
             'use @palm.function(codec="bytes"), or import the names in the hints at module level'
         ) from error
-    result = unaliased(hints.get("return"))
+    result = resolve_alias(hints.get("return"))
     if options.rpc and codec_name is None and (result is None or result is Any):
         result = _RPC_RESULT if options.batch is None else list[JsonOrBytes | None]
-    return [unaliased(hints.get(parameter)) for parameter in parameters], result
+    return [resolve_alias(hints.get(parameter)) for parameter in parameters], result
 
 
-def _items(hint: Any, name: str, codec_name: Way | None) -> list[Any]:
+def _items(hint: Any, name: str, codec_name: CodecName | None) -> list[Any]:
     """Return the item hints of a list or tuple hint: one hint, or one per position for a fixed-length tuple."""
     if hint is None or hint is Any:
         return [None]
     items = items_hint(hint)
     if items is None and hint not in (list, tuple) and codec_name is None:
-        raise BadRequest(f"function {name!r} takes lists, but its type hint is {in_words(hint)}; write list[...]")
+        raise BadRequest(f"function {name!r} takes lists, but its type hint is {describe_hint(hint)}; write list[...]")
     return items or [None]
 
 
-def _codec(hint: Any, name: str, codec_name: Way | None) -> ValueCodec | None:
+def _codec(hint: Any, name: str, codec_name: CodecName | None) -> ValueCodec | None:
     try:
         return cached_codec(hint, codec_name)
     except TypeError as error:
@@ -241,7 +241,7 @@ def _parts_decoder(decoders: list[Callable[[Any], Any]], hint: Any) -> Callable[
 
 def _sequence_type(hint: Any, default: type) -> Callable[[Any], Any]:
     """Return `list` or `tuple` if the hint names one of them, and otherwise `default`."""
-    kind = get_origin(bare(hint)) or hint
+    kind = get_origin(unwrap_hint(hint)) or hint
     return list if kind is list else tuple if kind is tuple else default
 
 
@@ -262,13 +262,13 @@ def _encoder(codec: ValueCodec | None) -> Callable[[Any], Any]:
     return encode
 
 
-def _result_encoder(hint: Any, name: str, codec_name: Way | None, names: bool) -> Callable[[Any], Any]:
+def _result_encoder(hint: Any, name: str, codec_name: CodecName | None, names: bool) -> Callable[[Any], Any]:
     """Return an encoder for one result. If `names` is true, the result may be a (branch name, value) pair, of which
     only the value is encoded.
     """
     if not names:
         return _encoder(_codec(hint, name, codec_name))
-    pairs, rest = named_hints(hint)
+    pairs, rest = split_named_outputs(hint)
     plain = _encoder(_codec(rest, name, codec_name))
     outputs = [(known, _encoder(_codec(branch_hint, name, codec_name))) for known, branch_hint in pairs]
     if plain is _identity and all(encoder is _identity for _, encoder in outputs):
