@@ -86,15 +86,20 @@ class Subset:
         )
 
     def keeps_members(self, now: int) -> bool:
-        """Whether one more message can be sent without the subset having to grow, shrink or rotate. When this method
-        returns True, the caller does not need to call `resize()` for the message.
+        """Whether one more message can be sent without the steady subset having to grow, shrink or rotate. When this
+        method returns True, it has done the work of `resize()` and `refill()` for the message.
         """
-        wanted = self._needed_for(1)
-        if self.sends >= SENDS_PER_STEP or wanted > self._size:
+        wanted, members = self._needed_for(1), self.members
+        is_due = self.sends >= (2 * SENDS_PER_STEP if members[0].destination.in_flight else SENDS_PER_STEP)
+        if (is_due or wanted > self._size) and len(members) < len(self._sorted_peers):
             return False
-        if wanted == self._size:
-            self._sized_at = now
-        return now - self._sized_at < SHRINK_AFTER_NS
+        if wanted >= self._size:
+            self._size, self._sized_at = wanted, now
+        elif now - self._sized_at >= SHRINK_AFTER_NS:
+            return False
+        if is_due:  # the subset has all instances, so there is none to rotate to
+            self.sends = 0
+        return True
 
     def _needed_for(self, waiting: int) -> int:
         messages = waiting
