@@ -97,13 +97,15 @@ class DoneReporter:
         """Return the reports of finished messages that are due to be sent, and set `deadline` to the time of the next
         report.
         """
+        # When one delayed report is due, all are sent, so that an instance with many senders needs only one timer.
+        may_wait = self.deadline is None or now < self.deadline
         self.deadline = None
         effects: list[Effect] = []
         for counter in list(self.pending):
             count = counter.unreported - counter.held
             if count and self._is_backed_up(counter.header):
                 continue
-            if 0 < count <= counter.largest_report and now < counter.report_at:
+            if may_wait and 0 < count <= counter.largest_report and now < counter.report_at:
                 if self.deadline is None or counter.report_at < self.deadline:
                     self.deadline = counter.report_at
                 continue
