@@ -33,7 +33,7 @@ from palm.core.text.names import BUILT_IN
 
 
 class Admission:
-    """Decides which incoming messages to run, and returns `Invoke` requests that run the user's function on them.
+    """Decides which incoming messages to run, and returns `Invoke` effects that run the user's function on them.
 
     Duplicates are answered from the deduplication table, and messages over the instance's limit are rejected. In a sink
     server that joins messages, a message is buffered until its other parts or its predecessors have arrived. A message

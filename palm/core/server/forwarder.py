@@ -52,7 +52,7 @@ class Forwarder:
     `source_tables(header)` must return the deduplication tables of the stages that produce results with that header, or
     an empty sequence if the job is no longer known. `max_in_flight` is this instance's limit on unfinished messages;
     other instances are assumed to have the same limit. While results are queued in `outbox`, the caller must call
-    `flush` after every event. After each flush, the caller must perform the connection pool's pending actions, which
+    `flush` after every event. After each flush, the caller must perform the connection pool's pending effects, which
     open and close connections.
     """
 
@@ -212,7 +212,9 @@ class Forwarder:
             return chosen
         # Ignore the send window in two cases: an instance of an older release never reports that it has room, and a
         # draining sender cannot wait for room.
-        unlimited = [one for one in windows if not one.is_paced or (self._links.draining and now >= one.paused_until)]
+        unlimited = [
+            window for window in windows if not window.is_paced or (self._links.draining and now >= window.paused_until)
+        ]
         return (min(unlimited, key=lambda window: window.in_flight), len(queued.batch)) if unlimited else None
 
     def _without_connecting(self, windows: list[SendWindow], now: int) -> list[SendWindow]:

@@ -17,7 +17,7 @@ from palm.core.server.done_reports import DoneCounter
 
 
 class AcceptedBatch(Struct):
-    """The record of a batch of accepted messages that was passed to user code in one `Invoke` request. `unfinished` is
+    """The record of a batch of accepted messages that was passed to user code in one `Invoke` effect. `unfinished` is
     the number of messages in the batch that have not finished.
     """
 
@@ -46,7 +46,7 @@ def unreserved_capacity(limit: int) -> int:
 
 
 def withdrawals(batches: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Yield the `Withdraw` actions that take back the unstarted messages which a sender has asked to have returned.
+    """Yield the `Withdraw` effects that take back the unstarted messages which a sender has asked to have returned.
 
     `batches` lists the id and the number of unfinished messages of each accepted batch, oldest first.
     """

@@ -120,9 +120,8 @@ class Rejections:
             table.unmark_running(sequence)
         if retry is None:
             self._state.counters.rejected += len(running)
-        items = (
-            list(sequences) if header.direction else running
-        )  # a leader counts cancelled messages until it gets a reply
+        # A leader counts cancelled messages until it gets a reply.
+        items = list(sequences) if header.direction else running
         if not items or (header.direction and not self._state.leader_accepts_returns):
             return []
         # A sender that has begun to drain since it recalled the messages is still waiting for them.
