@@ -132,6 +132,7 @@ class ServerInstance:
             key,
             self._leader_key,
             self.driver.post,
+            post_now=self.driver.post_now,
             election=lambda: self.election,
             storage=storage,
             log=self._log,

@@ -31,7 +31,7 @@ class StoreIO:
     """Performs the registry and disk operations that a `StoreNode` requests, and posts the results as events.
 
     `key` is the registry key that lists the store's replicas. `leader_key` is the registry key used for the server's
-    leader election.
+    leader election. `post_now` handles an event without delay, and is used for finished disk writes.
     """
 
     def __init__(
@@ -41,6 +41,7 @@ class StoreIO:
         leader_key: str,
         post: Callable[[Event], None],
         *,
+        post_now: Callable[[Event], None],
         election: Callable[[], Election | None],
         storage: Storage | None = None,
         log: Callable[[str], None] = lambda text: None,
@@ -51,6 +52,7 @@ class StoreIO:
         self._election = election
         self._host = host
         self._post = post
+        self._post_now = post_now
         self._storage = storage
         self._log = log
         self._warn = warn
@@ -93,7 +95,9 @@ class StoreIO:
             case Persist():
                 assert self._storage is not None, "only a durable replica persists rows"
                 write_id = effect.write_id
-                self._storage.commit(disk_changes(effect.rows), lambda error: self._post(Persisted(write_id, error)))
+                self._storage.commit(
+                    disk_changes(effect.rows), lambda error: self._post_now(Persisted(write_id, error))
+                )
             case LogWarning():
                 self._warn(effect.text)
             case _:

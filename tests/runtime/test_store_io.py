@@ -28,6 +28,7 @@ class Primary:
             "/palm/palm/stores/one",
             KEY,
             self.events.append,
+            post_now=self.events.append,
             election=lambda: candidate.election,
             storage=storage,
             log=self.logged.append,
