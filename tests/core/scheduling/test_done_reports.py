@@ -7,8 +7,8 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.effect import SendControl
-from palm.core.message import Done, Header, Pong
+from palm.core.effect import Effect, SendControl
+from palm.core.message import Done, Header, Peer, Pong
 from palm.core.peers.link import Link
 from palm.core.server.done_reports import REPORT_INTERVAL_NS, DoneCounter, DoneReporter
 from tests.core.nodes import BEGIN, BOTH, CLIENT, JOB, OTHER_CLIENT, instance_of
@@ -154,3 +154,17 @@ def test_one_heartbeat_makes_the_count_exact_after_any_losses(steps: list[tuple[
         assert pair.window.in_flight >= len(pair.held)
     pair.link.on_pong(pair.ping())
     assert pair.window.in_flight == len(pair.held)
+
+
+def test_delayed_reports_to_all_senders_share_one_timer() -> None:
+    reporter = DoneReporter(lambda header: False)
+
+    def finish(sender: Peer, after_ms: int) -> list[Effect]:
+        reporter.record_arrivals(sender, HEADER, 1)
+        return reporter.due_reports(BEGIN + after_ms * 1_000_000)
+
+    reports = [SendControl(sender, Done(FLOW, 1, 0, 0)) for sender in (CLIENT, OTHER_CLIENT)]
+    assert finish(CLIENT, 0) + finish(OTHER_CLIENT, 7) == reports
+    assert finish(CLIENT, 8) + finish(OTHER_CLIENT, 9) == []
+    assert reporter.deadline == BEGIN + REPORT_INTERVAL_NS
+    assert reporter.due_reports(BEGIN + REPORT_INTERVAL_NS) == reports and reporter.deadline is None
