@@ -15,8 +15,9 @@ spec:
     - type: prometheus
       metadata:
         serverAddress: http://prometheus:9090
-        # Messages that wait for the server or are in it. The second line keeps one pod while short calls come and go
-        # between scrapes. The last line gives 0 for a server that the gateway has not seen, but no value without a gateway.
+        # The number of messages that are waiting or running. The second line keeps one pod alive for short calls that
+        # start and finish between scrapes. The last line gives 0 for a server that the gateway has not seen. If the
+        # gateway itself is down, the query has no value.
         query: |
           (max(palm_backlog_messages{server="shout"}) + (sum(max by (function) (palm_messages_in_flight{server="shout"})) or vector(0))
             + (max(rate(palm_messages_total{server="shout"}[1m]) > bool 0) or vector(0)))

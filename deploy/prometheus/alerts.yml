@@ -79,7 +79,7 @@ groups:
           summary: Messages to {{ $labels.route }} are missing their deadline.
           description: Add instances of the bottleneck that the dashboard marks, or send less.
 
-      # The second line catches a route whose first message becomes a dead letter, where `increase` sees nothing.
+      # The second line covers a route whose first message is a dead letter: `increase` misses a counter that starts at 1.
       - alert: PalmDeadLetters
         expr: |
           max by (route) (increase(palm_messages_dead_lettered_total[15m])) > 0

@@ -28,18 +28,18 @@ class Model:
         ids = self.tokenizer.apply_chat_template(
             chat, add_generation_prompt=True, return_tensors="pt", return_dict=True
         )["input_ids"]
-        tokens, shown, cache = [], "", None
+        tokens, sent, cache = [], "", None
         while len(tokens) < MAX_TOKENS:
             with torch.inference_mode():
-                made = self.model(ids, past_key_values=cache, use_cache=True)
-            ids, cache = made.logits[:, -1:].argmax(-1), made.past_key_values
+                output = self.model(ids, past_key_values=cache, use_cache=True)
+            ids, cache = output.logits[:, -1:].argmax(-1), output.past_key_values
             if ids.item() == self.tokenizer.eos_token_id:
                 return
             tokens.append(ids.item())
             text = self.tokenizer.decode(tokens)
             if not text.endswith("\N{REPLACEMENT CHARACTER}"):  # a token can end in the middle of a character
-                yield text[len(shown) :]
-                shown = text
+                yield text[len(sent) :]
+                sent = text
 
 
 class Chat(RegisteredServer):

@@ -24,7 +24,7 @@ class Bank(RegisteredServer):
 
     @palm.function(timeout=0.5)
     async def audit(self, account: str) -> str:
-        """Audit an account. The one that hangs times out after half a second, without delaying the others."""
+        """Audit an account. An audit that hangs times out after half a second, without delaying other messages."""
         await asyncio.sleep(3600 if account == "endless" else 0.01)
         return f"{account} is in order"
 

@@ -22,7 +22,7 @@ class Count:
 
 @dataclass
 class Best:
-    """The highest score so far, and the ids of everything that has reached it."""
+    """The highest score so far, and the ids of the auctions or bidders with that score."""
 
     score: int
     ids: list[int]
@@ -62,7 +62,7 @@ class Auctions(WindowedServer):
 
 
 class Highest(WindowedServer):
-    """Keeps the best score of every ten seconds."""
+    """Finds the highest score in each ten-second window."""
 
     window = Window(10, late=1, idle=1)
 
@@ -76,7 +76,7 @@ class Highest(WindowedServer):
 
 
 class Hottest(Highest):
-    """Compares the counts of one window of `Auctions`, which all have that window's start as their time."""
+    """Finds the highest count in each window of `Auctions`. The time of each count is the start of its window."""
 
     window = Window(2, idle=1)
 

@@ -22,7 +22,7 @@ class RedisStream:
         """Return the entries after `position`, which is the id of the last entry that was read."""
         reply = self.redis.xread({self.key: position or "0"}, count=1000, block=500 if self.follow else None)
         if not reply:
-            return [] if self.follow else None  # "nothing now" or "finished"
+            return [] if self.follow else None  # [] means "no entries yet", and None ends the job
         [(_, entries)] = reply
         return [(id.decode(), fields.get(b"data", b"")) for id, fields in entries]
 
@@ -39,5 +39,5 @@ class RedisStream:
             pipeline.execute()
 
     def describe(self) -> str:
-        """Optional: the job refuses to continue with a different stream."""
+        """Identify the stream, so that the job refuses to resume with a different one. This method is optional."""
         return f"the Redis stream {self.key}"

@@ -11,9 +11,9 @@ from palm import ButterflyServer, run_server
 
 class Futures(ButterflyServer):
     def losses(self, message):
-        """Simulate `b"SEED COUNT"`. The result depends only on the seed, so a rerun on any worker gives the same."""
-        seed, futures = message.split()
-        return losses(int(seed), int(futures))
+        """Simulate `b"SEED COUNT"`. The result depends only on the message, so it is the same on any worker."""
+        seed, count = message.split()
+        return losses(int(seed), int(count))
 
 
 if __name__ == "__main__":

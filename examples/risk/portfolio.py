@@ -33,13 +33,13 @@ PORTFOLIO = [
 ]
 
 
-def loss(draw: random.Random) -> float:
+def loss(rng: random.Random) -> float:
     """Simulate one outcome and return the loss. A gain is negative."""
     step = math.sqrt(DAYS / YEAR)
-    common = draw.gauss(0.0, 1.0)
+    common = rng.gauss(0.0, 1.0)
     lost = 0.0
     for position in PORTFOLIO:
-        own = draw.gauss(0.0, 1.0)
+        own = rng.gauss(0.0, 1.0)
         shock = math.sqrt(CORRELATION) * common + math.sqrt(1 - CORRELATION) * own
         sigma = position.volatility * step
         price = position.price * math.exp(sigma * shock - sigma * sigma / 2)
@@ -48,10 +48,10 @@ def loss(draw: random.Random) -> float:
     return lost
 
 
-def losses(seed: int, futures: int) -> bytes:
-    """Simulate `futures` outcomes. The losses are packed as doubles, so that they can be compared bit for bit."""
-    draw = random.Random(seed)
-    return struct.pack(f"<{futures}d", *(loss(draw) for _ in range(futures)))
+def losses(seed: int, count: int) -> bytes:
+    """Simulate `count` outcomes. The losses are packed as doubles, so that they can be compared bit for bit."""
+    rng = random.Random(seed)
+    return struct.pack(f"<{count}d", *(loss(rng) for _ in range(count)))
 
 
 class Risk(NamedTuple):

@@ -6,18 +6,18 @@ from portfolio import PORTFOLIO, losses, risk
 
 from palm import Client
 
-FUTURES = 500
+OUTCOMES = 500
 """Outcomes per message. That is about 5 ms of work, enough to make the messaging overhead negligible."""
 
 
 def main(client, seeds):
-    messages = [b"%d %d" % (seed, FUTURES) for seed in range(seeds)]
+    messages = [b"%d %d" % (seed, OUTCOMES) for seed in range(seeds)]
     packed = b"".join(client.map(messages, "futures.losses", ordered=True))
     at_risk = risk(packed)
-    same = packed == b"".join(losses(seed, FUTURES) for seed in range(seeds))
+    same = packed == b"".join(losses(seed, OUTCOMES) for seed in range(seeds))
     for position in PORTFOLIO:
         print(f"{position.asset:10} {position.units:8,.0f} at {position.price:8.2f}")
-    print(f"of {seeds * FUTURES:,} outcomes, the worst 1% lose {at_risk.value_at_risk:,.0f} or more in ten days,")
+    print(f"of {seeds * OUTCOMES:,} outcomes, the worst 1% lose {at_risk.value_at_risk:,.0f} or more in ten days,")
     print(f"and {at_risk.expected_shortfall:,.0f} on average. Identical to a serial run: {'yes' if same else 'NO'}")
     return at_risk, same
 

@@ -9,8 +9,8 @@ from palm import RegisteredServer, run_server
 class Guests(RegisteredServer):
     def sign(self, message):
         # The key identifies the message, so running the function twice overwrites the same entry.
-        mine = self.message
-        key = f"guest/{mine.client[:8]}-{mine.job}-{mine.sequence:06d}"
+        info = self.message
+        key = f"guest/{info.client[:8]}-{info.job}-{info.sequence:06d}"
         self.store.put(key, message)
         return key.encode()
 

@@ -27,7 +27,7 @@ class Receipts(palm.RegisteredServer):
     @palm.function(retries=3, backoff=1, retry_on=OSError)
     def render(self, order: Order) -> str:
         """Write the receipt. This is safe to run twice, because the file's name and content follow from the order."""
-        time.sleep(0.2)  # stands for the slow part, such as making a PDF
+        time.sleep(0.2)  # stands in for the slow part, such as making a PDF
         text = f"Order {order.number}: {order.item}, {order.cents / 100:.2f} EUR"
         self.folder.mkdir(exist_ok=True)
         (self.folder / f"{order.number}.txt").write_text(text)
