@@ -17,7 +17,7 @@ export class Call {
   /** All results so far. They are kept because another gateway would send a stream again, from its first result. */
   #results = [];
   #receivedOnConnection = 0;
-  #isOver = false;
+  #isFinished = false;
   #failure;
   #wake = () => {};
 
@@ -35,7 +35,7 @@ export class Call {
 
   /** Resolves to the result of a call that does not stream, or to undefined if the function returned nothing. */
   async result() {
-    while (!this.#isOver) {
+    while (!this.#isFinished) {
       await new Promise((resolve) => (this.#wake = resolve));
     }
     if (this.#failure) {
@@ -47,7 +47,7 @@ export class Call {
   /** Yields the results as they arrive, and then throws the error, if any. Stopping early cancels the call. */
   async *results(decode) {
     try {
-      for (let consumed = 0; consumed < this.#results.length || !this.#isOver; ) {
+      for (let consumed = 0; consumed < this.#results.length || !this.#isFinished; ) {
         if (consumed < this.#results.length) {
           yield decode(this.#results[consumed++]);
         } else {
@@ -63,7 +63,7 @@ export class Call {
   }
 
   cancel(error) {
-    if (!this.#isOver) {
+    if (!this.#isFinished) {
       this.fail(error);
       this.#gateways.remove(this);
     }
@@ -89,10 +89,10 @@ export class Call {
 
   nextMessage() {
     const up = new Writer().number(1, this.number);
-    if (this.#isOver) {
-      const isKnown = this.#hasBegun;
+    if (this.#isFinished) {
+      const needsCancel = this.#hasBegun;
       this.#hasBegun = false;
-      return isKnown ? up.flag(6, true).data() : null;
+      return needsCancel ? up.flag(6, true).data() : null;
     }
     if (this.#hasBegun) {
       return null;
@@ -106,12 +106,12 @@ export class Call {
   }
 
   onMessage(down) {
-    this.#hasBegun &&= !down.over; // a call that the gateway has finished needs no cancellation
-    const agrees = down.isNone || down.payloads.every((result) => this.#addResult(result));
-    if (!agrees || (down.over && !down.error && this.#receivedOnConnection < this.#results.length)) {
+    this.#hasBegun &&= !down.isFinished; // a call that the gateway has finished needs no cancellation
+    const matchesEarlierResults = down.isNone || down.payloads.every((result) => this.#addResult(result));
+    if (!matchesEarlierResults || (down.isFinished && !down.error && this.#receivedOnConnection < this.#results.length)) {
       const problem = `the function ran again and its results differ from the ${this.#results.length} already received`;
       this.cancel(new PalmError("MessageFailed", `${problem}: discard those and call it again`, false));
-    } else if (down.over) {
+    } else if (down.isFinished) {
       this.fail(down.error);
     } else {
       this.#restartTimer();
@@ -121,7 +121,7 @@ export class Call {
 
   /** Ends the call. `error` is undefined if it finished normally or its reader stopped. */
   fail(error) {
-    this.#isOver = true;
+    this.#isFinished = true;
     this.#failure = error;
     clearTimeout(this.#timer);
     this.#options.signal?.removeEventListener("abort", this.#onAbort);

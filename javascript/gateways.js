@@ -5,14 +5,14 @@ import { connect } from "./socket.js";
 import { numbers, read } from "./wire.js";
 
 const RECONNECT_DELAY_MS = 100;
-const soon = globalThis.setImmediate ?? ((callback) => setTimeout(callback, 0));
+const defer = globalThis.setImmediate ?? ((callback) => setTimeout(callback, 0));
 
 /**
  * Multiplexes jobs and calls over the connection. Each of them implements `onConnected`, `onDisconnected`, `onMessage`,
  * `fail` and `nextMessage`, which returns the next message to send or null.
  */
 export class Gateways {
-  lastError = "none has responded yet";
+  lastError = "still connecting";
   #urls;
   #token;
   #open = new Map();
@@ -46,7 +46,7 @@ export class Gateways {
     this.#scheduled.add(exchange);
     if (!this.#isFlushScheduled) {
       this.#isFlushScheduled = true;
-      soon(() => this.#flush());
+      defer(() => this.#flush());
     }
   }
 
@@ -87,12 +87,12 @@ export class Gateways {
           connection.close();
           return;
         }
-        this.#adopt(connection);
+        this.#onConnected(connection);
         const { code, reason } = await closed;
         this.#connection = null;
         this.lastError = `${url}: ${reason || "the gateway closed the connection"}`;
         if (code > 1001 && code < 1011 && code !== 1005 && code !== 1006) {
-          // The next gateway would reject the same message.
+          // The gateway rejected a message, and so would any other gateway.
           this.#failAll(new PalmError("BadRequest", `${url} closed the connection: ${reason}`, false));
         }
         this.#open.forEach((exchange) => exchange.onDisconnected());
@@ -109,7 +109,7 @@ export class Gateways {
     }
   }
 
-  #adopt(connection) {
+  #onConnected(connection) {
     this.#connection = connection;
     this.#scheduled.clear();
     for (const exchange of this.#open.values()) {
@@ -119,21 +119,21 @@ export class Gateways {
   }
 
   #onMessage(data) {
-    const down = { job: 0, demand: 0, indexes: [], payloads: [], outcomes: [], over: false, error: undefined };
+    const down = { job: 0, demand: 0, indexes: [], payloads: [], outcomes: [], isFinished: false, error: undefined };
     for (const [field, value] of read(data)) {
       if (field === 1) down.job = value;
       else if (field === 2) down.demand = value;
       else if (field === 3) down.indexes = numbers(value);
       else if (field === 4) down.payloads.push(value);
       else if (field === 5) down.outcomes = numbers(value);
-      else if (field === 6) down.over = value !== 0;
+      else if (field === 6) down.isFinished = value !== 0;
       else if (field === 7) down.error = PalmError.read(value);
-      else if (field === 8) down.reduces = value !== 0;
+      else if (field === 8) down.hasReduction = value !== 0;
       else if (field === 9) down.untilBytes = value;
       else if (field === 10) down.isNone = value !== 0;
     }
     const exchange = this.#open.get(down.job);
-    if (down.over) {
+    if (down.isFinished) {
       this.#open.delete(down.job);
     }
     exchange?.onMessage(down);

@@ -12,7 +12,7 @@ const DEFAULT_TIMEOUT_MS = 30_000;
 const newConnectionState = () => ({
   hasBegun: false,
   hasSentEnd: false,
-  wasDemanded: false,
+  hasReceivedDemand: false,
   demand: 0,
   consumedChunks: 0,
   sentBytes: 0,
@@ -57,13 +57,13 @@ export class PalmJob {
   /** Unfinished messages by index, kept for failover to another gateway. */
   #messages = new Map();
   /** Whether the route has a reduction, and the number of messages in it. Their payloads are not kept. */
-  #reduces = false;
+  #hasReduction = false;
   #messagesInReduction = 0;
   #unsent = [];
   #chunks = [];
   #readCount = 0;
   #sourceEnded = false;
-  #isOver = false;
+  #isFinished = false;
   #isCancelled = false;
   #failure;
   #wakeSource = () => {};
@@ -92,7 +92,7 @@ export class PalmJob {
 
   /** Cancels the job. Messages that have not started are not run. */
   cancel() {
-    if (!this.#isOver) {
+    if (!this.#isFinished) {
       this.#isCancelled = true;
       this.fail();
       this.#gateways.remove(this);
@@ -103,7 +103,7 @@ export class PalmJob {
   async *#readResults() {
     try {
       for (;;) {
-        while (!this.#chunks.length && !this.#isOver) {
+        while (!this.#chunks.length && !this.#isFinished) {
           await new Promise((resolve) => (this.#wakeReader = resolve));
         }
         const chunk = this.#chunks.shift();
@@ -112,7 +112,7 @@ export class PalmJob {
         }
         yield* chunk.results;
         this.#counts.delivered += chunk.messages;
-        if (chunk.connection === this.#connection && !this.#isOver) {
+        if (chunk.connection === this.#connection && !this.#isFinished) {
           this.#connection.consumedChunks++;
           this.#gateways.schedule(this);
         }
@@ -130,7 +130,7 @@ export class PalmJob {
       const source = payloads[Symbol.asyncIterator]?.() ?? payloads[Symbol.iterator]();
       while (await this.#waitForRoom()) {
         const { done, value } = await source.next();
-        if (done || this.#isOver) {
+        if (done || this.#isFinished) {
           break;
         }
         const message = { index: this.#readCount, payload: encodePayload(value), wasSent: false };
@@ -139,13 +139,13 @@ export class PalmJob {
         this.#connection.readBytes += message.payload.length;
         this.#gateways.schedule(this);
       }
-      if (this.#isOver) {
+      if (this.#isFinished) {
         await source.return?.();
       }
     } catch (error) {
       this.#failure ??= error; // rethrown to the caller
     }
-    if (!this.#isOver) {
+    if (!this.#isFinished) {
       this.#sourceEnded = true;
       this.#gateways.schedule(this);
     }
@@ -154,10 +154,10 @@ export class PalmJob {
   /** Waits until another payload may be read. Resolves to false if the job has ended. */
   async #waitForRoom() {
     const isFull = () => this.#connection.demand <= this.#unsent.length || this.#connection.readBytes >= this.#connection.untilBytes;
-    while (isFull() && !this.#isOver) {
+    while (isFull() && !this.#isFinished) {
       await new Promise((resolve) => (this.#wakeSource = resolve));
     }
-    return !this.#isOver;
+    return !this.#isFinished;
   }
 
   // -- called by Gateways ---------------------------------------------------------------------------------------------
@@ -170,24 +170,24 @@ export class PalmJob {
   }
 
   onDisconnected() {
-    const error = this.#reduces
+    const error = this.#hasReduction
       ? new PalmError("FateUnknown", "the gateway was lost along with the reduction's partial results: submit the job again", false)
       : new PalmError("WaitTimeout", `no gateway answers: ${this.#gateways.lastError}`, false);
     const giveUp = () => {
       this.fail(error);
       this.#gateways.remove(this);
     };
-    this.#reconnectTimer = setTimeout(giveUp, this.#reduces ? 0 : this.#reconnectTimeoutMs);
+    this.#reconnectTimer = setTimeout(giveUp, this.#hasReduction ? 0 : this.#reconnectTimeoutMs);
   }
 
   nextMessage() {
     const up = new Writer().number(1, this.number);
     const empty = up.size;
     const connection = this.#connection;
-    if (this.#isOver) {
-      const isKnown = this.#isCancelled && connection.hasBegun;
+    if (this.#isFinished) {
+      const needsCancel = this.#isCancelled && connection.hasBegun;
       connection.hasBegun = false;
-      return isKnown ? up.number(6, 1).data() : null;
+      return needsCancel ? up.number(6, 1).data() : null;
     }
     if (!connection.hasBegun) {
       connection.hasBegun = true;
@@ -201,7 +201,7 @@ export class PalmJob {
         connection.demand--;
         connection.sentBytes += message.payload.length;
         up.bytes(3, message.payload);
-        if (this.#reduces) {
+        if (this.#hasReduction) {
           this.#messages.delete(message.index);
           this.#messagesInReduction++;
         }
@@ -214,7 +214,7 @@ export class PalmJob {
       up.number(7, connection.demand);
       connection.demand = 0;
     }
-    if (this.#sourceEnded && !this.#unsent.length && connection.wasDemanded && !connection.hasSentEnd) {
+    if (this.#sourceEnded && !this.#unsent.length && connection.hasReceivedDemand && !connection.hasSentEnd) {
       connection.hasSentEnd = true;
       up.number(4, 1);
     }
@@ -237,11 +237,11 @@ export class PalmJob {
   }
 
   onMessage(down) {
-    this.#reduces ||= down.reduces;
+    this.#hasReduction ||= down.hasReduction;
     if (down.indexes.length) {
       const chunk = { results: [], messages: 0, connection: this.#connection };
       down.indexes.forEach((index, i) => {
-        if (this.#reduces || this.#messages.delete(index)) {
+        if (this.#hasReduction || this.#messages.delete(index)) {
           this.#addOutcome(chunk, index, down.payloads[i], down.outcomes[i] ?? 0);
         }
       });
@@ -251,11 +251,11 @@ export class PalmJob {
     if (down.demand) {
       this.#connection.demand += down.demand;
       this.#connection.untilBytes = down.untilBytes || Infinity;
-      this.#connection.wasDemanded = true;
+      this.#connection.hasReceivedDemand = true;
       this.#wakeSource();
       this.#gateways.schedule(this);
     }
-    if (down.over) {
+    if (down.isFinished) {
       this.fail(down.error);
     }
   }
@@ -265,11 +265,11 @@ export class PalmJob {
       const error = PalmError.read(payload);
       const column = { DeadlineExpired: "expired", DeadLettered: "deadLettered" }[error.name] ?? "failed";
       this.#counts[column]++;
-      this.#messagesInReduction -= this.#reduces ? 1 : 0;
+      this.#messagesInReduction -= this.#hasReduction ? 1 : 0;
       chunk.results.push(new Result(index, undefined, error));
       return;
     }
-    chunk.messages += this.#reduces ? 0 : 1;
+    chunk.messages += this.#hasReduction ? 0 : 1;
     const values = outcome === 1 ? Array.from(read(payload), ([, value]) => value) : [payload];
     chunk.results.push(...values.map((value) => new Result(index, value)));
   }
@@ -277,7 +277,7 @@ export class PalmJob {
   /** Ends the job. `error` is undefined if it finished normally or was cancelled. */
   fail(error) {
     clearTimeout(this.#reconnectTimer);
-    this.#isOver = true;
+    this.#isFinished = true;
     this.#failure ??= error;
     this.#counts[error || this.#isCancelled ? "failed" : "delivered"] += this.#messagesInReduction;
     this.#counts.failed += this.#messages.size;

@@ -44,7 +44,7 @@ export class Message {
   }
 
   get store() {
-    return new Store((request, needsNewInstance) => this.#request(request, needsNewInstance));
+    return new Store((request, needsNewRelease) => this.#request(request, needsNewRelease));
   }
 
   get call() {
@@ -71,8 +71,8 @@ export class Message {
   }
 
   /** Sends a request on behalf of this message, and resolves to its answer. */
-  async #request(request, needsNewInstance = false) {
-    if (needsNewInstance && this.#worker.settings.revision < 1) {
+  async #request(request, needsNewRelease = false) {
+    if (needsNewRelease && this.#worker.settings.revision < 1) {
       throw new PalmError("BadRequest", "atomic operations, ttlMs and headers need a `palm run` that is newer than release 0.2.0", true);
     }
     const { deadlineAt, index } = this.#details;

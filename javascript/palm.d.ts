@@ -50,8 +50,8 @@ export class PalmClient {
   stream(route: string, payload: Value, options: CallOptions & { returns: "text" }): AsyncGenerator<string, void>;
   stream<T = unknown>(route: string, payload: Value, options: CallOptions & { returns: "json" }): AsyncGenerator<T, void>;
   /**
-   * Starts a job that sends each payload and yields results as they arrive. It stays at most one window ahead of the
-   * reader.
+   * Starts a job that sends each payload and yields results as they arrive. It stops reading payloads while too many
+   * results are unread.
    */
   job(route: string, payloads: Iterable<Value> | AsyncIterable<Value>, options?: JobOptions): PalmJob;
   /** Closes the client. Open jobs and calls fail with ClientClosed. */

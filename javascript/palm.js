@@ -15,8 +15,8 @@ export class PalmClient {
   #gateways;
 
   constructor(urls = [], { token = "" } = {}) {
-    const named = [urls].flat();
-    this.#gateways = new Gateways(named.length ? named : ["http://127.0.0.1:8080/"], token);
+    const urlList = [urls].flat();
+    this.#gateways = new Gateways(urlList.length ? urlList : ["http://127.0.0.1:8080/"], token);
   }
 
   async call(route, payload, options = {}) {

@@ -6,7 +6,7 @@ const encoder = new TextEncoder();
 const decoder = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true });
 const DECODERS = { bytes: (data) => data, text: (data) => decoder.decode(data), json: (data) => parse(decoder.decode(data)) };
 
-/** Encodes a value according to its type. Throws a TypeError if it would not arrive as it is. */
+/** Encodes a value according to its type. Throws a TypeError if encoding would change it. */
 export function encode(value) {
   if (value instanceof Uint8Array) {
     return value;
@@ -31,7 +31,7 @@ export function encodeHeaders(headers = {}) {
   });
 }
 
-/** Returns the function that decodes "bytes", "text" or "json". `option` names the setting in the error for others. */
+/** Returns the function that decodes "bytes", "text" or "json". Any other encoding throws an error that names `option`. */
 export function decoderFor(encoding = "bytes", option) {
   if (!Object.hasOwn(DECODERS, encoding)) {
     throw new TypeError(`${option} is ${encoding}; it can be "bytes", "text" or "json"`);

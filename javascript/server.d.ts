@@ -7,7 +7,7 @@ export interface Message {
   readonly job: number;
   /** The message's index in the job, which stays the same when it is redelivered. */
   readonly sequence: number;
-  /** The message's part number at each split so far. Empty for a whole message. */
+  /** The message's part index at each split so far. Empty if the message was never split. */
   readonly part: readonly number[];
   /** The index of this stage on the route, from 0. */
   readonly stage: number;
@@ -30,7 +30,8 @@ export interface Message {
   readonly signal: AbortSignal;
   /**
    * Calls another server and resolves to its result. The call inherits this message's deadline, priority, headers and
-   * trace id. If the function is declared to have no result, that is undefined, or empty for "bytes".
+   * trace id. If the function is declared to have no result, the call resolves to undefined, or to an empty Buffer
+   * for "bytes".
    */
   call(route: string, payload: Value, options?: NestedCallOptions & { returns?: "bytes" }): Promise<Buffer>;
   call(route: string, payload: Value, options: NestedCallOptions & { returns: "text" }): Promise<string>;
@@ -76,8 +77,8 @@ export interface Store {
   /** Lists the keys that start with `prefix`, in sorted order. */
   list(prefix?: string): Promise<string[]>;
   /**
-   * Returns a view of the store with the separate keys of one session. With `ttlMs`, the session is dropped when that
-   * long has passed since the last write through such a view.
+   * Returns a view of the store that contains only the keys of one session. With `ttlMs`, the session expires that
+   * long after the last write through a view with a ttl.
    */
   session(name: string, options?: Expiry): Store;
   /** Atomically deletes all keys of a session and resolves to their number. */
@@ -158,7 +159,7 @@ export interface FunctionOptions {
   optionalResult?: boolean;
   /** The servers and clients that may call the function in a secure cluster. By default, all members may. */
   callers?: readonly string[];
-  /** The branch names that its results use. A route with other branches is rejected immediately. */
+  /** The branch names that the function's results use. A route with other branches is rejected immediately. */
   outputs?: readonly string[];
 }
 
@@ -179,7 +180,7 @@ type Encoded<Signature, Json> =
   | ({ takes: "json" } & Returning<Signature, any, Json>);
 
 /**
- * A function, optionally with options. `takes` and `returns` are the encodings of its payloads and results. With
+ * A function, or an object with the function as `run` and its options. `takes` and `returns` are the encodings of its payloads and results. With
  * `batch`, each call takes up to that many waiting messages.
  */
 export type ServerFunction<Signature = Run> =

@@ -13,18 +13,18 @@ import { Work } from "./work.js";
 /** The environment variable with the path of the instance's socket. */
 export const SOCKET_VARIABLE = "PALM_WORKER";
 
-/** The fields of FromWorker and ToWorker. */
-const [OFFERS, READY, RING, FAILED, ASK, LOGGED, YIELDED, FINISHED] = [1, 2, 3, 4, 6, 7, 8, 9];
-const [BIRTH, WORK, END, ANSWER, CANCEL] = [1, 2, 3, 4, 5];
+/** The fields of FromWorker and ToWorker. The protocol calls OUTCOMES_READY Ring, REQUEST Ask, and SETTINGS Birth. */
+const [OFFERS, READY, OUTCOMES_READY, FAILED, REQUEST, LOGGED, YIELDED, FINISHED] = [1, 2, 3, 4, 6, 7, 8, 9];
+const [SETTINGS, WORK, END, ANSWER, CANCEL] = [1, 2, 3, 4, 5];
 
-/** The most bytes and time for which outcomes accumulate before the instance is notified. */
+/** The instance is notified of new outcomes when they reach this size, or after this interval. */
 const MAX_PENDING_BYTES = 32 << 10;
 const NOTIFY_INTERVAL_MS = 1;
 
 export class WorkerProcess {
   /** The settings that the instance sends at startup. Release 0.2.0 sends only `db`. */
   settings = { db: undefined, revision: 0, maxResults: Infinity, maxResultsBytes: Infinity };
-  requests = new Requests((request) => this.#send(ASK, request));
+  requests = new Requests((request) => this.#send(REQUEST, request));
   #functions;
   #options;
   #path = process.env[SOCKET_VARIABLE];
@@ -32,10 +32,10 @@ export class WorkerProcess {
   /** All unfinished work, by its number. */
   #unfinished = new Map();
   /** The FIFO from which one byte is read before each call, to claim it. */
-  #turns;
-  #turn = new Uint8Array(1);
+  #claimPipe;
+  #claimByte = new Uint8Array(1);
   /** The FIFO for outcomes, the bytes written since the last notification, and the time of that notification. */
-  #ended;
+  #outcomePipe;
   #pendingBytes = 0;
   #notifiedAt = 0;
 
@@ -71,7 +71,7 @@ export class WorkerProcess {
 
   #onFrame(frame) {
     for (const [field, value] of read(frame)) {
-      if (field === BIRTH) this.#onBirth(value);
+      if (field === SETTINGS) this.#onSettings(value);
       else if (field === WORK) this.#run(new Work(value));
       else if (field === END) this.#shutDown();
       else if (field === ANSWER) this.requests.onAnswer(value);
@@ -79,8 +79,8 @@ export class WorkerProcess {
     }
   }
 
-  #onBirth(birth) {
-    for (const [field, value] of read(birth)) {
+  #onSettings(data) {
+    for (const [field, value] of read(data)) {
       if (field === 5) this.settings.db = text(value);
       else if (field === 6) this.settings.revision = value;
       else if (field === 7) this.settings.maxResults = value;
@@ -91,8 +91,8 @@ export class WorkerProcess {
   }
 
   async #start() {
-    this.#turns = openSync(`${this.#path}.turns`);
-    this.#ended = openSync(`${this.#path}.ended`, "w");
+    this.#claimPipe = openSync(`${this.#path}.turns`);
+    this.#outcomePipe = openSync(`${this.#path}.ended`, "w");
     try {
       await this.#options.start?.({ db: this.settings.db });
       this.#send(READY, new Writer().flag(2, true));
@@ -109,9 +109,9 @@ export class WorkerProcess {
   }
 
   async #runConcurrentCall(work) {
-    const began = performance.now();
+    const startedAt = performance.now();
     const outcomes = await this.#callNext(work);
-    const tookNs = Math.round((performance.now() - began) * 1e6);
+    const tookNs = Math.round((performance.now() - startedAt) * 1e6);
     this.#send(FINISHED, new Writer().number(1, work.number).bytes(2, outcomes).number(3, tookNs));
   }
 
@@ -123,19 +123,19 @@ export class WorkerProcess {
         this.#notify();
       }
     }
-    this.#notify({ isWorkOver: true });
+    this.#notify({ isWorkFinished: true });
   }
 
   #callNext(work) {
     const { payloads, details } = work.nextCall();
-    const messages = details.map((one) => new Message(this, work, one));
+    const messages = details.map((detail) => new Message(this, work, detail));
     const call = { worker: this, work, kind: this.#options.kind, payloads, messages, first: details[0] };
     return callFunction(this.#functions[work.function], call);
   }
 
   #claimCall() {
-    readSync(this.#turns, this.#turn);
-    return this.#turn[0] === 1;
+    readSync(this.#claimPipe, this.#claimByte);
+    return this.#claimByte[0] === 1;
   }
 
   /** Writes synchronously, because the next call may crash this process. */
@@ -146,15 +146,15 @@ export class WorkerProcess {
     }
     this.#pendingBytes += frame.length;
     for (let offset = 0; offset < frame.length; ) {
-      offset += writeSync(this.#ended, frame, offset);
+      offset += writeSync(this.#outcomePipe, frame, offset);
     }
   }
 
   /** Tells the instance that there are outcomes to read. See Ring in protos/worker.proto. */
-  #notify({ isWorkOver = false, isNextOutcomeLarge = false } = {}) {
+  #notify({ isWorkFinished = false, isNextOutcomeLarge = false } = {}) {
     const now = performance.now();
     const tookNs = Math.round((now - this.#notifiedAt) * 1e6);
-    this.#send(RING, new Writer().flag(1, isWorkOver).number(2, tookNs).flag(3, isNextOutcomeLarge));
+    this.#send(OUTCOMES_READY, new Writer().flag(1, isWorkFinished).number(2, tookNs).flag(3, isNextOutcomeLarge));
     this.#pendingBytes = 0;
     this.#notifiedAt = now;
   }

@@ -66,14 +66,14 @@ public class Caller {
 
     private void run(List<String> command, Iterator<String> payloads) throws IOException, InterruptedException, GeneralSecurityException {
         for (String option : command.subList(4, command.size())) {
-            String[] words = option.split("=", -1);
-            switch (words[0]) {
+            String[] fields = option.split("=", -1);
+            switch (fields[0]) {
                 case "ordered" -> options.ordered();
                 case "once" -> options.atMostOnce();
-                case "timeout" -> options.timeout(Duration.ofMillis(Long.parseLong(words[1])));
-                case "header" -> options.header(words[1], words[2]);
-                case "limit" -> limit = Long.parseLong(words[1]);
-                case "trust" -> trust(Path.of(words[1]));
+                case "timeout" -> options.timeout(Duration.ofMillis(Long.parseLong(fields[1])));
+                case "header" -> options.header(fields[1], fields[2]);
+                case "limit" -> limit = Long.parseLong(fields[1]);
+                case "trust" -> trust(Path.of(fields[1]));
                 default -> throw new IllegalArgumentException(option);
             }
         }

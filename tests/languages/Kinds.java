@@ -20,7 +20,7 @@ public class Kinds {
     public static class Parts {
         @PalmFunction
         public List<byte[]> scatter(byte[] message) {
-            return text(message).chars().mapToObj(one -> bytes(Character.toString(one))).toList();
+            return text(message).chars().mapToObj(code -> bytes(Character.toString(code))).toList();
         }
 
         @PalmFunction(concurrency = 2)
@@ -36,10 +36,10 @@ public class Kinds {
 
         @PalmFunction
         public byte[] gather(List<Part> results) {
-            return bytes(results.stream().map(Parts::shown).collect(Collectors.joining()));
+            return bytes(results.stream().map(Parts::describe).collect(Collectors.joining()));
         }
 
-        private static String shown(Part part) {
+        private static String describe(Part part) {
             if (part.failed() != null) {
                 return "(" + part.failed().part() + " " + part.failed().kind() + ")";
             }
@@ -136,7 +136,7 @@ public class Kinds {
     }
 
     public static void main(String[] arguments) {
-        Supplier<?> make = switch (arguments[0]) {
+        Supplier<?> factory = switch (arguments[0]) {
             case "parts" -> Parts::new;
             case "fork" -> Fork::new;
             case "meet" -> Meet::new;
@@ -144,6 +144,6 @@ public class Kinds {
             case "totals" -> Totals::new;
             default -> Total::new;
         };
-        Palm.serve(make);
+        Palm.serve(factory);
     }
 }

@@ -9,10 +9,10 @@ import { PalmClient } from "../../javascript/palm.js";
 async function serve(socket) {
   socket.on("error", () => {}); // the test has ended
   const lines = createInterface({ input: socket }).on("error", () => {})[Symbol.asyncIterator]();
-  const [urls, token, mode, route, ...words] = (await lines.next()).value.split("\t");
+  const [urls, token, mode, route, ...settings] = (await lines.next()).value.split("\t");
   const options = { returns: "text", headers: {} };
   let limit = Infinity;
-  for (const [name, value, second] of words.map((word) => word.split("="))) {
+  for (const [name, value, second] of settings.map((setting) => setting.split("="))) {
     if (name === "ordered") options.ordered = true;
     else if (name === "once") options.atMostOnce = true;
     else if (name === "timeout") options.timeoutMs = Number(value);

@@ -2,7 +2,7 @@
 
 import { Output, PartFailed, serve } from "../../javascript/server.js";
 
-const shown = (one) => (one instanceof PartFailed ? `(${one.part} ${one.kind})` : (one ?? "-"));
+const describe = (part) => (part instanceof PartFailed ? `(${part.part} ${part.kind})` : (part ?? "-"));
 
 const servers = {
   parts: [
@@ -20,7 +20,7 @@ const servers = {
           return /[a-z]/.test(part) ? part : undefined;
         },
       },
-      gather: (results) => results.map(shown).join(""),
+      gather: (results) => results.map(describe).join(""),
     },
     { kind: "ScatterGatherServer", partial: "show", partDeadlineMs: 5_000 },
   ],

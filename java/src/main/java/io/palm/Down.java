@@ -10,17 +10,18 @@ final class Down {
     static final int SEVERAL = 1;
 
     long job;
+    /** The number of additional payloads that the gateway is ready to accept. */
     int demand;
     long[] indexes = {};
     final List<byte[]> payloads = new ArrayList<>();
     /** The kind of each outcome. Empty if all are RESULT. */
     long[] outcomes = {};
-    boolean over;
+    boolean isFinished;
     PalmException error;
     /** Whether the function of a call returned nothing. */
     boolean isNone;
-    boolean reduces;
-    /** The byte limit of the demand, or 0 for none. */
+    boolean hasReduction;
+    /** The total number of payload bytes that the job may send on this connection, or 0 for no limit. */
     long untilBytes;
 
     Down(byte[] data) {
@@ -32,9 +33,9 @@ final class Down {
                 case 3 -> indexes = down.numbers();
                 case 4 -> payloads.add(down.bytes());
                 case 5 -> outcomes = down.numbers();
-                case 6 -> over = down.number() != 0;
+                case 6 -> isFinished = down.number() != 0;
                 case 7 -> error = PalmException.read(down.nested());
-                case 8 -> reduces = down.number() != 0;
+                case 8 -> hasReduction = down.number() != 0;
                 case 9 -> untilBytes = down.number();
                 case 10 -> isNone = down.number() != 0;
                 default -> { } // added by a later release

@@ -18,7 +18,7 @@ import java.util.stream.Stream;
 /** One function of a server. Decodes its arguments, calls it, and encodes its results. */
 final class Function {
     private static final byte[] NOTHING = {};
-    /** The kind of failure that blames the payload instead of the function. See protos/worker.proto. */
+    /** The failure kind that reports an invalid payload, rather than an error in the function. See protos/worker.proto. */
     private static final String BAD_PAYLOAD = "palm.BadPayload";
     static final int RESULT = 0;
     static final int FAILED = 1;

@@ -14,7 +14,7 @@ import java.util.Set;
 final class Functions {
     private Functions() {}
 
-    /** Returns the functions by name. Throws IllegalArgumentException with every method that cannot be served. */
+    /** Returns the functions by name. Throws an IllegalArgumentException that lists every method that cannot be served. */
     static Map<String, Function> of(Object server) {
         PalmServer options = server.getClass().getAnnotation(PalmServer.class);
         Map<String, Function> functions = new LinkedHashMap<>();
@@ -55,7 +55,7 @@ final class Functions {
         return found;
     }
 
-    /** Returns the class, its superclasses and then its interfaces, with each before those that it extends. */
+    /** Returns the class, its superclasses and then its interfaces. Each type comes before its supertypes. */
     private static List<Class<?>> hierarchy(Class<?> server) {
         List<Class<?>> types = new ArrayList<>();
         for (Class<?> type = server; type != null; type = type.getSuperclass()) {

@@ -44,9 +44,9 @@ abstract class GatewayCall extends Gateways.Exchange {
     final Writer nextMessage() {
         Writer up = new Writer().number(1, number);
         if (isCancelled) {
-            boolean isKnown = hasBegun;
+            boolean needsCancel = hasBegun;
             hasBegun = false;
-            return isKnown ? up.flag(6, true) : null;
+            return needsCancel ? up.flag(6, true) : null;
         } else if (hasBegun) {
             return null;
         }

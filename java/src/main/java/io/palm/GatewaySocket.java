@@ -78,7 +78,7 @@ final class GatewaySocket implements AutoCloseable {
             tcp.connect(new InetSocketAddress(uri.getHost(), port), CONNECT_TIMEOUT_MS);
             tcp.setTcpNoDelay(true);
             tcp.setSoTimeout(READ_TIMEOUT_MS);
-            socket = isSecure ? secured(tcp, uri.getHost(), port) : tcp;
+            socket = isSecure ? startTls(tcp, uri.getHost(), port) : tcp;
             in = new DataInputStream(new BufferedInputStream(socket.getInputStream()));
             open(uri, token);
         } catch (IOException | RuntimeException failed) {
@@ -87,7 +87,7 @@ final class GatewaySocket implements AutoCloseable {
         }
     }
 
-    private static Socket secured(Socket plain, String host, int port) throws IOException {
+    private static Socket startTls(Socket plain, String host, int port) throws IOException {
         SSLSocket secured = (SSLSocket) ((SSLSocketFactory) SSLSocketFactory.getDefault()).createSocket(plain, host, port, true);
         SSLParameters checks = secured.getSSLParameters();
         checks.setEndpointIdentificationAlgorithm("HTTPS");

@@ -49,12 +49,12 @@ final class Gateways {
     private final Set<Exchange> scheduled = new LinkedHashSet<>();
     /** The jobs that are collecting a batch, and the time at which the first of them must send. */
     private final Set<Exchange> batching = new LinkedHashSet<>();
-    private long batchesUntil;
+    private long batchDeadline;
     private long lastNumber;
     private Connection connection;
     private boolean isClosed;
     /** The reason why there is no connection. */
-    private String lastError = "none has responded yet";
+    private String lastError = "still connecting";
 
     Gateways(List<String> urls, String token) {
         this.urls = urls;
@@ -94,7 +94,7 @@ final class Gateways {
     /** Like {@link #schedule}, but after a short delay for batching. The caller must hold the lock. */
     void scheduleLater(Exchange exchange) {
         if (batching.isEmpty()) {
-            batchesUntil = System.nanoTime() + BATCH_DELAY_NS;
+            batchDeadline = System.nanoTime() + BATCH_DELAY_NS;
             changed.signal();
         }
         batching.add(exchange);
@@ -117,7 +117,7 @@ final class Gateways {
         });
     }
 
-    /** The sender thread's loop. Payloads that arrive during a send are batched into the next. Also checks timeouts. */
+    /** Sends the scheduled messages, batching payloads that arrive during a send, and checks timeouts. */
     private void sendLoop() {
         withLock(() -> {
             for (long nextCheck = System.nanoTime(); !isClosed; ) {
@@ -126,13 +126,13 @@ final class Gateways {
                     nextCheck = now + POLL_INTERVAL_NS;
                     failExpired();
                 }
-                if (!batching.isEmpty() && now - batchesUntil >= 0) {
+                if (!batching.isEmpty() && now - batchDeadline >= 0) {
                     scheduled.addAll(batching);
                     batching.clear();
                 }
                 Writer up = connection == null ? null : next();
                 if (up == null) {
-                    long until = batching.isEmpty() || nextCheck - batchesUntil < 0 ? nextCheck : batchesUntil;
+                    long until = batching.isEmpty() || nextCheck - batchDeadline < 0 ? nextCheck : batchDeadline;
                     changed.awaitNanos(until - System.nanoTime());
                 } else {
                     send(up, connection);
@@ -184,7 +184,7 @@ final class Gateways {
                     withLock(() -> failAll(error));
                 }
                 backOff(error == null ? url + ": " + refused : error.getMessage());
-            } catch (IOException | IllegalArgumentException failed) { // the latter means a malformed URL
+            } catch (IOException | IllegalArgumentException failed) { // an IllegalArgumentException means a malformed URL
                 backOff(url + ": " + failed);
             }
         }
@@ -227,10 +227,10 @@ final class Gateways {
         } catch (GatewaySocket.Closed closed) {
             withLock(() -> {
                 if (connection == opened && !List.of(1000, 1001, 1012).contains(closed.code)) {
-                    // The next gateway would reject the same message.
+                    // The gateway rejected a message, and so would any other gateway.
                     failAll(new PalmException.BadRequest(opened.url + " closed the connection: " + closed.getMessage(), false));
                 }
-                disconnect(opened, "it closed the connection");
+                disconnect(opened, "the gateway closed the connection");
             });
         } catch (IOException | RuntimeException failed) {
             withLock(() -> disconnect(opened, failed.toString()));
@@ -241,7 +241,7 @@ final class Gateways {
         withLock(() -> {
             Exchange exchange = connection == from ? open.get(down.job) : null;
             if (exchange != null) {
-                if (down.over) {
+                if (down.isFinished) {
                     open.remove(down.job);
                 }
                 exchange.onMessage(down);

@@ -19,9 +19,9 @@ final class InstanceConnection {
     /** The kinds of message that can be sent. See FromWorker in protos/worker.proto. */
     static final int OFFERS = 1;
     static final int READY = 2;
-    static final int RING = 3;
+    static final int OUTCOMES_READY = 3; // Ring in the protocol
     static final int FAILED = 4;
-    static final int ASK = 6;
+    static final int REQUEST = 6; // Ask in the protocol
     static final int LOGGED = 7;
     static final int YIELDED = 8;
     static final int FINISHED = 9;
@@ -39,7 +39,7 @@ final class InstanceConnection {
         input = new DataInputStream(new BufferedInputStream(Channels.newInputStream(channel)));
     }
 
-    /** Waits for the next message. Throws an IOException when the instance has gone. */
+    /** Waits for the next message. Throws an IOException if the instance has exited. */
     Reader receive() throws IOException {
         byte[] frame = new byte[input.readInt()];
         input.readFully(frame);
@@ -68,12 +68,12 @@ final class InstanceConnection {
         interrupt.run();
     }
 
-    /** Sends a request and waits for its answer. Only an interrupt of a cancelled call ends the wait early. */
+    /** Sends a request and waits for its answer. An interrupt ends the wait only if the current call is cancelled. */
     Answer request(Writer fields) {
         long number = lastRequest.incrementAndGet();
         CompletableFuture<Answer> answer = new CompletableFuture<>();
         pending.put(number, answer);
-        send(ASK, fields.number(1, number));
+        send(REQUEST, fields.number(1, number));
         try {
             return answer.get();
         } catch (InterruptedException interrupted) {

@@ -20,7 +20,7 @@ final class JobInfo {
     private Long idOffset;
 
     JobInfo(Reader reader) {
-        Map<String, String> found = new LinkedHashMap<>();
+        Map<String, String> decodedHeaders = new LinkedHashMap<>();
         String headerName = null;
         while (reader.next()) {
             switch (reader.field) {
@@ -34,7 +34,7 @@ final class JobInfo {
                     if (headerName == null) {
                         headerName = reader.text();
                     } else {
-                        found.put(headerName, reader.text());
+                        decodedHeaders.put(headerName, reader.text());
                         headerName = null;
                     }
                 }
@@ -44,7 +44,7 @@ final class JobInfo {
                 default -> { } // added by a later release
             }
         }
-        headers = Collections.unmodifiableMap(found);
+        headers = Collections.unmodifiableMap(decodedHeaders);
     }
 
     String messageId(long sequence, List<Integer> part) {

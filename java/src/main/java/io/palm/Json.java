@@ -21,7 +21,7 @@ final class Json {
     record Numeral(String text, boolean isInteger) {}
 
     private final String text;
-    private int at;
+    private int position;
 
     private Json(String text) {
         this.text = text;
@@ -32,7 +32,7 @@ final class Json {
         Json parser = new Json(text);
         Object value = parser.value(0);
         parser.skipSpace();
-        if (parser.at < text.length()) {
+        if (parser.position < text.length()) {
             throw parser.expected("the end");
         }
         return value;
@@ -130,8 +130,8 @@ final class Json {
 
     private String string() {
         StringBuilder value = new StringBuilder();
-        while (at < text.length() && text.charAt(at) >= ' ') {
-            char next = text.charAt(at++);
+        while (position < text.length() && text.charAt(position) >= ' ') {
+            char next = text.charAt(position++);
             if (next == '"') {
                 return value.toString();
             }
@@ -144,7 +144,7 @@ final class Json {
         if (skipOneOf("/")) {
             return '/';
         } else if (skipOneOf(ESCAPES)) {
-            return ESCAPED.charAt(ESCAPES.indexOf(text.charAt(at - 1)));
+            return ESCAPED.charAt(ESCAPES.indexOf(text.charAt(position - 1)));
         } else if (!skipOneOf("u")) {
             throw expected("an escape sequence");
         }
@@ -153,16 +153,16 @@ final class Json {
                 throw expected("a hexadecimal digit");
             }
         }
-        return (char) Integer.parseInt(text, at - 4, at, 16);
+        return (char) Integer.parseInt(text, position - 4, position, 16);
     }
 
     private Numeral number() {
-        int start = at;
+        int start = position;
         skipOneOf("-");
         if (!skipOneOf("0")) {
             requireDigits("a value");
         }
-        int integerEnd = at;
+        int integerEnd = position;
         if (skipOneOf(".")) {
             requireDigits("a digit");
         }
@@ -170,18 +170,18 @@ final class Json {
             skipOneOf("+-");
             requireDigits("a digit");
         }
-        if (at - start > MAX_NUMBER_CHARS) {
+        if (position - start > MAX_NUMBER_CHARS) {
             throw new IllegalArgumentException("a number is longer than " + MAX_NUMBER_CHARS + " characters");
         }
-        return new Numeral(text.substring(start, at), at == integerEnd);
+        return new Numeral(text.substring(start, position), position == integerEnd);
     }
 
     private void requireDigits(String description) {
-        int start = at;
-        while (at < text.length() && '0' <= text.charAt(at) && text.charAt(at) <= '9') {
-            at++;
+        int start = position;
+        while (position < text.length() && '0' <= text.charAt(position) && text.charAt(position) <= '9') {
+            position++;
         }
-        if (at == start) {
+        if (position == start) {
             throw expected(description);
         }
     }
@@ -195,24 +195,24 @@ final class Json {
     /** Skips white space, and then the token if it comes next. */
     private boolean token(String token) {
         skipSpace();
-        boolean isNext = text.startsWith(token, at);
-        at += isNext ? token.length() : 0;
+        boolean isNext = text.startsWith(token, position);
+        position += isNext ? token.length() : 0;
         return isNext;
     }
 
     private void skipSpace() {
-        while (at < text.length() && " \t\r\n".indexOf(text.charAt(at)) >= 0) {
-            at++;
+        while (position < text.length() && " \t\r\n".indexOf(text.charAt(position)) >= 0) {
+            position++;
         }
     }
 
     private boolean skipOneOf(String characters) {
-        boolean isNext = at < text.length() && characters.indexOf(text.charAt(at)) >= 0;
-        at += isNext ? 1 : 0;
+        boolean isNext = position < text.length() && characters.indexOf(text.charAt(position)) >= 0;
+        position += isNext ? 1 : 0;
         return isNext;
     }
 
     private IllegalArgumentException expected(String description) {
-        return new IllegalArgumentException("malformed JSON: expected " + description + " at character " + at);
+        return new IllegalArgumentException("malformed JSON: expected " + description + " at character " + position);
     }
 }

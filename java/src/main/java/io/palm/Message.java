@@ -6,13 +6,13 @@ import java.util.Map;
 /**
  * Metadata of the message that a function is handling.
  *
- * @param client the id of the client that sent it
+ * @param client the id of the client that sent the message
  * @param job the number of the client's job
- * @param sequence its index in the job, which stays the same when it is redelivered
- * @param part its part number at each split so far, or an empty list for a whole message
+ * @param sequence the message's index in the job, which stays the same when it is redelivered
+ * @param part the message's part index at each split so far, or an empty list if it was never split
  * @param stage the index of this stage on the route, from 0
- * @param attempt the number of times that it has been sent, from 1
- * @param tries the number of times that the function has been tried for it, from 1
+ * @param attempt the number of times that the message has been sent, from 1
+ * @param tries the number of times that the function has been called for this message, from 1
  * @param leftNanos the time left until its deadline when the call began, or -1 if it has none
  * @param trace the trace id that the client set with {@link Options#trace}
  * @param session the session that the client set with {@link Options#session}

@@ -8,7 +8,7 @@ import java.util.Optional;
 
 /** Decodes a JSON object keyed by parameter name into the arguments of a method. */
 final class NamedParameters {
-    /** {@code orElse} is parsed JSON. It is decoded for each call, because the function may modify the value. */
+    /** One parameter. Its default, {@code orElse}, is parsed JSON that is decoded for each call, because the function may modify it. */
     private record Named(JsonDecoder decoder, boolean isRequired, Object orElse) {}
 
     private final Map<String, Named> parameters = new LinkedHashMap<>();
@@ -38,8 +38,8 @@ final class NamedParameters {
     /** Returns the arguments in order. An empty payload counts as an empty object. */
     Object[] decode(byte[] payload) {
         Object json = payload.length == 0 ? Map.of() : Json.parse(PayloadType.text(payload));
-        Map<?, ?> given = JsonDecoder.Builder.expect(Map.class, "an object", json);
-        for (Object name : given.keySet()) {
+        Map<?, ?> fields = JsonDecoder.Builder.expect(Map.class, "an object", json);
+        for (Object name : fields.keySet()) {
             if (!parameters.containsKey(name)) {
                 throw new IllegalArgumentException("unknown parameter " + name);
             }
@@ -47,10 +47,10 @@ final class NamedParameters {
         return parameters.entrySet().stream().map(entry -> {
             String name = entry.getKey();
             Named named = entry.getValue();
-            if (named.isRequired() && !given.containsKey(name)) {
+            if (named.isRequired() && !fields.containsKey(name)) {
                 throw new IllegalArgumentException("missing parameter " + name);
             }
-            return named.decoder().decodeAt(name, given.containsKey(name) ? given.get(name) : named.orElse());
+            return named.decoder().decodeAt(name, fields.containsKey(name) ? fields.get(name) : named.orElse());
         }).toArray();
     }
 

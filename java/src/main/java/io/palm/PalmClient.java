@@ -15,7 +15,7 @@ import java.util.stream.Stream;
  *
  * <p>It connects to one gateway at a time. If the connection is lost, calls and jobs resume on the next gateway, or on
  * the same one when it is back. Messages that may already have run are run again, unless the function or the caller
- * asks for at-most-once execution. Those fail with {@link PalmException.FateUnknown}.
+ * asks for at-most-once execution. In that case they fail with {@link PalmException.FateUnknown}.
  */
 public final class PalmClient implements AutoCloseable {
     private static final int MAX_PAYLOAD_BYTES = 32 << 20;

@@ -103,7 +103,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** A key or value is over its limit, the disk is full, the write was fenced, or a replica is too old. */
+    /** A key or value is over its limit, the disk is full, the write was fenced, or a replica runs an older release. */
     public static class StoreRefused extends PalmException {
         StoreRefused(String text, boolean definite) {
             super(text, definite);

@@ -9,14 +9,14 @@ import java.lang.annotation.Target;
  * Marks a method that clients can call as {@code "server.name"}. The method takes one payload of any
  * {@link PayloadType}, or {@linkplain Param named parameters}. It returns a value or an {@link Output}, an
  * {@link Iterable}, {@code Iterator} or {@code Stream} for several results, or null for no result. A caller
- * that streams gets each of several results as soon as it is produced.
+ * that uses {@link PalmClient#stream} gets each result as soon as it is produced.
  *
  * <p>The server does not start if such a method is private, shares its name with another, or has unsupported types.
  */
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.METHOD)
 public @interface PalmFunction {
-    /** The value of {@link #callers} that allows every member. */
+    /** The value of {@link #callers} that allows every member of the cluster to call the function. */
     String ALL = "*";
 
     /** The function's name. Defaults to the method's name. */
@@ -57,6 +57,6 @@ public @interface PalmFunction {
     /** The servers and clients that may call the function in a secure cluster. */
     String[] callers() default {ALL};
 
-    /** The branch names that its results use. A route with other branches is rejected immediately. */
+    /** The branch names that the function's results use. A route with other branches is rejected immediately. */
     String[] outputs() default {};
 }

@@ -19,8 +19,8 @@ import java.util.stream.StreamSupport;
 /**
  * A stream of messages through a cluster. Iterate over it for the results: {@code for (Result result : job)}.
  *
- * <p>A background thread reads the source and stays at most one window ahead of the results that you have read, so the
- * source can be infinite. Read results from one thread only. If the whole job fails, {@link #hasNext} throws the error
+ * <p>A background thread reads the payloads, and pauses while too many results are unread, so the iterable of payloads
+ * can be infinite. Read results from one thread only. If the whole job fails, {@link #hasNext} throws the error
  * after the last result. Closing an unfinished job cancels it.
  */
 public final class PalmJob extends Gateways.Exchange implements Iterator<Result>, Iterable<Result>, AutoCloseable {
@@ -42,7 +42,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     private Chunk currentChunk;
     private Iterator<Result> unreadResults = Collections.emptyIterator();
 
-    // The remaining fields are guarded by the lock of the gateways.
+    // The remaining fields are guarded by gateways.lock.
     private final Condition roomAvailable;
     private final Condition resultsAvailable;
     /** The payloads of unfinished messages, kept for failover to another gateway. */
@@ -51,14 +51,14 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     private long sentEnd;
     private final Deque<Chunk> chunks = new ArrayDeque<>();
     /** Whether the route has a reduction, and the number of messages in it. Their payloads are not kept. */
-    private boolean reduces;
+    private boolean hasReduction;
     private long messagesInReduction;
     private long delivered;
     private long failed;
     private long expired;
     private long deadLettered;
     private boolean sourceEnded;
-    private boolean isOver;
+    private boolean isFinished;
     private boolean isCancelled;
     private Throwable failure;
 
@@ -66,13 +66,13 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     private int connection;
     private boolean hasBegun;
     private boolean hasSentEnd;
-    private boolean wasDemanded;
+    private boolean hasReceivedDemand;
     private int demand;
     private int consumedChunks;
     /** The index of the next message to send on this connection, and the number of unsent messages. */
     private long next;
     private int unsent;
-    /** Whether the source met the last demand immediately. It probably will again, so batching is worthwhile. */
+    /** Whether the source immediately produced all payloads that the gateway last asked for. If so, waiting to batch is worthwhile. */
     private boolean isSourceFast;
     /** The time of the last demand, and the time at which the first unsent payload was read. */
     private long demandedAt;
@@ -143,7 +143,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     public void close() {
         gateways.lock.lock();
         try {
-            if (!isOver) {
+            if (!isFinished) {
                 isCancelled = true;
                 end(null);
                 gateways.remove(this);
@@ -159,12 +159,12 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
         try {
             if (done != null) {
                 delivered += done.messages;
-                if (done.connection == connection && !isOver) {
+                if (done.connection == connection && !isFinished) {
                     consumedChunks++;
                     gateways.schedule(this);
                 }
             }
-            while (chunks.isEmpty() && !isOver) {
+            while (chunks.isEmpty() && !isFinished) {
                 resultsAvailable.await();
             }
             Chunk next = chunks.poll();
@@ -202,7 +202,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
         }
         gateways.lock.lock();
         try {
-            if (!isOver) {
+            if (!isFinished) {
                 failure = thrown;
                 sourceEnded = true;
                 gateways.schedule(this);
@@ -216,10 +216,10 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     private boolean awaitRoom() {
         gateways.lock.lock();
         try {
-            while (!hasRoom() && !isOver) {
+            while (!hasRoom() && !isFinished) {
                 roomAvailable.await();
             }
-            return !isOver;
+            return !isFinished;
         } catch (InterruptedException jobEnded) {
             return false;
         } finally {
@@ -235,7 +235,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     private boolean offer(byte[] payload) {
         gateways.lock.lock();
         try {
-            if (!isOver) {
+            if (!isFinished) {
                 payloads.add(payload);
                 readBytes += payload.length;
                 if (unsent++ == 0) {
@@ -247,7 +247,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
                     gateways.schedule(this);
                 }
             }
-            return hasRoom() && !isOver;
+            return hasRoom() && !isFinished;
         } finally {
             gateways.lock.unlock();
         }
@@ -259,7 +259,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     void onConnected() {
         expiresAt = System.nanoTime() + Long.MAX_VALUE / 2; // the gateway enforces the timeout
         connection++;
-        hasBegun = hasSentEnd = wasDemanded = false;
+        hasBegun = hasSentEnd = hasReceivedDemand = false;
         demand = consumedChunks = 0;
         next = payloads.first();
         unsent = payloads.size();
@@ -273,7 +273,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     @Override
     void onDisconnected() {
         expiresAt = System.nanoTime() + reconnectTimeoutNanos;
-        if (reduces && !isOver) {
+        if (hasReduction && !isFinished) {
             end(new PalmException.FateUnknown("the gateway was lost along with the reduction's partial results: submit the job again", false));
         }
     }
@@ -283,9 +283,9 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
         Writer up = new Writer().number(1, number);
         int empty = up.size();
         if (isCancelled) {
-            boolean isKnown = hasBegun;
+            boolean needsCancel = hasBegun;
             hasBegun = false;
-            return isKnown ? up.number(6, 1) : null;
+            return needsCancel ? up.number(6, 1) : null;
         }
         if (!hasBegun) {
             hasBegun = true;
@@ -306,7 +306,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
             demand--;
             sentBytes += payload.length;
             up.bytes(3, payload);
-            if (reduces) {
+            if (hasReduction) {
                 payloads.remove(next - 1);
                 messagesInReduction++;
             }
@@ -316,7 +316,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
             up.number(7, demand);
             demand = 0;
         }
-        if (sourceEnded && unsent == 0 && wasDemanded && !hasSentEnd) {
+        if (sourceEnded && unsent == 0 && hasReceivedDemand && !hasSentEnd) {
             hasSentEnd = true;
             up.number(4, 1);
         }
@@ -337,24 +337,24 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
 
     @Override
     void onMessage(Down down) {
-        reduces |= down.reduces;
+        hasReduction |= down.hasReduction;
         if (down.indexes.length > 0) {
             List<Result> results = new ArrayList<>(down.indexes.length);
             int succeeded = 0;
-            boolean arePlain = !reduces && down.outcomes.length == 0;
+            boolean areSingleResults = !hasReduction && down.outcomes.length == 0;
             for (int i = 0; i < down.indexes.length; i++) {
                 long index = down.indexes[i];
-                if (arePlain) {
+                if (areSingleResults) {
                     if (markEnded(index)) {
                         results.add(new Result(index, down.payloads.get(i), null));
                         succeeded++;
                     }
-                } else if (reduces || markEnded(index)) {
+                } else if (hasReduction || markEnded(index)) {
                     List<Result> messageResults = down.results(i);
                     results.addAll(messageResults);
                     int ended = count(messageResults.isEmpty() ? null : messageResults.get(0).error());
-                    succeeded += reduces ? 0 : ended;
-                    messagesInReduction -= reduces ? 1 - ended : 0;
+                    succeeded += hasReduction ? 0 : ended;
+                    messagesInReduction -= hasReduction ? 1 - ended : 0;
                 }
             }
             chunks.add(new Chunk(results, succeeded, connection));
@@ -363,12 +363,12 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
         if (down.demand > 0) {
             demand += down.demand;
             untilBytes = down.untilBytes == 0 ? Long.MAX_VALUE : down.untilBytes;
-            wasDemanded = true;
+            hasReceivedDemand = true;
             demandedAt = System.nanoTime();
             roomAvailable.signal();
             gateways.schedule(this);
         }
-        if (down.over) {
+        if (down.isFinished) {
             end(down.error);
         }
     }
@@ -404,7 +404,7 @@ public final class PalmJob extends Gateways.Exchange implements Iterator<Result>
     }
 
     private void end(PalmException error) {
-        isOver = true;
+        isFinished = true;
         failure = failure == null ? error : failure;
         if (error == null && !isCancelled) {
             delivered += messagesInReduction;

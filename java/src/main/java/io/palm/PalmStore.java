@@ -19,12 +19,12 @@ public final class PalmStore {
         this.sessionTtlMillis = sessionTtlMillis;
     }
 
-    /** Returns a view of the store with the separate keys of one session. */
+    /** Returns a view of the store that contains only the keys of one session. */
     public PalmStore session(String name) {
         return session(name, null);
     }
 
-    /** Returns a view of a session that is dropped when {@code ttl} has passed since the last write through such a view. */
+    /** Like {@link #session(String)}, but the session expires {@code ttl} after the last write through a view with a ttl. */
     public PalmStore session(String name, Duration ttl) {
         return new PalmStore(name, millis(ttl));
     }

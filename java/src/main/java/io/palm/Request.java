@@ -19,12 +19,12 @@ final class Request {
     static final int INCREMENT = 10;
 
     private final Writer fields;
-    private boolean needsNewInstance;
+    private boolean needsNewRelease;
 
     /** Starts a request. {@code key} is the route for {@link #CALL}. */
     Request(int operation, String key) {
         fields = new Writer().number(2, operation).text(3, key);
-        needsNewInstance = operation == COMPARE_AND_SET || operation == INCREMENT;
+        needsNewRelease = operation == COMPARE_AND_SET || operation == INCREMENT;
     }
 
     Request value(byte[] value) {
@@ -34,7 +34,7 @@ final class Request {
 
     Request session(String name, long ttlMillis) {
         fields.text(5, name).number(13, ttlMillis);
-        needsNewInstance |= ttlMillis > 0;
+        needsNewRelease |= ttlMillis > 0;
         return this;
     }
 
@@ -45,7 +45,7 @@ final class Request {
 
     Request headers(Map<String, String> headers) {
         headers.forEach((name, value) -> fields.bytes(14, PayloadType.encode(name)).bytes(14, PayloadType.encode(value)));
-        needsNewInstance |= !headers.isEmpty();
+        needsNewRelease |= !headers.isEmpty();
         return this;
     }
 
@@ -64,14 +64,14 @@ final class Request {
 
     Request ttl(long millis) {
         fields.number(12, millis);
-        needsNewInstance |= millis > 0;
+        needsNewRelease |= millis > 0;
         return this;
     }
 
     /** Sends the request on behalf of the current message, and waits for the answer. Throws its error, if any. */
     Answer send() {
         Worker worker = Worker.current();
-        if (needsNewInstance && worker.settings().revision() < 1) {
+        if (needsNewRelease && worker.settings().revision() < 1) {
             throw new PalmException.BadRequest("atomic operations, ttl and headers need a `palm run` that is newer than release 0.2.0", true);
         }
         Work work = Work.CURRENT.get();

@@ -20,14 +20,14 @@ import java.util.concurrent.locks.LockSupport;
 final class SharedCalls {
     private static final VarHandle NUMBER = MethodHandles.byteBufferViewVarHandle(long[].class, ByteOrder.nativeOrder());
     private static final int ALLOWED = 0;
-    private static final int BEGUN = 8;
+    private static final int STARTED = 8;
     private static final int WRITTEN = 16;
     private static final int OUTCOMES = 24;
-    /** The polling interval while the instance is withdrawing calls. */
-    private static final long PAUSE_NANOS = 50_000;
+    /** The polling interval while the instance is taking back calls that have not started. */
+    private static final long POLL_INTERVAL_NS = 50_000;
 
     private final MappedByteBuffer memory;
-    private long begun;
+    private long started;
     /** The offset of the next outcome. */
     private int offset;
 
@@ -38,11 +38,11 @@ final class SharedCalls {
     /** Maps the memory, or returns null if this process cannot access it. */
     static SharedCalls of(String path) {
         byte[] name = path.getBytes(StandardCharsets.UTF_8);
-        byte[] found = new byte[name.length];
+        byte[] storedName = new byte[name.length];
         try (FileChannel file = FileChannel.open(Path.of(path), StandardOpenOption.READ, StandardOpenOption.WRITE)) {
             MappedByteBuffer memory = file.map(FileChannel.MapMode.READ_WRITE, 0, file.size());
-            memory.get(OUTCOMES, found);
-            return Arrays.equals(name, found) ? new SharedCalls(memory) : null;
+            memory.get(OUTCOMES, storedName);
+            return Arrays.equals(name, storedName) ? new SharedCalls(memory) : null;
         } catch (IOException | RuntimeException unavailable) {
             return null;
         }
@@ -50,17 +50,17 @@ final class SharedCalls {
 
     /** Resets the counters for a new batch of work. */
     void reset() {
-        begun = 0;
+        started = 0;
         offset = OUTCOMES;
     }
 
     /** Claims the next call. Returns false if there is none. */
-    boolean begin() {
-        if (begun >= allowed()) {
+    boolean claimCall() {
+        if (started >= allowed()) {
             return false;
         }
-        NUMBER.setVolatile(memory, BEGUN, ++begun);
-        return begun <= allowed();
+        NUMBER.setVolatile(memory, STARTED, ++started);
+        return started <= allowed();
     }
 
     private long allowed() {
@@ -69,12 +69,12 @@ final class SharedCalls {
             if (allowed >= 0) {
                 return allowed;
             }
-            LockSupport.parkNanos(PAUSE_NANOS);
+            LockSupport.parkNanos(POLL_INTERVAL_NS);
         }
     }
 
     /** Stores a call's outcome. Returns false if the memory is full, and then also for all later calls. */
-    boolean end(Writer frame) {
+    boolean writeOutcome(Writer frame) {
         int size = frame.size() - Writer.LENGTH;
         if (size > memory.capacity() - offset) {
             offset = memory.capacity();

@@ -19,7 +19,7 @@ final class Signature {
     final boolean returnsOneValue;
     private final boolean takesTerm;
     /** Whether the function takes {@link Part} objects instead of plain results. */
-    private final boolean showsParts;
+    private final boolean takesPartObjects;
     /** The type of each payload or part. Null if {@link #named} is set. */
     private final PayloadType<?> payloadType;
     private final NamedParameters named;
@@ -32,7 +32,7 @@ final class Signature {
         takesTerm = name.equals("on_term");
         boolean joins = !takesTerm && (gathers || kind == PalmServer.Kind.SINK && server.join() == PalmServer.Join.ZIP);
         folds = kind == PalmServer.Kind.REDUCE && !name.equals("key") && !takesTerm;
-        showsParts = gathers && server.partial() == PalmServer.Partial.SHOW;
+        takesPartObjects = gathers && server.partial() == PalmServer.Partial.SHOW;
 
         Type[] parameters = method.getGenericParameterTypes();
         named = takesTerm || folds || joins || isBatch || !NamedParameters.areUsedBy(method) ? null : new NamedParameters(method);
@@ -45,11 +45,11 @@ final class Signature {
             require(parameters.length == 1 && Types.raw(payload) == List.class, "it must take one List");
             require(!NamedParameters.areUsedBy(method), "@Param does not apply to a batch or to parts: take a List of records");
             payload = Types.argument(joins && isBatch ? Types.argument(payload, 0) : payload, 0);
-            require(!showsParts || payload == Part.class, "it must take (List<Part>)");
+            require(!takesPartObjects || payload == Part.class, "it must take (List<Part>)");
         } else {
             require(!(payload instanceof TypeVariable), "its parameter has the type variable " + payload + ": override it with a concrete type");
         }
-        payloadType = named != null ? null : new PayloadType<>(showsParts ? byte[].class : payload);
+        payloadType = named != null ? null : new PayloadType<>(takesPartObjects ? byte[].class : payload);
 
         Type result = method.getGenericReturnType();
         if (isBatch) {
@@ -92,12 +92,12 @@ final class Signature {
         List<Object> results = new ArrayList<>();
         for (Reader parts = new Reader(payload, 0, payload.length); parts.next(); ) {
             Part part = Part.read(parts.nested());
-            results.add(showsParts ? part : part.result() == null ? null : payloadType.decode(part.result()));
+            results.add(takesPartObjects ? part : part.result() == null ? null : payloadType.decode(part.result()));
         }
         return results;
     }
 
-    /** Checks that a result type has an encoding. Returns false if it stands for several results, or if that is only known at run time. */
+    /** Checks that a result type has an encoding. Returns true only if the type is always a single result. */
     private static boolean checkResult(Type type, boolean scatters) {
         Class<?> raw = Types.raw(type);
         Type item = Types.argument(type, 0);

@@ -14,7 +14,7 @@ final class StreamingCall extends GatewayCall {
     private final List<byte[]> results = new ArrayList<>();
     private int receivedOnConnection;
     private int consumed;
-    private boolean isOver;
+    private boolean isFinished;
     private PalmException failure;
 
     StreamingCall(Gateways gateways, Writer begin, byte[] payload, Options options) {
@@ -27,7 +27,7 @@ final class StreamingCall extends GatewayCall {
     byte[] next() {
         gateways.lock.lock();
         try {
-            while (consumed == results.size() && !isOver) {
+            while (consumed == results.size() && !isFinished) {
                 changed.await();
             }
             if (consumed < results.size()) {
@@ -49,7 +49,7 @@ final class StreamingCall extends GatewayCall {
     void close() {
         gateways.lock.lock();
         try {
-            if (!isOver) {
+            if (!isFinished) {
                 cancel(gateways);
                 fail(null);
             }
@@ -74,11 +74,11 @@ final class StreamingCall extends GatewayCall {
             }
             differs = differs || !Arrays.equals(result, results.get(receivedOnConnection++));
         }
-        if (differs || down.over && down.error == null && receivedOnConnection < results.size()) {
+        if (differs || down.isFinished && down.error == null && receivedOnConnection < results.size()) {
             cancel(gateways);
             fail(new PalmException.MessageFailed(
                 "the function ran again and its results differ from the " + results.size() + " already received: discard those and call it again", false));
-        } else if (down.over) {
+        } else if (down.isFinished) {
             fail(down.error);
         }
         changed.signalAll();
@@ -87,7 +87,7 @@ final class StreamingCall extends GatewayCall {
     /** Ends the call. {@code error} is null if it finished normally or was closed. */
     @Override
     void fail(PalmException error) {
-        isOver = true;
+        isFinished = true;
         failure = error;
         changed.signalAll();
     }

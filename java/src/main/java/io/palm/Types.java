@@ -6,7 +6,7 @@ import java.lang.reflect.Type;
 import java.lang.reflect.TypeVariable;
 import java.lang.reflect.WildcardType;
 
-/** Takes generic types apart. Wildcards and type variables stand for their upper bounds. */
+/** Reflection helpers for generic types. Wildcards and type variables are treated as their upper bounds. */
 final class Types {
     private Types() {}
 

@@ -10,7 +10,7 @@ import java.util.stream.IntStream;
 
 /** A series of calls to one function, which run one after another. See Work in protos/worker.proto. */
 final class Work {
-    /** The work whose call this thread is running. */
+    /** The Work that contains the call that this thread is running. */
     static final ThreadLocal<Work> CURRENT = new ThreadLocal<>();
 
     private static final long[] NONE = {};
@@ -37,7 +37,7 @@ final class Work {
 
     private int nextCall;
     /** The current call's start time, its range of message indexes, and its lazily created messages. */
-    private long beganAt;
+    private long startedAt;
     private int first;
     private int end;
     private List<Message> messages;
@@ -68,7 +68,7 @@ final class Work {
 
     /** Makes the next call, and writes an outcome for each of its messages. */
     void call(Function function, long now, Writer outcomes) {
-        beganAt = now;
+        startedAt = now;
         first = end;
         end += callSizes.length == 0 ? 1 : (int) callSizes[nextCall++];
         messages = null;
@@ -94,7 +94,7 @@ final class Work {
         return messages;
     }
 
-    /** Leaves out the messages of the current call whose index in the call is not accepted. */
+    /** Keeps only the messages of the current call whose index in the call passes the test. */
     void retainMessages(IntPredicate accepts) {
         List<Message> all = messages();
         messages = IntStream.range(0, all.size()).filter(accepts).mapToObj(all::get).toList();
@@ -105,7 +105,7 @@ final class Work {
         return new Writer().number(1, number).number(2, first);
     }
 
-    /** Returns whether the caller wants the results of a call with one message as soon as they are produced. */
+    /** Returns whether the caller wants each result as soon as it is produced. Applies only to calls with one message. */
     boolean isStreamed() {
         return job(first).isStreamed;
     }
@@ -141,7 +141,7 @@ final class Work {
             job.stage,
             attempts.length == 0 ? 1 : (int) attempts[i],
             tries.length == 0 ? 1 : (int) tries[i],
-            leftNanos(i, beganAt),
+            leftNanos(i, startedAt),
             job.trace,
             job.session,
             job.messageId(sequences[i], part),

@@ -21,7 +21,7 @@ import java.util.function.Supplier;
  * makes ordinary calls one at a time, and a pool runs the functions that have {@link PalmFunction#threads}.
  */
 final class Worker {
-    /** The most bytes and time for which outcomes accumulate before the instance is notified. */
+    /** The instance is notified of new outcomes when they reach this size, or after this interval. */
     private static final int MAX_PENDING_BYTES = 32 << 10;
     private static final long NOTIFY_INTERVAL_NS = 1_000_000;
 
@@ -176,19 +176,19 @@ final class Worker {
     }
 
     private void runConcurrentCall(Work work) {
-        long began = System.nanoTime();
+        long startedAt = System.nanoTime();
         Writer outcomes = new Writer();
         work.setThread(Thread.currentThread());
-        work.call(functions.get(work.function), began, outcomes);
+        work.call(functions.get(work.function), startedAt, outcomes);
         work.setThread(null);
         Work.CURRENT.remove();
         unfinished.remove(work.number);
-        connection.send(InstanceConnection.FINISHED, new Writer().number(1, work.number).message(2, outcomes).number(3, System.nanoTime() - began));
+        connection.send(InstanceConnection.FINISHED, new Writer().number(1, work.number).message(2, outcomes).number(3, System.nanoTime() - startedAt));
     }
 
     private void runSerialCalls() {
-        try (FileInputStream turns = new FileInputStream(path + ".turns");
-                FileOutputStream ended = new FileOutputStream(path + ".ended")) {
+        try (FileInputStream claimPipe = new FileInputStream(path + ".turns");
+                FileOutputStream outcomePipe = new FileOutputStream(path + ".ended")) {
             runStartHook();
             SharedCalls shared = SharedCalls.of(path + ".shared");
             connection.send(InstanceConnection.READY, new Writer().flag(1, shared != null).flag(2, true));
@@ -200,10 +200,10 @@ final class Worker {
                 if (shared != null) {
                     shared.reset();
                 }
-                while (shared == null ? turns.read() == 1 : shared.begin()) {
+                while (shared == null ? claimPipe.read() == 1 : shared.claimCall()) {
                     work.call(function, now, frame.frame());
-                    if (shared == null || !shared.end(frame)) { // written now, because the next call may crash this process
-                        write(ended, frame.framed());
+                    if (shared == null || !shared.writeOutcome(frame)) { // written now, because the next call may crash this process
+                        write(outcomePipe, frame.framed());
                     }
                     now = System.nanoTime();
                     if (now - notifiedAt > NOTIFY_INTERVAL_NS) {
@@ -230,18 +230,18 @@ final class Worker {
         }
     }
 
-    private void write(FileOutputStream ended, Writer frame) throws IOException {
+    private void write(FileOutputStream outcomePipe, Writer frame) throws IOException {
         if (pendingBytes + frame.size() > MAX_PENDING_BYTES) {
             notifyInstance(false, frame.size() > MAX_PENDING_BYTES);
         }
         pendingBytes += frame.size();
-        ended.write(frame.data(), 0, frame.size());
+        outcomePipe.write(frame.data(), 0, frame.size());
     }
 
     /** Tells the instance that there are outcomes to read. See Ring in protos/worker.proto. */
-    private void notifyInstance(boolean isWorkOver, boolean isNextOutcomeLarge) {
+    private void notifyInstance(boolean isWorkFinished, boolean isNextOutcomeLarge) {
         long now = System.nanoTime();
-        connection.send(InstanceConnection.RING, new Writer().flag(1, isWorkOver).number(2, now - notifiedAt).flag(3, isNextOutcomeLarge));
+        connection.send(InstanceConnection.OUTCOMES_READY, new Writer().flag(1, isWorkFinished).number(2, now - notifiedAt).flag(3, isNextOutcomeLarge));
         pendingBytes = 0;
         notifiedAt = now;
     }

@@ -63,9 +63,9 @@ final class ProgramHost implements AutoCloseable {
         try (connection) {
             DataInputStream input = new DataInputStream(Channels.newInputStream(connection));
             List<String> arguments = List.of(new String(input.readNBytes(input.readInt()), StandardCharsets.UTF_8).split("\0"));
-            boolean isOurs = arguments.contains(ServerMain.class.getName());
-            connection.write(ByteBuffer.wrap(new byte[] {(byte) (isOurs ? 1 : 0)}));
-            if (isOurs) {
+            boolean canServe = arguments.contains(ServerMain.class.getName());
+            connection.write(ByteBuffer.wrap(new byte[] {(byte) (canServe ? 1 : 0)}));
+            if (canServe) {
                 serve(arguments.get(0), arguments.get(arguments.size() - 1));
             }
         } catch (IOException ended) {

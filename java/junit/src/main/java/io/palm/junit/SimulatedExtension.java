@@ -24,11 +24,11 @@ final class SimulatedExtension implements TestTemplateInvocationContextProvider 
     @Override
     public Stream<TestTemplateInvocationContext> provideTestTemplateInvocationContexts(ExtensionContext context) {
         long[] seeds = context.getRequiredTestMethod().getAnnotation(Simulated.class).seeds();
-        Long only = Long.getLong("palm.seed");
-        return Arrays.stream(only == null ? seeds : new long[] {only}).mapToObj(Seeded::new);
+        Long chosenSeed = Long.getLong("palm.seed");
+        return Arrays.stream(chosenSeed == null ? seeds : new long[] {chosenSeed}).mapToObj(SeedInvocation::new);
     }
 
-    private record Seeded(long seed) implements TestTemplateInvocationContext {
+    private record SeedInvocation(long seed) implements TestTemplateInvocationContext {
         @Override
         public String getDisplayName(int invocation) {
             return "seed " + seed;
@@ -36,15 +36,15 @@ final class SimulatedExtension implements TestTemplateInvocationContextProvider 
 
         @Override
         public List<Extension> getAdditionalExtensions() {
-            return List.of(new OneRun(seed));
+            return List.of(new RunExtension(seed));
         }
     }
 
-    private static final class OneRun implements ParameterResolver, TestExecutionExceptionHandler {
+    private static final class RunExtension implements ParameterResolver, TestExecutionExceptionHandler {
         private final long seed;
         private Simulation simulation;
 
-        OneRun(long seed) {
+        RunExtension(long seed) {
             this.seed = seed;
         }
 

@@ -41,7 +41,7 @@ public final class Simulation {
      */
     public Run job(String function, Iterable<byte[]> payloads) {
         if (settings.server() == Object.class) {
-            throw new IllegalArgumentException("@Simulated names no server, as in @Simulated(server = Words.class)");
+            throw new IllegalArgumentException("job() needs a server class: set one, as in @Simulated(server = Words.class)");
         }
         Path file = folder.resolve(name + ".yaml");
         StringBuilder python = new StringBuilder("def payloads(random):\n    return [\n");
@@ -63,7 +63,7 @@ public final class Simulation {
     /** Runs the test's scenario file. Fails the test unless all its checks hold. */
     public Run run() {
         if (settings.scenario().isEmpty()) {
-            throw new IllegalArgumentException("@Simulated names no scenario, as in @Simulated(scenario = \"dies.yaml\")");
+            throw new IllegalArgumentException("run() needs a scenario file: set one, as in @Simulated(scenario = \"dies.yaml\")");
         }
         return run(Path.of(settings.scenario()).toAbsolutePath());
     }

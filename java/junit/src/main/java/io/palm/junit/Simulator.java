@@ -43,7 +43,7 @@ final class Simulator implements CloseableResource {
     synchronized Answer run(long seed, Path scenario) {
         String trace = "";
         String verdict = "";
-        String refused = null;
+        String rejection = null;
         List<String> history = new ArrayList<>();
         Map<String, List<byte[]>> results = new HashMap<>();
         try {
@@ -56,7 +56,7 @@ final class Simulator implements CloseableResource {
                 }
                 String[] values = line.split("\t", -1);
                 switch (values[0]) {
-                    case "refused" -> refused = values[1];
+                    case "refused" -> rejection = values[1];
                     case "verdict" -> verdict = values[1];
                     case "trace" -> trace = values[1];
                     case "told" -> history.add(values[1]);
@@ -64,8 +64,8 @@ final class Simulator implements CloseableResource {
                     case "result" ->
                         results.computeIfAbsent(values[1], job -> new ArrayList<>()).add(Base64.getDecoder().decode(values[3]));
                     case "over" -> {
-                        if (refused != null) {
-                            throw new IllegalArgumentException(refused);
+                        if (rejection != null) {
+                            throw new IllegalArgumentException(rejection);
                         }
                         return new Answer(new Run(trace, history, results), verdict);
                     }
