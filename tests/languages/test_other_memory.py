@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.net.test_children import GIVEN, start
+from tests.net.test_children import MESSAGES, start
 
 
 def test_unrelated_file_is_not_modified(classes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -18,17 +18,17 @@ def test_unrelated_file_is_not_modified(classes: str, tmp_path: Path, monkeypatc
     link = os.symlink
     monkeypatch.setattr(os, "symlink", lambda target, path: link(other, path))
 
-    async def live() -> None:
-        child, words = start("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classes, "Odd")
-        assert await words.get() == "ready"
-        child.submit("echo", [GIVEN], None)
-        report = await words.get()
+    async def run_worker() -> None:
+        child, reports = start("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classes, "Odd")
+        assert await reports.get() == "ready"
+        child.submit("echo", [MESSAGES], None)
+        report = await reports.get()
         if report == "ended 1":  # after a call of more than a millisecond, the end of the work is reported separately
-            assert await words.get() == "ended 0 over"
+            assert await reports.get() == "ended 0 over"
         else:
             assert report == "ended 1 over"
         child.kill()
-        await words.get()
+        await reports.get()
 
-    asyncio.run(asyncio.wait_for(live(), 30))
+    asyncio.run(asyncio.wait_for(run_worker(), 30))
     assert other.read_bytes() == bytes(1 << 20)
