@@ -13,10 +13,10 @@ from palm.core.kinds import kind_of
 from palm.core.text.commands import launcher_for, parse_exec_command
 from palm.errors import BadRequest, did_you_mean
 from palm.net.children.external import start_worker
-from palm.process.blame import describe_user_error
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
 from palm.process.program import Program
+from palm.process.user_errors import describe_user_error
 from palm.runtime.user_code.functions import HOOKS
 from palm.runtime.user_code.script import intercept_run_server
 from palm.runtime.user_code.signatures import default_name
@@ -65,7 +65,7 @@ def run_program(program: Program, serve: Serve) -> int:
     """
     if program.command:
         external_program = start_worker(program.command, {**environment(), PARENT: ""})
-        program.begun.append(external_program)
+        program.started_workers.append(external_program)
         offers = external_program.offers
         server = server_class(offers)
         hooks = HOOKS.union(kind_of(server).hooks)

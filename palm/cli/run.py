@@ -207,7 +207,7 @@ def serve_or_supervise(
         with dev_registry:
             if is_worker or not _needs_supervisor(args):
                 return serve_process(spec.server, options, dev_registry)
-            for external_program in program.begun:
+            for external_program in program.started_workers:
                 external_program.end()  # each worker starts its own copy of the external program
             workers = args.workers or 1
             count = process_count(workers, parallel=kind_of(spec.server).parallel)

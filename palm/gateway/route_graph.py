@@ -73,9 +73,9 @@ def _bottleneck(
     """
     if not all(instances[stage.server] for stage in stages):
         return None
-    most_queued = max(stages, key=lambda stage: _queued(rates.get(stage)))
-    if _queued(rates.get(most_queued)) >= MIN_QUEUE_LENGTH:
-        return most_queued
+    longest_queue = max(stages, key=lambda stage: _queued(rates.get(stage)))
+    if _queued(rates.get(longest_queue)) >= MIN_QUEUE_LENGTH:
+        return longest_queue
     busiest = max(stages, key=lambda stage: _running(rates.get(stage)) / instances[stage.server])
     is_saturated = _running(rates.get(busiest)) / instances[busiest.server] >= 0.8
     return busiest if is_saturated and backlog.get(busiest.server) else None

@@ -20,12 +20,12 @@ from palm.net.children.python import PythonAdapter
 from palm.net.client_world import NetWorld
 from palm.observe.machine import thread_limit_env
 from palm.ports.child import Child, ChildConfig, Parent
-from palm.process.blame import make_server
 from palm.process.options import ServerOptions
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
 from palm.process.program import Program
 from palm.process.stopping import SIGNALS
+from palm.process.user_errors import make_server
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.server.answers import execute_request
@@ -63,16 +63,20 @@ def max_children(function: Callable[..., object]) -> int:
 
 
 def start_child(
-    options: ServerOptions, server: object, max_children_count: int, duty: ChildConfig, parent: Parent
+    options: ServerOptions, server: object, max_children_count: int, config: ChildConfig, parent: Parent
 ) -> Child:
     """Start a child process. `max_children_count` is the maximum number of children, which share the CPU cores."""
     # PARENT is cleared, because the child detects that its parent has exited through a pipe.
     variables = {**thread_limit_env(max_children_count), **environment(), PARENT: ""}
     if options.program.command:
-        begun = options.program.begun.pop() if options.program.begun else None
-        adapter = ExternalAdapter(duty, partial(execute_request, server), options.db, begun)
+        started_worker = options.program.started_workers.pop() if options.program.started_workers else None
+        adapter = ExternalAdapter(config, partial(execute_request, server), options.db, started_worker)
         return ChildProcess(options.program.command, variables, adapter, parent)
-    init = duty, logging.getLogger().getEffectiveLevel(), replace(options, program=options.program.pinned_to_release())
+    init = (
+        config,
+        logging.getLogger().getEffectiveLevel(),
+        replace(options, program=options.program.pinned_to_release()),
+    )
     return ChildProcess([sys.executable, "-P", "-m", "palm.cli.child"], variables, PythonAdapter(init), parent)
 
 

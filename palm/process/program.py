@@ -50,7 +50,7 @@ class Program:
     """The command that starts a server program written in another language. If set, it is used instead of `file` or
     `module`.
     """
-    begun: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
+    started_workers: list[StartedWorker] = field(default_factory=list, repr=False, compare=False)
     """The process that was started from `command` to list the server's functions. The running process is kept so that
     it can be reused as a worker.
     """

@@ -16,8 +16,8 @@ import pytest
 from palm import RegisteredServer, run_server
 from palm.cli.run_server_arguments import unreachable_call_warnings, validate_server_spec
 from palm.errors import BadRequest
-from palm.process.blame import make_server
 from palm.process.program import Program
+from palm.process.user_errors import make_server
 
 
 class Some(RegisteredServer):
@@ -115,8 +115,8 @@ def test_slow_constructor_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
         def __init__(self) -> None:
             assert was_reported.wait(20)
 
-    monkeypatch.setattr("palm.process.blame.SLOW_START_NOTICE_S", 0.0)
-    monkeypatch.setattr("palm.process.blame.say", lambda line: (lines.append(line), was_reported.set()))
+    monkeypatch.setattr("palm.process.user_errors.SLOW_START_NOTICE_S", 0.0)
+    monkeypatch.setattr("palm.process.user_errors.say", lambda line: (lines.append(line), was_reported.set()))
     make_server(Model)
     assert len(lines) == 1 and "Model() is still running" in lines[0]
 
