@@ -222,3 +222,14 @@ def test_plugin_imports_nothing_heavy(tmp_path: Path) -> None:
     assert (
         not {"asyncio", "google.protobuf", "greenlet", "grpc", "hypothesis", "msgspec", "simpy", "yaml", "zmq"} & more
     )
+
+
+@given(
+    payloads(min_size=2, max_size=3, max_bytes=1),
+    payloads(least=2, most=3, most_bytes=1),
+    topologies(max_instances=1),
+    fault_scripts(NAMES, max_faults=1),
+)
+def test_strategies_accept_new_and_old_argument_names(new, old, topology, script):
+    assert all(len(job) in (2, 3) and max(map(len, job)) <= 1 for job in (new, old))
+    assert topology.instances == 1 and len(script) <= 1
