@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from functools import lru_cache
+from itertools import compress
+from typing import Any
 
 from palm.core.delivery.parts import MAX_PARTS
 from palm.core.message import (
@@ -60,14 +62,15 @@ def encode_control(message: ControlWord) -> bytes:
         case Done():
             return _encode_done(message)
         case Ping():
-            body = pb.Control(ping=pb.Ping(**message._asdict()))
+            body = pb.Control(ping=pb.Ping(**_set_fields(message)))
         case Pong():
-            functions = [
-                pb.FunctionCounts(**{**counts._asdict(), "error": counts.error[:MAX_ERROR_CHARS]})
-                for counts in message.functions
-            ]
-            fields = {**message._asdict(), "functions": functions}
-            if held := fields.pop("held"):
+            fields = _set_fields(message)
+            if message.functions:
+                fields["functions"] = [
+                    pb.FunctionCounts(**{**counts._asdict(), "error": counts.error[:MAX_ERROR_CHARS]})
+                    for counts in message.functions
+                ]
+            if held := fields.pop("held", None):
                 fields["held_flow"], fields["held_count"] = zip(*held[:_MAX_FLOWS], strict=True)
             body = pb.Control(pong=pb.Pong(**fields))
         case Recall():
@@ -122,6 +125,11 @@ def encode_control(message: ControlWord) -> bytes:
                 )
             )
     return pack(Body.CONTROL, body.SerializeToString())
+
+
+def _set_fields(message: Ping | Pong) -> dict[str, Any]:
+    """Return the fields that are not empty or zero. Protobuf omits the others, but is slow to find that out."""
+    return dict(compress(zip(message._fields, message, strict=True), message))
 
 
 @lru_cache(maxsize=1024)
