@@ -209,21 +209,21 @@ class ClientInstrument:
         """Do nothing, because only server functions call `self.mark`."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
-        if isinstance(event, Offered):
+        if type(event) is Offered:
             self._record_accepted(event)
         for effect in effects:
-            if self.notes_deliveries and isinstance(effect, Deliver) and effect.in_order and not effect.emitted:
+            if self.notes_deliveries and type(effect) is Deliver and effect.in_order and not effect.emitted:
                 self._record_deliveries(effect)
-            if isinstance(effect, Send) and effect.batch.attempts is not None:
+            if type(effect) is Send and effect.batch.attempts is not None:
                 job = self._recorder.name_of(effect.batch.header.job)
                 for sequence, attempt in zip(effect.batch.sequences, effect.batch.attempts, strict=True):
                     self._recorder.add(EntryKind.REDELIVERED, job, sequence, attempt=attempt)
-            elif isinstance(effect, Deliver) and effect.statuses is not None and not effect.emitted:
+            elif type(effect) is Deliver and effect.statuses is not None and not effect.emitted:
                 self._record_failures(effect)
-            elif isinstance(effect, Absorbed):
+            elif type(effect) is Absorbed:
                 for sequence in range(effect.first, effect.first + effect.count):
                     self._recorder.add(EntryKind.ABSORBED, self.numbers.get(effect.number, ""), sequence)
-            elif isinstance(effect, Settled):
+            elif type(effect) is Settled:
                 end = ENTRY_KIND_OF_STATUS.get(Status(effect.status), EntryKind.DELIVERED)
                 job = self.numbers.get(effect.number, "")
                 self._recorder.add(EntryKind.SETTLED, job, detail=f"{effect.count} {end.value}")
