@@ -8,17 +8,20 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Mapping
-from functools import lru_cache, reduce
+from functools import lru_cache
+from itertools import pairwise
 from types import MethodType
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypeVar, get_args
 
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
+from palm.runtime.user_code.introspection import defining_class
 from palm.runtime.user_code.options import options_of
 from palm.runtime.user_code.signatures import default_name, signature_of
 from palm.runtime.user_code.type_hints import parameters_of
-from palm.wire.payloads import codec_of
+from palm.wire.declared import StringForm
+from palm.wire.payloads import codec_of, describe_hint
 
 Value = TypeVar("Value")
 _Item = TypeVar("_Item", covariant=True)
@@ -84,7 +87,12 @@ class RemoteMethod:
             if len(bound_arguments) != 1 or list(bound_arguments) != list(self._python_signature.parameters)[:1]:
                 raise TypeError("only the first parameter can be sent, because the method has no @palm.rpc")
             [value] = bound_arguments.values()
-            codec = _codec(*self.signature.payload)
+            hint, codec = self.signature.payload.type, _codec(*self.signature.payload)
+            if codec is None and get_args(hint) and not isinstance(value, bytes):
+                raise TypeError(
+                    f"the {type(value).__name__} would arrive as bytes, because the hint {describe_hint(hint)} has no "
+                    "default encoding: send bytes, or add @palm.rpc to the method"
+                )
             return value if codec is None else codec.encode(value)
         except (TypeError, ValueError) as error:
             raise TypeError(f"cannot call {self.route()}: {error}") from error
@@ -119,10 +127,28 @@ def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
     """
     if type(route) is str:
         return route, returns
+    if isinstance(route, list | tuple):
+        for first, second in pairwise(route):
+            if callable(first) and callable(second):
+                _check_string_forms(_inspect_method(first), _inspect_method(second))
     last = route[-1] if isinstance(route, list | tuple) and route else route
     if returns is None and callable(last):
         returns = _inspect_method(last).signature.result
     return route_with_names(route), returns
+
+
+def _check_string_forms(first: RemoteMethod, second: RemoteMethod) -> None:
+    """Raise BadRequest if one of two consecutive stages has strings as plain text, and the other has them as JSON.
+
+    Bytes pass between stages unchanged, so the text "12" would arrive as a number, and a date would gain quotes.
+    """
+    forms = {first.signature.declared.result, second.signature.declared.argument}
+    if len(forms) == 2 and StringForm.TEXT in forms and StringForm.OTHER not in forms:
+        returns, takes = describe_hint(first.signature.result.type), describe_hint(second.signature.payload.type)
+        raise BadRequest(
+            f"{first.route()} returns {returns}, but the next stage {second.route()} takes {takes}, which encodes "
+            "strings differently: give both the same type hint"
+        )
 
 
 def route_with_names(route: Any) -> Any:
@@ -147,8 +173,7 @@ def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
     if inspect.ismethod(method):
         owner = method.__self__ if isinstance(method.__self__, type) else type(method.__self__)
         return owner, owner.__name__
-    outermost = getattr(inspect.unwrap(method), "__globals__", {}).get(path[0])
-    return reduce(lambda outer, inner: getattr(outer, inner, None), path[1:], outermost), path[-1]
+    return defining_class(method), path[-1]
 
 
 def _is_scatter_gather(owner: Any) -> bool:

@@ -6,6 +6,7 @@ priority and remaining deadline of the message being processed.
 
 from __future__ import annotations
 
+import asyncio
 from functools import partial
 from typing import Any, Callable, Mapping
 
@@ -60,11 +61,18 @@ def nested(server: object) -> Nested:
     return context_of(server).get_or_create(Nested, Nested)
 
 
+def is_on_event_loop(work: Work | None) -> bool:
+    """Whether a blocking call would stall an `async def` function's event loop. A thread that the function starts with
+    `asyncio.to_thread` has the same current message, but may block.
+    """
+    return work is not None and work.awaits and asyncio._get_running_loop() is not None
+
+
 def call(
     server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
 ) -> Any:
     work = CURRENT.get()
-    if work is not None and work.awaits:
+    if is_on_event_loop(work):
         raise BadRequest(
             "self.call would block the event loop in an async function: use `await self.acall(...)`, "
             "or `self.aremote` in place of `self.remote`"
@@ -86,7 +94,7 @@ def stream(
     server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
 ) -> Any:
     work = CURRENT.get()
-    if work is not None and work.awaits:
+    if is_on_event_loop(work):
         raise BadRequest("self.remote would block the event loop in an async function: use `self.aremote`")
     options = _inherited(work, route, headers)
     return nested(server).client.stream(route, payload, returns=returns, timeout=timeout, **options)
@@ -104,8 +112,7 @@ def store(server: object) -> Store:
     client = nested(server).client
 
     def run_steps(steps: Callable[[Wake], Steps[object]]) -> object:
-        work = CURRENT.get()
-        if work is not None and work.awaits:
+        if is_on_event_loop(CURRENT.get()):
             raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
         return client.run_steps_inline(steps)
 

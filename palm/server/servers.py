@@ -31,8 +31,10 @@ from palm.client.store import AsyncStore, AsyncStoreSession, Store, StoreSession
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.observe.log_ring import server_logger
+from palm.runtime.user_code.decorated import restore_wrapped
 from palm.runtime.user_code.envelope import CURRENT, Envelope, all_current, current
 from palm.runtime.user_code.process_context import context_of
+from palm.runtime.user_code.rpc import inherit_rpc
 from palm.server import nested, unserved
 from palm.server.task_methods import ServerTaskMethods
 
@@ -79,6 +81,11 @@ class RegisteredServer(ServerTaskMethods):
     kind = "RegisteredServer"
 
     db: Any
+
+    def __init_subclass__(cls, **keywords: Any) -> None:
+        super().__init_subclass__(**keywords)
+        restore_wrapped(cls)
+        inherit_rpc(cls)
 
     @property
     def message(self) -> Envelope:

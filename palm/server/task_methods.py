@@ -13,7 +13,7 @@ from palm.client.tasks.handles import AsyncTask, Task
 from palm.client.tasks.requests import TaskId, TaskOptions
 from palm.errors import BadRequest
 from palm.runtime.user_code.envelope import CURRENT
-from palm.server.nested import inherited_metadata, nested
+from palm.server.nested import inherited_metadata, is_on_event_loop, nested
 
 
 class ServerTaskMethods:
@@ -78,8 +78,7 @@ class ServerTaskMethods:
 
 
 def _blocking_client(server: object, method: str) -> Client:
-    work = CURRENT.get()
-    if work is not None and work.awaits:
+    if is_on_event_loop(CURRENT.get()):
         raise BadRequest(f"self.{method} would block the event loop in an async function: use `self.a{method}`")
     return nested(server).client
 

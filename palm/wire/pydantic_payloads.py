@@ -20,6 +20,10 @@ from palm.wire.values import BadPayload, ValueCodec, check_finite, check_subclas
 _LIBRARIES = ("pydantic", "annotated_types")
 
 
+class _UnreadableError(Exception):
+    """A model rejects the JSON that pydantic has written for it."""
+
+
 def wants_pydantic(hint: Any) -> bool:
     """Whether the type hint contains a pydantic model, or a pydantic constraint such as `Field(ge=1)` that the other
     codecs would ignore.
@@ -46,9 +50,9 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
         except ValueError as error:
             raise BadPayload(str(error)) from error
 
-    def encode(value: Any) -> bytes:
+    def encode(value: Any, round_trip: bool = False) -> bytes:
         checked = adapter.validate_python(value, strict=True)
-        raw: bytes = adapter.dump_json(checked, by_alias=True)
+        raw: bytes = adapter.dump_json(checked, by_alias=True, round_trip=round_trip)
         if b"null" in raw:
             check_finite(adapter.dump_python(checked, mode="json", by_alias=True))
         try:
@@ -61,7 +65,12 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
         try:
             decoded = adapter.validate_json(aliased)
         except ValueError:
-            return raw  # a receiver with this hint will reject it with a reason; one in another language may accept it
+            if round_trip:
+                raise _UnreadableError from None
+            try:  # the model may reject its own computed fields, or expect the text of a `Json` field
+                return encode(value, round_trip=True)
+            except _UnreadableError:
+                return raw  # a receiver with this hint rejects it with a reason; one in another language may accept it
         check_subclasses(checked, decoded)
         if not _is_untyped(hint) or is_model(checked):
             _check_same(checked, decoded, "$")

@@ -7,9 +7,11 @@ from __future__ import annotations
 import inspect
 import re
 from collections.abc import AsyncIterator, Callable
-from contextlib import aclosing
-from functools import wraps
+from contextlib import aclosing, suppress
+from functools import update_wrapper, wraps
 from typing import Any
+
+from palm.runtime.user_code.options import DEFAULT_OPTIONS, options_of
 
 _RUNS_A_LOOP = re.compile(r"(?:^|_)(?:run|sync|syncify)(?:_|$)")
 """Matches the names of functions that run a coroutine to completion, such as `asyncio.run`, `run_until_complete` and
@@ -45,6 +47,24 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
 
         return result
     return function
+
+
+def restore_wrapped(server_class: type) -> None:
+    """Apply `functools.wraps` for decorators that omit it, if they hide that a method is `async def` or has `rpc`.
+
+    Other methods are left alone: under such a decorator they take and return bytes, whatever their type hints say.
+    """
+    for name, wrapper in vars(server_class).items():
+        if not inspect.isfunction(wrapper) or wrapper.__name__ == name or _runs_a_loop(wrapper):
+            continue
+        for cell in wrapper.__closure__ or ():
+            with suppress(ValueError):  # the cell is empty
+                inner = cell.cell_contents
+                if not inspect.isfunction(inner) or inner.__qualname__ != f"{server_class.__qualname__}.{name}":
+                    continue
+                if options_of(inner).rpc or _is_async(inner) and not _is_async(wrapper):
+                    has_options = options_of(wrapper) is not DEFAULT_OPTIONS
+                    update_wrapper(wrapper, inner, updated=() if has_options else ("__dict__",))
 
 
 def _is_async(function: object) -> bool:

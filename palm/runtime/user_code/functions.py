@@ -207,7 +207,9 @@ def default_function_names(server: object) -> list[str]:
     are returned anyway, so that startup fails with an error that says what is wrong with their signatures.
     """
     names, skipped = _public_methods(server), skipped_methods(server)
-    return [name for name in names if name not in skipped] or names
+    return [name for name in names if name not in skipped] or [
+        name for name in names if not _is_plain_class_method(server, name)
+    ]
 
 
 def skipped_methods(server: object) -> dict[str, str]:
@@ -215,10 +217,15 @@ def skipped_methods(server: object) -> dict[str, str]:
     takes_two = kind_of(server).reduces or kind_of(server).stateful
     wanted = "it does not take two payloads" if takes_two else "it does not take one payload, and has no @palm.rpc"
     return {
-        name: wanted
+        name: "it is a class method, and has no @palm.rpc" if _is_plain_class_method(server, name) else wanted
         for name in _public_methods(server)
-        if _signature_error(getattr(server, name), 2 if takes_two else 1)
+        if _is_plain_class_method(server, name) or _signature_error(getattr(server, name), 2 if takes_two else 1)
     }
+
+
+def _is_plain_class_method(server: object, name: str) -> bool:
+    method = inspect.getattr_static(server, name)
+    return isinstance(method, classmethod) and not options_of(getattr(server, name)).rpc
 
 
 def _public_methods(server: object) -> list[str]:
@@ -229,7 +236,8 @@ def _public_methods(server: object) -> list[str]:
         if base is object or base.__module__.partition(".")[0] == "palm":
             continue
         for name, value in vars(base).items():
-            if callable(value) and not name.startswith("_") and not isinstance(value, type) and name not in hooks:
+            is_method = isinstance(value, classmethod) or callable(value) and not isinstance(value, type)
+            if is_method and not name.startswith("_") and name not in hooks:
                 names[name] = None
     return list(names)
 

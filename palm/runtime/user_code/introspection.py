@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Mapping
-from functools import lru_cache
+from functools import lru_cache, reduce
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
@@ -28,7 +28,23 @@ def resolved_hints(function: Callable[..., Any]) -> Mapping[str, Any]:
     """Return the result of `typing.get_type_hints`, including `Annotated` metadata."""
     if type(function) is MethodType and type(function.__func__) is FunctionType:
         return _method_hints(function.__func__)
-    return get_type_hints(function, include_extras=True)
+    return _hints(function)
+
+
+def _hints(function: Callable[..., Any]) -> Mapping[str, Any]:
+    try:
+        return get_type_hints(function, include_extras=True)
+    except NameError:  # a postponed hint may name a class that is nested in the server's class
+        members = getattr(defining_class(function), "__dict__", {})
+        classes = {name: member for name, member in members.items() if isinstance(member, type)}
+        return get_type_hints(function, localns=classes, include_extras=True)
+
+
+def defining_class(method: Callable[..., Any]) -> Any:
+    """Return the class whose body defines the method, or None if that class was defined inside a function."""
+    outermost, *path = getattr(method, "__qualname__", "").split(".")
+    found = getattr(inspect.unwrap(method), "__globals__", {}).get(outermost)
+    return reduce(lambda outer, inner: getattr(outer, inner, None), path[:-1], found)
 
 
 def cached_codec(hint: Any, name: CodecName | None) -> ValueCodec | None:
@@ -78,4 +94,4 @@ def _method_signature(function: FunctionType) -> inspect.Signature:
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
 def _method_hints(function: FunctionType) -> Mapping[str, Any]:
-    return get_type_hints(function, include_extras=True)
+    return _hints(function)

@@ -202,11 +202,13 @@ def function(
 
 
 def set_options(method: Callable[..., Any], options: Options) -> None:
-    setattr(method.__func__ if isinstance(method, staticmethod) else method, _ATTRIBUTE, options)
+    setattr(method.__func__ if isinstance(method, staticmethod | classmethod) else method, _ATTRIBUTE, options)
 
 
 def options_of(method: Callable[..., Any]) -> Options:
-    options = getattr(method.__func__ if isinstance(method, staticmethod) else method, _ATTRIBUTE, DEFAULT_OPTIONS)
+    options = getattr(
+        method.__func__ if isinstance(method, staticmethod | classmethod) else method, _ATTRIBUTE, DEFAULT_OPTIONS
+    )
     return options if isinstance(options, Options) else DEFAULT_OPTIONS
 
 

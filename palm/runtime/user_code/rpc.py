@@ -12,7 +12,7 @@ import msgspec
 
 from palm.errors import BadRequest, did_you_mean
 from palm.runtime.user_code.decorated import keep_async
-from palm.runtime.user_code.options import F, function, options_of, set_options
+from palm.runtime.user_code.options import DEFAULT_OPTIONS, F, function, options_of, set_options
 from palm.wire.payloads import BadPayload, ValueCodec, json_codec_of
 
 _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
@@ -65,7 +65,7 @@ def rpc(method: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | C
 
     def decorate(method: F) -> F:
         name = getattr(method, "__name__", repr(method))
-        for parameter in inspect.signature(method).parameters.values():
+        for parameter in inspect.signature(getattr(method, "__func__", method)).parameters.values():
             if (
                 parameter.kind not in (parameter.POSITIONAL_OR_KEYWORD, parameter.KEYWORD_ONLY)
                 and parameter.name != "self"
@@ -80,6 +80,18 @@ def rpc(method: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | C
         return method
 
     return decorate if method is None else decorate(method)
+
+
+def inherit_rpc(server_class: type) -> None:
+    """Apply `rpc` to each method of the class that overrides an `rpc` method, so that callers of the base class's
+    method can call the override. An override without options of its own also inherits the options.
+    """
+    for name, method in vars(server_class).items():
+        overridden = next((vars(base)[name] for base in server_class.__mro__[1:] if name in vars(base)), None)
+        if inspect.isroutine(overridden) and options_of(overridden).rpc and inspect.isroutine(method):
+            if options_of(method) is DEFAULT_OPTIONS:
+                set_options(method, options_of(overridden))
+            rpc(method)
 
 
 class Parameters:
@@ -107,6 +119,8 @@ class Parameters:
         """Encode the arguments as a payload. Raises TypeError for an argument that does not match its type hint."""
         encoded = {}
         for name, value in arguments.items():
+            if self.hints[name] is Any and isinstance(value, bytes | bytearray | memoryview):
+                raise TypeError(f"argument {name!r} would arrive as base64 text: give the parameter the hint bytes")
             try:
                 encoded[name] = msgspec.Raw(self._codecs[name].encode(value))
             except (TypeError, ValueError) as error:
