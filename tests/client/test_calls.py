@@ -14,6 +14,7 @@ import pytest
 
 from palm import Client, JobCancelled, PalmError, WaitTimeout
 from palm.errors import ClientClosed
+from palm.net.zmq.channel import ZmqChannel
 from palm.runtime.registry.registration import LEASE_TTL_S
 from tests.support.cluster import Cluster, cluster
 
@@ -55,6 +56,26 @@ def test_interrupts_at_any_moment_leave_the_client_usable(client: Client) -> Non
                 assert client.call("letters.echo", b"x") == b"x"
         timer.join()
     assert client.call("letters.echo", b"y") == b"y"
+
+
+def test_exception_from_a_signal_handler_during_a_send_does_not_disturb_later_calls(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """pyzmq runs signal handlers as soon as it has sent a message, before the client has recorded the message."""
+    send = ZmqChannel.try_send_small
+
+    def send_and_raise(channel: ZmqChannel, routing_id: bytes, envelope: bytes) -> bool:
+        is_sent = send(channel, routing_id, envelope)
+        if b"interrupted" in envelope and threading.current_thread() is threading.main_thread():
+            raise SystemExit
+        return is_sent
+
+    monkeypatch.setattr(ZmqChannel, "try_send_small", send_and_raise)
+    for number in range(5):
+        with pytest.raises(SystemExit):
+            for _ in range(100):  # a call that has to wait is sent by the I/O thread
+                client.call("letters.echo", b"interrupted")
+        assert client.call("letters.echo", b"%d" % number) == b"%d" % number
 
 
 def test_lease_is_renewed_between_calls_and_during_one(client: Client) -> None:

@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
+from queue import SimpleQueue
 from typing import Callable
 
 import grpc
@@ -190,6 +191,17 @@ def test_callbacks_of_a_borrower_see_the_loop_and_none_of_its_context_variables(
     with running() as shared, BlockingCall(shared):
         shared.submit(lambda: seen.extend((asyncio.get_running_loop() is shared.loop, secret.get())))
         assert seen == [True, "unset"] and asyncio._get_running_loop() is None
+
+
+def test_callbacks_that_a_borrower_schedules_directly_see_none_of_its_context_variables() -> None:
+    secret: ContextVar[str] = ContextVar("secret", default="unset")
+    secret.set("set")
+    seen: SimpleQueue[str] = SimpleQueue()
+    with running() as shared:
+        with BlockingCall(shared):
+            shared.loop.call_soon(lambda: seen.put(secret.get()))
+            shared.loop.call_later(0, lambda: seen.put(secret.get()))
+        assert [seen.get(timeout=LONG_S), seen.get(timeout=LONG_S)] == ["unset", "unset"]
 
 
 def test_other_waiters_are_served_after_a_turn_ends() -> None:
