@@ -130,7 +130,7 @@ class CallMethods(JobMethods):
             return self.run_steps(lambda wake: core.call(wake, *arguments))
         call = Call(caller, route, payload, timeout, deadline, trace, returns, priority, headers)
         try:
-            with core.world.turn() as signal:
+            with core.world.blocking_call() as signal:
                 call.send(engine, signal.set, MAX_UNBATCHED)
                 if not call.is_answered:
                     signal.wait(call.limits.first_wait_s)

@@ -102,7 +102,7 @@ class NetWorld:
         self._latest_thread.begin(ready)
 
     def submit(self, callback: Callable[[], None]) -> None:
-        thread = self._latest_thread  # `_shared` is inlined here and in `turn`, which run for every call
+        thread = self._latest_thread  # `_shared` is inlined here and in `blocking_call`, for speed
         shared = thread.shared if thread is not None and thread.pid == os.getpid() else None
         try:
             (shared or self._shared).submit(callback)
@@ -116,7 +116,7 @@ class NetWorld:
     def create_signal(self) -> Signal:
         return NetSignal()
 
-    def turn(self) -> ContextManager[Signal]:
+    def blocking_call(self) -> ContextManager[Signal]:
         thread = self._latest_thread
         shared = thread.shared if thread is not None and thread.pid == os.getpid() else self._shared
         assert isinstance(shared, SharedLoop), "a blocking caller cannot share its event loop"

@@ -123,7 +123,7 @@ class SimWorld:
     def can_use_engine(self) -> bool:
         return False
 
-    def turn(self) -> ContextManager[Signal]:
+    def blocking_call(self) -> ContextManager[Signal]:
         return nullcontext(self.create_signal())
 
     def feed(

@@ -52,8 +52,8 @@ class ClientWorld(Protocol):
         ...
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Schedule `callback` on the client's event loop thread. Inside a `with turn()` block, `callback` is called
-        immediately instead.
+        """Schedule `callback` on the client's event loop thread. Inside a `with blocking_call()` block, `callback` is
+        called immediately instead.
 
         Use this method only after the engine has started. Raises ClientClosed if `end` or `stop` has been called.
         """
@@ -61,13 +61,13 @@ class ClientWorld(Protocol):
 
     def can_use_engine(self) -> bool:
         """Whether the calling thread may use the engine directly, without `submit`. That is possible inside a `with
-        turn()` block, and when the engine runs on the caller's own event loop. False is always a safe answer.
+        blocking_call()` block, and when the engine runs on the caller's own event loop. False is always a safe answer.
         """
         ...
 
     def create_signal(self) -> Signal: ...
 
-    def turn(self) -> ContextManager[Signal]:
+    def blocking_call(self) -> ContextManager[Signal]:
         """Return a context manager for making one short request to the engine. The context manager yields a `Signal`
         object that the caller can block on until the answer is ready. Use this method only after the engine has
         started.
