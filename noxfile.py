@@ -101,7 +101,7 @@ def whole(session: nox.Session) -> None:
     prepare(session)
     cases = session.posargs[0] if session.posargs else SYSTEM_CASES
     session.run("pytest", "-m", "long")
-    session.run("pytest", "tests/system/test_whole.py", env={"PALM_SYSTEM_CASES": cases})
+    session.run("pytest", "tests/system/test_generated_clusters.py", env={"PALM_SYSTEM_CASES": cases})
     drawn = ("tests/core", "tests/wire", "tests/net", "tests/lab/test_shrink.py")
     simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py")
     session.run("pytest", *drawn, *simulated, env={"PALM_ALL_EXAMPLES": "yes"})

@@ -100,4 +100,4 @@ def test_call_can_start_before_its_server() -> None:
         call = real_cluster.start("call", "letters.shout", "early", "--wait", "60")
         real_cluster.serve()
         assert call.wait() == 0
-        assert call.said == "EARLY"
+        assert call.output == "EARLY"

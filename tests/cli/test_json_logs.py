@@ -59,7 +59,7 @@ def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
                 pass
         server.process.send_signal(signal.SIGTERM)
         assert server.wait() == 0
-        text = server.said
+        text = server.output
 
     logged = events(text)
     assert text.isascii() and "\x1b" not in text and "\x7f" not in text
@@ -91,7 +91,7 @@ def test_gateway_and_workers_log_json() -> None:
         for one in (gateway, workers):
             one.process.send_signal(signal.SIGTERM)
             assert one.wait() == 0
-            assert events(one.said)
+            assert events(one.output)
 
 
 def test_registry_logs_json() -> None:
@@ -106,7 +106,7 @@ def test_registry_logs_json() -> None:
         registry.wait_for("is ready on 127.0.0.1:")
         registry.process.send_signal(signal.SIGTERM)
         assert registry.wait() == 0
-        assert events(registry.said)
+        assert events(registry.output)
 
 
 def test_startup_error_is_a_json_event(tmp_path: Path) -> None:

@@ -140,8 +140,8 @@ def test_ctrl_c_drains() -> None:
         _wait_in_flight(real_cluster, 1)
         server.interrupt()
         assert server.wait() == 0
-        assert "drains: 1 in flight" in server.said and server.said.rstrip().endswith("is drained")
-        assert call.wait() == 0 and call.said == "2"
+        assert "drains: 1 in flight" in server.output and server.output.rstrip().endswith("is drained")
+        assert call.wait() == 0 and call.output == "2"
         with Client(real_cluster.endpoint) as client:
             assert client.instances() == []
 
@@ -151,7 +151,7 @@ def test_same_name_with_different_functions_logs_a_warning() -> None:
     with cluster() as real_cluster:
         first, like = real_cluster.serve("--functions", "shout"), real_cluster.serve("--functions", "shout")
         real_cluster.serve("--functions", "echo").wait_for("has other functions (shout), and both get messages")
-        assert "other functions" not in first.said + like.said
+        assert "other functions" not in first.output + like.output
 
 
 def test_ctrl_c_during_startup_prints_no_traceback(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -172,7 +172,7 @@ def test_second_ctrl_c_stops_immediately() -> None:
         server.interrupt()
         server.wait_for("drains: 1 in flight")
         server.interrupt()
-        assert server.wait() == 130 and "stopped at once" in server.said
+        assert server.wait() == 130 and "stopped at once" in server.output
 
 
 def test_drain_gives_up_after_its_timeout() -> None:
@@ -183,7 +183,7 @@ def test_drain_gives_up_after_its_timeout() -> None:
         _wait_in_flight(real_cluster, 1)
         server.interrupt()
         assert server.wait() == 3
-        assert "gave up draining after 1 s" in server.said
+        assert "gave up draining after 1 s" in server.output
 
 
 NEVER_ENDS = """
@@ -208,7 +208,7 @@ def test_thread_that_outlasts_the_drain_does_not_block_exit(tmp_path: Path) -> N
         real_cluster.start("call", "letters.nap", "600")
         _wait_in_flight(real_cluster, 1)
         server.interrupt()
-        assert server.wait() == 3 and "still running after 0.5 s: asyncio_0" in server.said
+        assert server.wait() == 3 and "still running after 0.5 s: asyncio_0" in server.output
 
 
 HAS_A_THREAD = """
@@ -244,8 +244,8 @@ def test_user_threads_can_finish_before_exit(tmp_path: Path) -> None:
         server = real_cluster.serve(script=str(script))
         server.interrupt()
         assert server.wait() == 0
-        assert "before exiting: of-mine" in server.said
-        assert "the last page is written" in server.said and "the book is closed" in server.said
+        assert "before exiting: of-mine" in server.output
+        assert "the last page is written" in server.output and "the book is closed" in server.output
 
 
 def test_dead_worker_is_restarted() -> None:
@@ -256,8 +256,8 @@ def test_dead_worker_is_restarted() -> None:
         victim, other = psutil.Process(supervisor.pid).children()
         victim.kill()
         supervisor.wait_for("serves at", times=3)
-        assert f"(pid {victim.pid}) was killed by SIGKILL" in supervisor.said
-        assert "a new one starts in 0.5 s" in supervisor.said
+        assert f"(pid {victim.pid}) was killed by SIGKILL" in supervisor.output
+        assert "a new one starts in 0.5 s" in supervisor.output
         workers = psutil.Process(supervisor.pid).children()
         assert other in workers and len(workers) == 2
         threads = {worker.environ()["OMP_NUM_THREADS"] for worker in workers}
@@ -266,7 +266,7 @@ def test_dead_worker_is_restarted() -> None:
             assert client.call("letters.shout", b"x") == b"X"
         supervisor.interrupt()
         assert supervisor.wait() == 0
-        assert supervisor.said.count("is drained") == 2 and not any(is_alive(worker.pid) for worker in workers)
+        assert supervisor.output.count("is drained") == 2 and not any(is_alive(worker.pid) for worker in workers)
 
 
 TWO = """
@@ -312,7 +312,7 @@ def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
     with cluster() as real_cluster:
         supervisor = real_cluster.start("run", str(path), "--workers", "2")
         assert supervisor.wait() == 2
-        assert "offers no function" in supervisor.said and "a new one starts" not in supervisor.said
+        assert "offers no function" in supervisor.output and "a new one starts" not in supervisor.output
         path.write_text(f"{CLASS}\n def __init__(self): {{}}['a']\n f = print\n")
         real_cluster.start("run", str(path), "--workers", "2").wait_for("a new one starts")
 

@@ -10,14 +10,14 @@ import pytest
 
 from palm import Client
 from palm.cli.main import main
-from tests.support import keeping
+from tests.support import store_servers
 from tests.support.cluster import Cluster, cluster
 
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
     with cluster() as real_cluster:
-        real_cluster.serve("--name", "kv", script=f"{keeping.__file__}:Plain")
+        real_cluster.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
         yield real_cluster
 
 
@@ -71,7 +71,7 @@ def test_watch_prints_changes_as_they_happen(served: Cluster) -> None:
             break
         assert served.palm("store", "kv", "set", f"{number}", "w").returncode == 0
     assert watch.wait() == 0
-    first, second = (json.loads(line) for line in watch.said.splitlines())
+    first, second = (json.loads(line) for line in watch.output.splitlines())
     assert (first["kind"], first["key"], int(second["text"])) == ("set", "w", int(first["text"]) + 1)
 
 
@@ -88,12 +88,12 @@ def test_last_instance_warns_that_its_keys_will_be_lost(served: Cluster) -> None
     """There is no warning for an empty store."""
 
     def stopped(*, keys: int) -> str:
-        one = served.serve("--name", "short", script=f"{keeping.__file__}:Plain")
+        one = served.serve("--name", "short", script=f"{store_servers.__file__}:Plain")
         for number in range(keys):
             assert served.palm("store", "short", "put", str(number), "a value").returncode == 0
         one.interrupt()
         assert one.wait() == 0
-        return one.said
+        return one.output
 
     assert "is lost with its last instance" not in stopped(keys=0)
     assert "the store of 'short' is lost with its last instance" in stopped(keys=2)

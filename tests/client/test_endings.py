@@ -100,7 +100,7 @@ def test_program_that_exits_after_submit_sends_every_message(
     program = letters.start(script=str(script))
     assert program.wait() == 0
     assert handled(client, "odd") - before == 3000
-    assert "is odd" in program.said and "sent 3000  delivered 1500  failed 1500" in program.said
+    assert "is odd" in program.output and "sent 3000  delivered 1500  failed 1500" in program.output
 
 
 def test_interrupt_cancels_jobs_that_are_awaited_at_exit(letters: Cluster, client: Client, tmp_path: Path) -> None:
@@ -109,10 +109,10 @@ def test_interrupt_cancels_jobs_that_are_awaited_at_exit(letters: Cluster, clien
     script.write_text(SYNC.format(function="step").replace("3000", "10**9"))
     before = handled(client, "step")
     program = letters.start(script=str(script))
-    wait_until(lambda: handled(client, "step") > before, 30, lambda: program.said)
+    wait_until(lambda: handled(client, "step") > before, 30, lambda: program.output)
     program.process.send_signal(signal.SIGINT)
     assert program.wait() == -signal.SIGINT
-    assert "the job to letters.step was stopped: sent" in program.said and "Traceback" not in program.said
+    assert "the job to letters.step was stopped: sent" in program.output and "Traceback" not in program.output
 
 
 def test_client_works_in_parent_and_child_after_a_fork(letters: Cluster, client: Client, tmp_path: Path) -> None:
@@ -121,8 +121,8 @@ def test_client_works_in_parent_and_child_after_a_fork(letters: Cluster, client:
     script.write_text(FORKS)
     before = handled(client, "nap")
     program = letters.start(script=str(script))
-    assert program.wait() == 0, program.said
-    assert "the child: the job to letters.echo belongs to the process that submitted it" in program.said
+    assert program.wait() == 0, program.output
+    assert "the child: the job to letters.echo belongs to the process that submitted it" in program.output
     assert handled(client, "nap") - before == 500
 
 

@@ -16,7 +16,7 @@ from palm.ports.registry import Registry, Revision
 from tests.conformance.ports.registry import CHECKS, Check
 from tests.support.chaos import ACTIONS, Action, play, script
 from tests.support.containers import Event, Member, etcd_members
-from tests.support.witness import (
+from tests.support.registry_load import (
     LAST,
     LeaseKeeper,
     Writer,

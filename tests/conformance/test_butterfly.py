@@ -54,7 +54,7 @@ class Real:
 
     def crash(self, role: str) -> None:
         living = [one for one in self._running if one.process.poll() is None]
-        leading = [one for one in living if "is led by this instance" in one.said]
+        leading = [one for one in living if "is led by this instance" in one.output]
         assert leading, "somebody leads"
         chosen = leading if role == "leader" else [one for one in living if one not in leading]
         chosen[0].kill()
@@ -75,9 +75,9 @@ def real(server: type[object], name: str, instances: int) -> Iterator[World]:
         script = str(EXAMPLES / f"{name}.py")
         running = [started.serve("--info", script=script) for _ in range(instances)]
         wait_until(
-            lambda: any("is led by this instance" in one.said for one in running),
+            lambda: any("is led by this instance" in one.output for one in running),
             20,
-            lambda: "nobody leads: " + "".join(one.said for one in running),
+            lambda: "nobody leads: " + "".join(one.output for one in running),
         )
         yield Real(started, running, stack.enter_context(Client(started.endpoint, timeout=60)))
 

@@ -17,15 +17,15 @@ from examples.text.clean import Clean
 from palm import ButterflyServer, Client, RegisteredServer
 from palm.errors import BadRequest, NoSuchServer
 from palm.testing.simulate import Simulation
-from tests.support import crews
+from tests.support import parallel_servers
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 
 ROOT = Path(__file__).parents[2]
 FILES: dict[str, tuple[type[object], str]] = {
     "clean": (Clean, "examples/text/clean.py"),
     "primes": (Primes, "examples/parallel/primes.py"),
-    "shards": (crews.Shards, "tests/support/crews.py:Shards"),
-    "eights": (crews.Eights, "tests/support/crews.py:Eights"),
+    "shards": (parallel_servers.Shards, "tests/support/parallel_servers.py:Shards"),
+    "eights": (parallel_servers.Eights, "tests/support/parallel_servers.py:Eights"),
 }
 
 pytestmark = pytest.mark.conformance

@@ -43,8 +43,8 @@ def test_on_stop_runs_after_the_drain_on_processes(served: Cluster) -> None:
     hooked = served.serve("--name", "other", script=f"{functions.__file__}:Hooked")
     hooked.interrupt()
     assert hooked.wait() == 0
-    assert hooked.said.count("steps: started stopped") == 1
-    assert hooked.said.index("drains") < hooked.said.index("steps: started stopped") < hooked.said.index("is drained")
+    assert hooked.output.count("steps: started stopped") == 1
+    assert hooked.output.index("drains") < hooked.output.index("steps: started stopped") < hooked.output.index("is drained")
 
 
 @pytest.mark.conformance
@@ -52,9 +52,9 @@ def test_exception_in_on_start_ends_the_process_before_it_registers(served: Clus
     """The process prints the error and exits with status 1, and no client sees it."""
     broken = served.start("run", f"{functions.__file__}:Broken", "--name", "broken")
     assert broken.wait() == 1
-    assert "palm: broken does not start: on_start raised FileNotFoundError: no model here (" in broken.said
-    assert "functions.py, line " in broken.said
-    assert "serves at" not in broken.said
+    assert "palm: broken does not start: on_start raised FileNotFoundError: no model here (" in broken.output
+    assert "functions.py, line " in broken.output
+    assert "serves at" not in broken.output
     with Client(served.endpoint, timeout=30) as client:
         assert "broken" not in {instance.server for instance in client.instances()}
 
@@ -67,4 +67,4 @@ def test_hook_exception_is_printed_at_default_verbosity(served: Cluster) -> None
     with Client(served.endpoint, timeout=30) as client:
         assert client.call("grumbles.answer", b"x") == b"x"
     grumbles.interrupt()
-    assert grumbles.wait() == 0 and "ValueError: no end" in grumbles.said
+    assert grumbles.wait() == 0 and "ValueError: no end" in grumbles.output

@@ -82,9 +82,9 @@ class Real:
         new = [self._started.start("run", SCRIPTS[one], "--name", "same") for one in which]
         self._all += new
         wait_until(
-            lambda: all("serves at" in one.said or one.process.poll() is not None for one in new),
+            lambda: all("serves at" in one.output or one.process.poll() is not None for one in new),
             30,
-            lambda: "".join(one.said for one in new),
+            lambda: "".join(one.output for one in new),
         )
 
     def kinds(self) -> list[str]:
@@ -96,7 +96,7 @@ class Real:
     def refusals(self, count: int) -> list[str]:
         ended = [one for one in self._all if one.process.poll() is not None]
         assert [one.process.returncode for one in ended] == [EXIT_USAGE_ERROR] * count
-        return [one.said for one in ended]
+        return [one.output for one in ended]
 
     def end(self) -> None:
         living = [one for one in self._all if one.process.poll() is None]
@@ -157,4 +157,4 @@ def test_workers_of_the_wrong_kind_are_not_restarted() -> None:
         started.serve("--name", "same", script=SCRIPTS["clean"])
         supervisor = started.start("run", SCRIPTS["primes"], "--name", "same", "--workers", "2")
         assert supervisor.wait() == EXIT_USAGE_ERROR
-        assert "palm drain same" in supervisor.said and "a new one starts" not in supervisor.said
+        assert "palm drain same" in supervisor.output and "a new one starts" not in supervisor.output

@@ -12,7 +12,7 @@ from palm.client.steps import Steps, Wake
 from palm.core.store_data.rows import StoreMember
 from palm.wire.store import decode_store, store_key
 from tests.conformance.stores import CHECKS, Check
-from tests.support import keeping
+from tests.support import store_servers
 from tests.support.cluster import Cluster, cluster, wait_until
 
 
@@ -21,7 +21,7 @@ def served() -> Iterator[Cluster]:
     with cluster() as made:
         for name in ("Plain", "Parallel"):
             for _ in range(3):
-                made.serve("--name", name.lower(), script=f"{keeping.__file__}:{name}")
+                made.serve("--name", name.lower(), script=f"{store_servers.__file__}:{name}")
         yield made
 
 
@@ -35,7 +35,7 @@ def test_stores_on_processes(served: Cluster, check: Check) -> None:
 def test_writes_survive_killing_all_instances(tmp_path: Path) -> None:
     """Every instance gets SIGKILL and restarts with the same `--db`."""
     options = ("--name", "kv", "--db", str(tmp_path))
-    script = f"{keeping.__file__}:Plain"
+    script = f"{store_servers.__file__}:Plain"
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
         running = [made.serve(*options, script=script) for _ in range(2)]
         store = client.store("kv")
@@ -54,7 +54,7 @@ def test_new_primary_has_all_acknowledged_writes(tmp_path: Path) -> None:
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
         running = {}
         for _ in range(3):
-            one = made.serve("--name", "kv", script=f"{keeping.__file__}:Plain")
+            one = made.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
             running[one.pid] = one
         store = client.store("kv")
         written = [store.set(b"%d" % number) for number in range(20)]
@@ -67,13 +67,13 @@ def test_new_primary_has_all_acknowledged_writes(tmp_path: Path) -> None:
 def test_rolling_restart_keeps_an_in_memory_store() -> None:
     """Each of two instances stops as soon as the other is back."""
     with cluster() as made, Client(made.endpoint, timeout=40) as client:
-        running = [made.serve("--name", "kv", script=f"{keeping.__file__}:Plain") for _ in range(2)]
+        running = [made.serve("--name", "kv", script=f"{store_servers.__file__}:Plain") for _ in range(2)]
         store = client.store("kv")
         written = [store.set(b"%d" % number) for number in range(20)]
         for which in (0, 1):
             running[which].interrupt()
             assert running[which].wait() == 0
-            running[which] = made.serve("--name", "kv", script=f"{keeping.__file__}:Plain")
+            running[which] = made.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
             assert store.list() == sorted(written)
 
 

@@ -86,10 +86,10 @@ def test_a_killed_job_continues_and_repeats_only_under_the_same_ids(
     source, sink = broker.topic([*[b"0"] * 200, b"0.5", b"0"]), broker.topic([])
     files = ["--in", f"kafka://{broker.servers}/{source}", "--out", f"kafka://{broker.servers}/{sink}"]
     job = letters.start("job", "letters.doze", "--name", source, "--journal", f"{tmp_path}/journal.db", *files)
-    wait_until(lambda: broker.committed(f"palm-{source}", source) == 202, 60, lambda: job.said)
+    wait_until(lambda: broker.committed(f"palm-{source}", source) == 202, 60, lambda: job.output)
     assert client.named_jobs.info(source).ledger.delivered == 202
     broker.append(source, 0, [b"2", *[b"0"] * 97])
-    wait_until(lambda: client.named_jobs.info(source).ledger.sent == 300, 60, lambda: job.said)
+    wait_until(lambda: client.named_jobs.info(source).ledger.sent == 300, 60, lambda: job.output)
     job.kill()
     ended = {outcome.sequence for outcome in client.named_jobs.outcomes(source)}
     assert ended >= set(range(broker.committed(f"palm-{source}", source)))

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Status
 from tests.core.nodes import HEADER, peer_of
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 # Use few sequence numbers, so that the same ones are often started, answered and forwarded.
 _sequences = st.sampled_from([range(start, stop) for start in (0, 4, 8) for stop in range(start + 4, 13, 4)])
@@ -49,7 +49,7 @@ def _does(table: DedupTable, operation: str, what: Sequence[int] | int, *, in_ru
 @example([("take", range(8)), ("take", range(8, 12)), ("answer", range(4, 8))])
 @example([("take", range(8)), ("take", range(8, 12)), ("advance", 4)])
 @example([("take", range(4, 8)), ("take", range(8, 12)), ("take", [0, 5])])
-@settings(max_examples=drawn(300))
+@settings(max_examples=scaled(300))
 def test_ranges_behave_like_single_messages(steps: list[tuple[str, Sequence[int] | int]]) -> None:
     """A table given ranges agrees with one given lists."""
     together, apart = DedupTable(HEADER), DedupTable(HEADER)

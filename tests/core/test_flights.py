@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from palm.core.client.flights import Flight, OpenMessages
 from palm.core.peers.link import Link
 from tests.core.nodes import instance_of
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 _steps = st.lists(
     st.tuples(
@@ -20,7 +20,7 @@ _steps = st.lists(
 
 
 @given(_steps)
-@settings(max_examples=drawn(300))
+@settings(max_examples=scaled(300))
 def test_open_messages_match_a_plain_dict(steps: list[tuple[str, int, int, bool]]) -> None:
     rows, sent = OpenMessages(), 0
     table: dict[int, tuple[Flight, bytes]] = {}

@@ -23,7 +23,7 @@ from palm.observe.ledger import Ledger
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_parts, encode_table
 from tests.core.nodes import CLIENT, instance_of
 from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Process, System
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 
 def key_of(payload: bytes) -> bytes:
@@ -206,7 +206,7 @@ class Reductions(System):
 
 TestReductions = Reductions.TestCase
 TestReductions.settings = settings(
-    max_examples=drawn(60),
+    max_examples=scaled(60),
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),

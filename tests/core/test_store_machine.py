@@ -25,7 +25,7 @@ from palm.wire import store as words
 from palm.wire.codec import Codec
 from tests.core.nodes import peer_of
 from tests.core.store_world import SERVER, Disk, World
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 MAX_EVENT_DELAY_NS = 4 * NS
 """The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""
@@ -307,7 +307,7 @@ SETTINGS = settings(
     phases=[Phase.generate, Phase.shrink],  # `explain` traces every line
 )
 TestStores = Stores.TestCase
-TestStores.settings = settings(SETTINGS, max_examples=drawn(80))
+TestStores.settings = settings(SETTINGS, max_examples=scaled(80))
 
 
 def in_service(disks: int) -> tuple[Stores, Peer]:

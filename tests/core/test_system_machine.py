@@ -46,7 +46,7 @@ from palm.testing.harness import NS, Harness
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from tests.core.nodes import BEGIN, CLIENT, instance_of
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 MESSAGES = 24
 WINDOW = 10
@@ -311,7 +311,7 @@ class System(RuleBasedStateMachine):
 
 TestSystem = System.TestCase
 TestSystem.settings = settings(
-    max_examples=drawn(60),
+    max_examples=scaled(60),
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),

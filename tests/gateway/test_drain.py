@@ -33,7 +33,7 @@ def terminate(served: Served) -> None:
             return probe.connect_ex(("127.0.0.1", urlsplit(served.url).port)) != 0
 
     served.gateway.process.send_signal(signal.SIGTERM)
-    wait_until(refuses_connections, 30, lambda: served.gateway.said)
+    wait_until(refuses_connections, 30, lambda: served.gateway.output)
 
 
 @in_loop
@@ -65,7 +65,7 @@ async def test_uploads_and_websocket_jobs_continue_after_sigterm(served: Served)
             assert results == [(0, b"THREE")]
             assert (await websocket.socket.receive(RECEIVE_S)).data == WSCloseCode.GOING_AWAY
     assert draining.gateway.wait() == 0
-    assert len(draining.gateway.said.splitlines()) == 1, "nothing is logged after the address"
+    assert len(draining.gateway.output.splitlines()) == 1, "nothing is logged after the address"
 
 
 @in_loop
@@ -102,7 +102,7 @@ async def test_work_that_outlasts_the_drain_time_fails_visibly(served: Served) -
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 await rpc_call
             assert failed.value.code() == grpc.StatusCode.UNAVAILABLE
-    assert "Traceback" not in draining.gateway.said
+    assert "Traceback" not in draining.gateway.output
 
 
 @in_loop

@@ -44,7 +44,7 @@ def served() -> Any:
 
 
 def address(served: Served) -> str:
-    return served.gateway.said.partition("by gRPC at ")[2].split()[0]
+    return served.gateway.output.partition("by gRPC at ")[2].split()[0]
 
 
 @asynccontextmanager

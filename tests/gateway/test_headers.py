@@ -35,8 +35,8 @@ def traced(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Served, Running]]:
 def spans_at_exit(*processes: Running) -> list[Any]:
     for process in processes:
         process.interrupt()
-        assert process.wait() == 0, process.said
-    return [json.loads(text) for one in processes for text in re.findall(r"^\{$.*?^\}$", one.said, re.M | re.S)]
+        assert process.wait() == 0, process.output
+    return [json.loads(text) for one in processes for text in re.findall(r"^\{$.*?^\}$", one.output, re.M | re.S)]
 
 
 @in_loop

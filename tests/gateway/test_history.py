@@ -84,7 +84,7 @@ def test_history_survives_restarts(monkeypatch: pytest.MonkeyPatch, tmp_path: Pa
                 wait_until(lambda: saved_count() == 100 * (number + 1), 30, lambda: f"{saved_count()}")  # noqa: B023
             served.gateway.process.send_signal(end)
             assert served.gateway.wait() == (0 if end == signal.SIGTERM else -end)
-            assert served.gateway.said.count("\n") == 1, served.gateway.said
+            assert served.gateway.output.count("\n") == 1, served.gateway.output
 
 
 @in_loop

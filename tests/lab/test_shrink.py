@@ -30,7 +30,7 @@ from palm.scenario.scenario import Scenario, load, parse
 from palm.scenario.script import At
 from palm.scenario.sources import CodeRef
 from palm.sim.history import Entry, EntryKind
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted(path for path in (ROOT / "scenarios").rglob("*.yaml") if "found" not in path.parts)
@@ -160,7 +160,7 @@ def test_relative_and_absolute_triggers_convert_without_changing_times() -> None
     assert steps["drift"]["after"] == {"step": "slow-there", "plus": "3693ms"} and steps["slow-there"]["at"] == "412ms"
 
 
-@settings(max_examples=drawn(20))
+@settings(max_examples=scaled(20))
 @given(st.sampled_from(FILES), st.randoms(use_true_random=False))
 def test_every_reduction_strategy_terminates(path: Path, random: Random) -> None:
     """No sequence of reductions repeats a scenario, and each eventually runs out."""
@@ -208,7 +208,7 @@ def _pseudo_random_result(candidate: Candidate, file: str, seed: int, target: Ta
 WHOLE = write(read(TWELVE_FAULTS, "twelve"))
 
 
-@settings(max_examples=drawn(8))
+@settings(max_examples=scaled(8))
 @given(st.integers(0, 2**32))
 def test_shrinking_never_returns_a_passing_scenario(seed: int) -> None:
     """However erratic the failure, the result was seen to break and is no larger than the original."""

@@ -298,7 +298,7 @@ def test_drain_closes_the_server_and_leaves_no_process(served: Served, client: C
     assert client.call("odd.busy", b"200") == b"200" and all(is_alive(process.pid) for process in processes)
     served.odd.interrupt()
     assert served.odd.wait() == 0
-    assert "odd is closed" in served.odd.said
+    assert "odd is closed" in served.odd.output
     wait_gone(processes)
 
 
@@ -319,7 +319,7 @@ def test_frozen_ordered_sink_does_not_roll_the_store_back(language: Language) ->
         store.put("resume", b"")
         os.kill(frozen.pid, signal.SIGCONT)
         ends = "StoreRefused", "no longer needed"  # the instance may kill the function before it writes
-        wait_until(lambda: any(end in frozen.said for end in ends), 60, lambda: frozen.said)
+        wait_until(lambda: any(end in frozen.output for end in ends), 60, lambda: frozen.output)
         assert json.loads(store.get("total") or "") == [30, 465]
 
 

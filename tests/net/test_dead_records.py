@@ -16,7 +16,7 @@ from palm.net.etcd.settings import EtcdSettings
 from palm.net.zmq.options import TransportSettings
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.record import decode_instance, encode_instance, instance_key, instances_prefix
-from tests.net.test_server_under_fire import Running, running_server
+from tests.net.test_server_bad_frames import Running, running_server
 
 
 async def _add_record(running: Running, address: str) -> None:

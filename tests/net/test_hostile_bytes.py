@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 from tests.support.zmq_world import Siege
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -46,7 +46,7 @@ def throw(siege: Siege, data: bytes) -> None:
             pass
 
 
-@settings(max_examples=drawn(1500), deadline=None)
+@settings(max_examples=scaled(1500), deadline=None)
 @given(data=st.binary(max_size=3000))
 def test_random_bytes_are_ignored(siege: Siege, data: bytes) -> None:
     """Nothing is delivered, and the good peer's next request is answered."""
@@ -68,7 +68,7 @@ after_greeting = st.one_of(
 )
 
 
-@settings(max_examples=drawn(2500), deadline=None)
+@settings(max_examples=scaled(2500), deadline=None)
 @given(rest=after_greeting, greeting=st.sampled_from([GREETING, GREETING[:10], GREETING[:40], GREETING[:63] + b"\1"]))
 def test_malformed_zmtp_does_not_affect_other_peers(siege: Siege, rest: bytes, greeting: bytes) -> None:
     """The bad peer sends a greeting and then violates the protocol at an arbitrary point."""

@@ -40,7 +40,7 @@ def test_cluster_works_over_ipv6(tmp_path: Path) -> None:
     try:
         six.start_registry("--host", "::1")
         assert six.endpoint.startswith("[::1]:")
-        assert "serves at tcp://[::1]:" in six.serve("--name", "six").said
+        assert "serves at tcp://[::1]:" in six.serve("--name", "six").output
         assert is_served(six, "six")
     finally:
         six.end()
@@ -49,7 +49,7 @@ def test_cluster_works_over_ipv6(tmp_path: Path) -> None:
 @needs_ipv6
 def test_server_bound_to_the_ipv6_wildcard_accepts_ipv4(made: Cluster) -> None:
     running = made.serve("--ip", "::", "--advertise", "127.0.0.1", "--name", "both")
-    assert "serves at tcp://127.0.0.1:" in running.said
+    assert "serves at tcp://127.0.0.1:" in running.output
     assert is_served(made, "both")
 
 
@@ -57,7 +57,7 @@ def test_advertised_port_can_differ_from_the_listening_port(made: Cluster) -> No
     """A container with a mapped port needs this."""
     inside, outside = free_ports(2)
     running = made.serve("--port", str(inside), "--advertise", f"localhost:{outside}", "--name", "mapped")
-    assert f"serves at tcp://localhost:{outside}" in running.said
+    assert f"serves at tcp://localhost:{outside}" in running.output
     with socket.create_connection(("127.0.0.1", inside), timeout=10):
         pass
 
@@ -66,7 +66,7 @@ def test_fixed_port_is_rejected_with_several_workers(made: Cluster) -> None:
     """The error says which option to drop."""
     refused = made.start("run", LETTERS, "--port", "4000", "--workers", "2")
     assert refused.wait() == 2
-    assert "--port is for one process" in refused.said
+    assert "--port is for one process" in refused.output
 
 
 def test_closed_clients_leak_nothing(made: Cluster) -> None:

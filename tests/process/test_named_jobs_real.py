@@ -50,7 +50,7 @@ class Job:
 
     def finish(self, running: Running) -> None:
         self.allow(COUNT)
-        assert running.wait() == 0, running.said
+        assert running.wait() == 0, running.output
         job, outcomes = self._jobs.info("squares"), list(self._jobs.outcomes("squares", returns=str))
         expected = [f"{n * n} {job.prefix}{n}" for n in range(COUNT) if n % 100 != 7]
         assert (job.state, tuple(job.ledger)) == ("finished", (COUNT, len(expected), COUNT - len(expected), 0, 0, 0))
@@ -85,7 +85,7 @@ def test_kill_of_each_process_in_turn_and_two_clients_at_once(kind: str, tmp_pat
         job.advance_to(550)
         second = job.start()
         job.advance_to(700)
-        assert client.wait() == 1 and "JobTakenOver: another process has taken over the job 'squares'" in client.said
+        assert client.wait() == 1 and "JobTakenOver: another process has taken over the job 'squares'" in client.output
         job.finish(second)
 
 
@@ -96,7 +96,7 @@ def test_full_disk_is_named_and_loses_nothing(serving: Cluster, tmp_path: Path) 
         client = job.start(max_file_bytes=(tmp_path / "journal.db-wal").stat().st_size + 200_000)
         assert client.wait() == 1
         assert (
-            f"JournalError: the journal sqlite:///{tmp_path}/journal.db" in client.said and "disk full" in client.said
+            f"JournalError: the journal sqlite:///{tmp_path}/journal.db" in client.output and "disk full" in client.output
         )
         job.finish(job.start())
 
@@ -120,5 +120,5 @@ def test_interrupted_job_is_marked_as_stopped(serving: Cluster, tmp_path: Path) 
         client = job.start()
         job.advance_to(100)
         client.interrupt()
-        assert client.wait() != 0 and client.said.endswith("KeyboardInterrupt\n")
+        assert client.wait() != 0 and client.output.endswith("KeyboardInterrupt\n")
         assert [(one.state, one.error) for one in NamedJobs(job.journal).list()] == [("stopped", "interrupted")]

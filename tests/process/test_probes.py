@@ -58,7 +58,7 @@ def script(tmp_path: Path) -> str:
 def test_failing_health_check_fails_readiness_but_not_liveness(made: Cluster, script: str, tmp_path: Path) -> None:
     """The probe and `palm ps` give the reason, and everything recovers with the database."""
     running = made.serve(script=script)
-    wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.said)
+    wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.output)
     (tmp_path / "outage").touch()
     running.wait_for("is unhealthy")
 
@@ -91,8 +91,8 @@ def test_hung_worker_is_replaced_with_its_store(made: Cluster, script: str) -> N
             client.call("pages.fetch", b"silent")
         assert client.call("pages.fetch", b"") != b"%d" % running.pid
         assert client.store("pages").get("colour") == b"red"
-    assert "fetch has not returned 5 s after its timeout of 1 s" in running.said
-    wait_until(lambda: palm("health").returncode == 0, 30, lambda: running.said)
+    assert "fetch has not returned 5 s after its timeout of 1 s" in running.output
+    wait_until(lambda: palm("health").returncode == 0, 30, lambda: running.output)
 
 
 @pytest.mark.long
@@ -127,4 +127,4 @@ def test_child_process_is_not_killed_for_an_abandoned_stream(made: Cluster, scri
             words = client.stream("pages.words", b"")
             assert len({next(words) for _ in range(60)}) == 1
             words.close()
-    assert "was killed" not in running.said
+    assert "was killed" not in running.output

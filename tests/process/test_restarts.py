@@ -101,7 +101,7 @@ def never_without_instance(client: Client, server: str) -> Iterator[list[bytes]]
 def stop_cleanly(running: Running) -> None:
     children = psutil.Process(running.pid).children(recursive=True)
     running.process.send_signal(signal.SIGTERM)
-    assert running.wait() == 0, running.said
+    assert running.wait() == 0, running.output
     wait_gone(children)
 
 
@@ -151,7 +151,7 @@ def test_restart_of_a_plain_run_keeps_its_pid_and_its_store_on_disk(
     with never_without_instance(client, "plain"):
         assert made.palm("restart", "plain").returncode == 0
 
-    wait_until(lambda: "palm.process.takeover" in psutil.Process(running.pid).cmdline(), 30, lambda: running.said)
+    wait_until(lambda: "palm.process.takeover" in psutil.Process(running.pid).cmdline(), 30, lambda: running.output)
     assert pids(client, "plain") == {child.pid for child in psutil.Process(running.pid).children()}
     assert client.call("plain.version", b"") == b"new" and diary.read_text() == "buffered"
     stop_cleanly(running)
@@ -218,10 +218,10 @@ def test_worker_is_recycled_at_its_message_limit(made: Cluster, client: Client, 
     running = made.serve("--name", "counted", "--max-messages", "20", script=write_server(tmp_path, "one"))
     client.store("counted").put("colour", b"red")
     first = pids(client, "counted")
-    assert len(list(client.map([b""] * 19, "counted.version"))) == 19 and "replacing" not in running.said
+    assert len(list(client.map([b""] * 19, "counted.version"))) == 19 and "replacing" not in running.output
     with never_without_instance(client, "counted"):
-        wait_until(lambda: not first & pids(client, "counted"), 60, lambda: running.said)
-    assert "(--max-messages 20)" in running.said and client.store("counted").get("colour") == b"red"
+        wait_until(lambda: not first & pids(client, "counted"), 60, lambda: running.output)
+    assert "(--max-messages 20)" in running.output and client.store("counted").get("colour") == b"red"
     stop_cleanly(running)
 
 
@@ -241,8 +241,8 @@ def test_workers_are_recycled_one_at_a_time_at_their_memory_limit(
         counts.add(len(psutil.Process(running.pid).children()))
         return not first & pids(client, "leaky")
 
-    wait_until(are_replaced, 60, lambda: running.said)
-    assert max(counts) == 3 and "(--max-memory 200M)" in running.said
+    wait_until(are_replaced, 60, lambda: running.output)
+    assert max(counts) == 3 and "(--max-memory 200M)" in running.output
 
 
 def test_reload_survives_a_broken_edit(made: Cluster, client: Client, tmp_path: Path) -> None:

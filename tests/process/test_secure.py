@@ -78,7 +78,7 @@ def test_cluster_is_secured_and_reopened_under_load() -> None:
                 while change.process.poll() is None:
                     number, result = next(results)
                     assert result == b"%d" % number
-                assert change.wait() == 0, change.said
+                assert change.wait() == 0, change.output
                 states.append(client.operate(security))
                 wait_for_port(client, port)
                 assert made.palm("secure", "status").returncode == (0 if verb == "on" else 1)
@@ -265,7 +265,7 @@ def test_health_fails_once_a_changed_password_has_removed_a_server(
         try:
             name = f"rotated-{os.getpid()}"
             server = made.serve("--user", "palm", "--name", name)
-            wait_until(lambda: palm("health", name).returncode == 0, 30, lambda: server.said)
+            wait_until(lambda: palm("health", name).returncode == 0, 30, lambda: server.output)
             etcd.etcdctl("user", "passwd", "palm", "--interactive=false", user=f"root:{ROOT_PASSWORD}", stdin="new\n")
             assert "invalid user ID or password" in server.wait_for("cannot be discovered")
             health = palm("health", name)
@@ -290,7 +290,7 @@ def test_secret_key_never_leaves_the_process(
             shown += operator.call("ledger._stats", b"") + operator.call("ledger._log_query", b"")
         assert shown.count(b"ledger") > 2, shown
         process = [Path(f"/proc/{ledger.pid}/{file}").read_bytes() for file in ("cmdline", "environ")]
-        seen = b"".join([f"{registry}{caplog.text}{ledger.said}{told}".encode(), shown, *process])
+        seen = b"".join([f"{registry}{caplog.text}{ledger.output}{told}".encode(), shown, *process])
         secrets = [one._secret for one in gc.get_objects() if isinstance(one, KeyPair)]
         theirs = caller.call("ledger.secrets", b"").split()
     assert secrets and theirs, "both have keys"

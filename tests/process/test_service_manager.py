@@ -75,15 +75,15 @@ def test_unit_notifies_readiness_and_finishes_its_work_on_stop(
     """Each notification is sent once, whatever the number of workers. Calls in child processes also finish."""
     unit = made.start("run", script, "--workers", str(workers))
     assert manager.recv(100) == b"READY=1"
-    assert unit.said.count("serves at") == workers
+    assert unit.output.count("serves at") == workers
     calls = [made.start("call", f"unit.{function}", str(tmp_path / "go")) for function in ("here", "in_child")]
     with Client(made.endpoint) as client:
         wait_until(lambda: in_flight(client) == 2, 30, lambda: "the calls did not come")
     stop(unit)
     assert manager.recv(100) == b"STOPPING=1"
     (tmp_path / "go").touch()
-    assert unit.wait() == 0 and "stopped at once" not in unit.said
-    assert [(call.wait(), call.said) for call in calls] == [(0, "done")] * 2
+    assert unit.wait() == 0 and "stopped at once" not in unit.output
+    assert [(call.wait(), call.output) for call in calls] == [(0, "done")] * 2
     manager.setblocking(False)
     with pytest.raises(BlockingIOError):
         manager.recv(100)
@@ -100,7 +100,7 @@ def test_server_drains_on_sighup(made: Cluster, script: str, workers: int, tmp_p
     unit.process.send_signal(signal.SIGHUP)
     unit.wait_for("drains")
     (tmp_path / "go").touch()
-    assert (unit.wait(), call.wait(), call.said) == (0, 0, "done")
+    assert (unit.wait(), call.wait(), call.output) == (0, 0, "done")
 
 
 def test_sighup_is_left_alone_if_ignored_or_handled(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -46,7 +46,7 @@ def test_long_waiting_message_on_an_older_release_is_answered_once(released: str
             results = client.map([b"3.1", b"3.2", b"0"], ["newer.echo", "older.nap"])
             assert next(results) == b"3.1"
             called = made.start("call", "newer.echo", "hello", script=released)
-            assert called.wait() == 0 and called.said == "hello"
+            assert called.wait() == 0 and called.output == "hello"
             assert sorted(results) == [b"0", b"3.2"]
             assert client.call("older.echo", b"still here") == b"still here"
             assert list(client.stream("older.echo", b"at the end")) == [b"at the end"]
@@ -75,8 +75,8 @@ def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> No
             assert client.call("one.work", b"call", priority=2, deadline=30).startswith(b"call ")
             rows = [result.split() for result in [*first, *results]]
         assert sorted(int(row[0]) for row in rows) == list(range(400))
-        assert old_client.wait() == 0, old_client.said
-        assert sorted(int(line.split()[0]) for line in old_client.said.splitlines()) == list(range(200))
+        assert old_client.wait() == 0, old_client.output
+        assert sorted(int(line.split()[0]) for line in old_client.output.splitlines()) == list(range(200))
         workers = instances if kind == "Plain" else [*instances[1:4], *instances[5:]]
         assert {int(pid) for row in rows for pid in row[1:]} >= {one.pid for one in workers}
         assert instances[1].wait() == 0

@@ -122,9 +122,9 @@ class Prices(RegisteredServer):
 
     def imports(self, line: bytes) -> bytes:
         """Import a module that probes the machine, as libraries do to detect IPv6."""
-        import tests.support.looks_around
+        import tests.support.probing_library
 
-        return b"%d" % tests.support.looks_around.SAW
+        return b"%d" % tests.support.probing_library.COULD_OPEN_SOCKET
 
 
 def test_swallowed_refusal_fails_the_test() -> None:

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from palm import PartFailed, ScatterGatherServer
 from palm.testing.simulate import Simulation, simulate
 from tests.support import patterns
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 FOLDER = Path(__file__).parents[2] / "scenarios" / "scatter"
 
@@ -27,7 +27,7 @@ troubles = st.lists(
 )
 
 
-@settings(max_examples=drawn(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(trouble=troubles, seed=st.integers(0, 1000))
 def test_each_message_is_gathered_whole_under_faults(trouble: list[tuple[int, str, str, float]], seed: int) -> None:
     """Each part appears once in its position, and nothing leaks."""

@@ -6,11 +6,11 @@ import pytest
 
 from palm.errors import BadRequest
 from palm.testing.simulate import simulate
-from tests.support import keeping
+from tests.support import store_servers
 
 
 def test_replacing_a_value_replaces_its_ttl_and_updating_it_does_not() -> None:
-    with simulate(keeping.Plain, name="kv", seed=1) as sim:
+    with simulate(store_servers.Plain, name="kv", seed=1) as sim:
         store = sim.client().store("kv")
         for key in ("appended", "counted", "lock", "plain", "renewed", "s/recreated", "swapped"):
             store.put(key, b"1", ttl=2)
@@ -30,7 +30,7 @@ def test_replacing_a_value_replaces_its_ttl_and_updating_it_does_not() -> None:
 
 
 def test_session_expires_after_its_last_write() -> None:
-    with simulate(keeping.Plain, name="kv", seed=1) as sim:
+    with simulate(store_servers.Plain, name="kv", seed=1) as sim:
         store = sim.client().store("kv")
         store.put("anna/a", b"")
         session = store.session("ann", ttl=2)
@@ -45,7 +45,7 @@ def test_session_expires_after_its_last_write() -> None:
 def test_expiry_times_survive_a_restart_and_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     """More keys expire during the outage than one step removes, and no read sees any of them."""
     monkeypatch.setattr("palm.core.store.requests.MAX_REMOVALS", 2)
-    with simulate(keeping.Plain, name="kv", instances=2, seed=1, durable=True) as sim:
+    with simulate(store_servers.Plain, name="kv", instances=2, seed=1, durable=True) as sim:
         sim.crash("kv[1]")
         store = sim.client(timeout=60).store("kv")
         store.put("late", b"", ttl=40)
@@ -66,7 +66,7 @@ def test_expiry_times_survive_a_restart_and_a_snapshot(monkeypatch: pytest.Monke
 
 
 def test_keys_also_expire_in_the_store_of_a_unit_test() -> None:
-    store = keeping.Plain().store
+    store = store_servers.Plain().store
     watch = store.watch(timeout=20)
     store.put("kept", b"", ttl=3600)
     assert store.increment("gone", ttl=0.01) == 1
@@ -75,7 +75,7 @@ def test_keys_also_expire_in_the_store_of_a_unit_test() -> None:
 
 
 def test_invalid_ttl_is_refused() -> None:
-    with simulate(keeping.Plain, name="kv", seed=1) as sim:
+    with simulate(store_servers.Plain, name="kv", seed=1) as sim:
         store = sim.client().store("kv")
         for ttl in (0, -1, float("nan"), float("inf"), 1e30):
             with pytest.raises(BadRequest, match="ttl is"):

@@ -11,8 +11,8 @@ from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.stores import StoreWorkload
 from palm.sim.linearizable import linearizable
 from palm.testing.simulate import Simulation, simulate
-from tests.support import keeping
-from tests.support.examples import drawn
+from tests.support import store_servers
+from tests.support.examples import scaled
 
 NS = 1_000_000_000
 INSTANCES = ("kv[0]", "kv[1]", "kv[2]")
@@ -60,7 +60,7 @@ def what_clients_see(faults: list[Fault], seed: int, *, durable: bool) -> None:
     use = StoreWorkload(
         id="kv", server="kv", clients=("client",) * 3, operations=120, keys=2, pause_ns=NS // 8, timeout_ns=12 * NS
     )
-    with simulate(keeping.Plain, name="kv", instances=3, seed=seed, durable=durable) as sim:
+    with simulate(store_servers.Plain, name="kv", instances=3, seed=seed, durable=durable) as sim:
         kernel = sim.cluster.world.kernel
         loads = [StoreLoad(use, f"c{number}", "client", kernel, reads_only=False) for number in range(3)]
         for load in loads:
@@ -76,14 +76,14 @@ def what_clients_see(faults: list[Fault], seed: int, *, durable: bool) -> None:
         assert linearizable(seen).holds is not False, "None: too many unknown ends to search"
 
 
-@settings(max_examples=drawn(12), deadline=None)
+@settings(max_examples=scaled(12), deadline=None)
 @given(st.lists(harmless, max_size=6), st.integers(0, 2**32))
 def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None:
     """No instance crashes here, because that would lose its data."""
     what_clients_see(faults, seed, durable=False)
 
 
-@settings(max_examples=drawn(12), deadline=None)
+@settings(max_examples=scaled(12), deadline=None)
 @given(st.lists(on_disks, max_size=8), st.integers(0, 2**32))
 def test_store_on_disk_is_linearizable(faults: list[Fault], seed: int) -> None:
     """This holds even if every instance crashes and disks are full."""

@@ -7,7 +7,7 @@ import pytest
 from palm.sim.draws import Fixed
 from palm.sim.network import Link
 from palm.testing.simulate import Simulation, simulate
-from tests.support import keeping
+from tests.support import store_servers
 
 KEYS = [f"k{number}" for number in range(20)]
 
@@ -21,7 +21,7 @@ def start_anew(sim: Simulation, name: str) -> None:
     sim.run(0.2)
 
 
-@pytest.mark.parametrize("kind", [keeping.Plain, keeping.Parallel])
+@pytest.mark.parametrize("kind", [store_servers.Plain, store_servers.Parallel])
 @pytest.mark.parametrize("durable", [False, True])
 def test_rolling_restart_keeps_a_store(kind: type, durable: bool) -> None:
     """An instance that is drained as soon as the other is back stays until the other has a replica."""
@@ -37,7 +37,7 @@ def test_rolling_restart_keeps_a_store(kind: type, durable: bool) -> None:
 
 def test_last_instance_does_not_wait_for_others() -> None:
     """An in-memory store ends with the last instance of its server, even if another server exists."""
-    with simulate(keeping.Plain, name="kv", instances=2, seed=1) as sim:
+    with simulate(store_servers.Plain, name="kv", instances=2, seed=1) as sim:
         sim.client().store("kv").set(b"x", "a")
         sim.drain("kv[0]")
         sim.drain("kv[1]")
@@ -49,7 +49,7 @@ def test_store_on_disk_fails_over_as_fast_as_one_in_memory() -> None:
     """An instance that has reported its replica is not mistaken for the dead leader returning with its disk."""
     took = []
     for durable in (False, True):
-        with simulate(keeping.Plain, name="kv", instances=3, seed=1, durable=durable) as sim:
+        with simulate(store_servers.Plain, name="kv", instances=3, seed=1, durable=durable) as sim:
             store = sim.client().store("kv")
             store.set(b"x", "a")
             sim.run(2)

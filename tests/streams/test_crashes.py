@@ -60,7 +60,7 @@ def test_kill_of_each_process_in_turn_and_two_clients_at_once(kind: str, tmp_pat
             wait_until(
                 lambda: any(job.ledger.sent - job.ledger.in_flight >= count for job in jobs.list()),
                 START_S,
-                lambda: client.said,
+                lambda: client.output,
             )
 
         client = start_client()
@@ -79,7 +79,7 @@ def test_kill_of_each_process_in_turn_and_two_clients_at_once(kind: str, tmp_pat
         advance_to(900)
         second = start_client()
         advance_to(1100)
-        assert client.wait() == 1 and "JobTakenOver" in client.said
+        assert client.wait() == 1 and "JobTakenOver" in client.output
         limit.write_text(str(COUNT))
-        assert second.wait() == 0, second.said
+        assert second.wait() == 0, second.output
         assert observed(SimpleNamespace(named_jobs=jobs), "clicks") == serial(clicks(COUNT, users=40))

@@ -42,18 +42,18 @@ class Running:
         return self.process.pid
 
     @property
-    def said(self) -> str:
+    def output(self) -> str:
         return self._log.read_text(errors="replace")
 
     def wait_for(self, text: str, times: int = 1, within_s: float = START_S) -> str:
         """Wait until the output contains `text` at least `times` times, and return the output."""
         wait_until(
-            lambda: self.said.count(text) >= times or self.process.poll() is not None,
+            lambda: self.output.count(text) >= times or self.process.poll() is not None,
             within_s,
-            lambda: f"{text!r} was not said: {self.said}",
+            lambda: f"{text!r} was not said: {self.output}",
         )
-        assert self.said.count(text) >= times, f"it ended with {self.process.returncode}: {self.said}"
-        return self.said
+        assert self.output.count(text) >= times, f"it ended with {self.process.returncode}: {self.output}"
+        return self.output
 
     def interrupt(self) -> None:
         """Send SIGINT, as Ctrl-C does."""

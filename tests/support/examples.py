@@ -9,5 +9,5 @@ LONG_SCENARIOS = ("flow/many-results",)
 """The bug that it finds is found by `tests/core/test_many_parts.py`, too."""
 
 
-def drawn(examples: int) -> int:
+def scaled(examples: int) -> int:
     return examples if ALL else examples // 4

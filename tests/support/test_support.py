@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.chaos import ACTIONS, script
 from tests.support.containers import Event
-from tests.support.witness import differences, unkept
+from tests.support.registry_load import differences, unkept
 
 HISTORY = [Event(revision=number, deleted=False, key="k", value=b"%d" % number) for number in range(2, 6)]
 

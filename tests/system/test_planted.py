@@ -6,7 +6,7 @@ import pytest
 
 from palm.lab.planted import planted
 from tests.system.case import Case, Do, Fault
-from tests.system.play import play
+from tests.system.runner import play
 
 CASES = {
     "answer-of-the-wrong-worker": Case(

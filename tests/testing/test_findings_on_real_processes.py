@@ -64,7 +64,7 @@ def send_and_kill(
         first = processes.serve("--name", "shop", script=f"{SHOP}:{server}")
         with Client(etcd=processes.endpoint) as client:
             results = client.map(["order-1"], f"shop.{function}", errors="yield", timeout=60)
-            wait_until(lambda: bool(when()), 30, lambda: first.said)
+            wait_until(lambda: bool(when()), 30, lambda: first.output)
             first.kill()
             then()
             processes.serve("--name", "shop", script=f"{SHOP}:{server}")

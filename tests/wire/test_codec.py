@@ -40,7 +40,7 @@ from palm.wire.fold import encode_table
 from palm.wire.fragments import PART_BYTES
 from palm.wire.frame import Body, unpack
 from palm.wire.palm_pb2 import Table
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 from tests.wire.shapes import CONTROLS, FAILURES, batches, headers
 
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 0)
@@ -87,7 +87,7 @@ def rows(given_batches: list[Batch]) -> list[Row]:
     return found
 
 
-@settings(max_examples=drawn(300))
+@settings(max_examples=scaled(300))
 @given(st.lists(batches(), min_size=1, max_size=5))
 def test_batches_round_trip(given_batches: list[Batch]) -> None:
     """Every column of every kind of batch survives in order, alone or merged with other batches."""
@@ -221,7 +221,7 @@ def test_any_bytes_decode_to_a_failure(payload: bytes) -> None:
     assert isinstance(decode_failure(payload), Failure)
 
 
-@settings(max_examples=drawn(300))
+@settings(max_examples=scaled(300))
 @given(CONTROLS)
 def test_control_messages_round_trip(control: Control) -> None:
     assert Codec().decode((encode_control(control),)) == control
@@ -264,7 +264,7 @@ def test_longest_route_round_trips(stages: int) -> None:
     assert rows(decoded(encoded([two]))) == rows([plain(b"x", b"y", header=header)])
 
 
-@settings(max_examples=drawn(100), deadline=None)
+@settings(max_examples=scaled(100), deadline=None)
 @given(batches(), st.booleans(), st.booleans())
 def test_single_message_fast_path_agrees_with_the_general_codec(batch: Batch, is_plain: bool, is_large: bool) -> None:
     """The shortcuts for one message either decline, or give the same frame and the same batch."""

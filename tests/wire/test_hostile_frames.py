@@ -22,7 +22,7 @@ from palm.wire.codec import MAX_RECEIVED_ITEMS, MAX_TIME_US, Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import MAX_BODY_BYTES, VERSION, Body, pack, unpack
 from palm.wire.header import is_peer
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 from tests.wire.shapes import CONTROLS, WIRE_STATUSES, batches
 
 GOOD = pb.Message(
@@ -91,7 +91,7 @@ def header(**fields: Any) -> bytes:
     return message.SerializeToString()
 
 
-@settings(max_examples=drawn(2_000), deadline=None)
+@settings(max_examples=scaled(2_000), deadline=None)
 @given(st.sampled_from([1, 2, 3, 4, 0, 255]), st.binary(max_size=200), st.none() | st.binary(max_size=20))
 def test_random_bodies_are_bad_frames_or_good_batches(kind: int, body: bytes, second: bytes | None) -> None:
     """Protobuf accepts many random bodies after a valid prefix, so the later checks must catch them."""
@@ -99,7 +99,7 @@ def test_random_bodies_are_bad_frames_or_good_batches(kind: int, body: bytes, se
     check(read((envelope,) if second is None else (envelope, second)))
 
 
-@settings(max_examples=drawn(1_000), deadline=None)
+@settings(max_examples=scaled(1_000), deadline=None)
 @given(st.binary(max_size=100))
 @example(b"")
 @example(b"PM")
@@ -110,7 +110,7 @@ def test_random_envelopes_are_bad_frames(envelope: bytes) -> None:
         Codec().decode((envelope,))
 
 
-@settings(max_examples=drawn(400), deadline=None)
+@settings(max_examples=scaled(400), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3), st.data())
 def test_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataObject) -> None:
     envelope = bytearray(data.draw(st.sampled_from(list(Codec().encode(given_batches))))[0])
@@ -122,7 +122,7 @@ def test_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataObj
     check(contents)
 
 
-@settings(max_examples=drawn(400), deadline=None)
+@settings(max_examples=scaled(400), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
 def test_truncated_or_extended_frame_is_a_bad_frame(contents: list[Batch] | Control, data: st.DataObject) -> None:
     envelope = next(iter(Codec().encode(contents)))[0] if isinstance(contents, list) else encode_control(contents)
@@ -130,7 +130,7 @@ def test_truncated_or_extended_frame_is_a_bad_frame(contents: list[Batch] | Cont
     assert read((envelope[:cut],)) is None and read((envelope + b"x",)) is None
 
 
-@settings(max_examples=drawn(1_000), deadline=None)
+@settings(max_examples=scaled(1_000), deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
 def test_modified_body_with_a_valid_checksum_is_validated(contents: list[Batch] | Control, data: st.DataObject) -> None:
     """An attacker who can compute checksums still cannot produce a batch that violates its invariants."""

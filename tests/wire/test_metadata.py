@@ -21,7 +21,7 @@ from palm.wire.metadata import (
     encode_metadata,
     metadata_of,
 )
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 from tests.wire.test_codec import HEADER, decoded, encoded, plain
 
 HEADERS = st.dictionaries(st.text(min_size=1, max_size=8), st.text(max_size=8), max_size=3)
@@ -31,7 +31,7 @@ def metadata_after_round_trip(batches: list[Batch]) -> list[Metadata]:
     return [metadata_of(batch, index) for batch in decoded(encoded(batches)) for index in range(len(batch))]
 
 
-@settings(max_examples=drawn(50))
+@settings(max_examples=scaled(50))
 @given(HEADERS, st.lists(st.none() | HEADERS, min_size=1, max_size=20))
 def test_message_sees_its_own_headers_over_those_of_its_job(
     job: dict[str, str], own: list[dict[str, str] | None]

@@ -21,7 +21,7 @@ from palm.wire.record import (
     instance_key,
     instances_prefix,
 )
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 from tests.wire.shapes import NAMES, PEERS
 
 PEER = Peer("peer-00000000000")
@@ -207,7 +207,7 @@ FIELDS = [
 ]
 
 
-@settings(max_examples=drawn(500))
+@settings(max_examples=scaled(500))
 @given(st.sampled_from(FIELDS), JSON)
 def test_any_json_in_any_field_is_read_or_refused(field: str, value: object) -> None:
     """The result is None or an instance whose fields have the right types."""
@@ -219,7 +219,7 @@ def test_any_json_in_any_field_is_read_or_refused(field: str, value: object) -> 
         assert type(found.draining) is bool
 
 
-@settings(max_examples=drawn(500))
+@settings(max_examples=scaled(500))
 @given(st.binary(max_size=80))
 def test_arbitrary_bytes_are_not_a_record(value: bytes) -> None:
     """Arbitrary bytes decode to None without raising."""

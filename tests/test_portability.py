@@ -24,7 +24,7 @@ QUICK = (
     "tests/runtime/test_type_aliases.py",
     "tests/net/test_parent_death.py",
     "tests/conformance/test_storage_real.py",
-    "tests/conformance/test_apart_real.py::test_killed_child_is_replaced",
+    "tests/conformance/test_child_processes_real.py::test_killed_child_is_replaced",
     "tests/cli/test_run.py::test_dead_worker_is_restarted",
 )
 TOOLS = ("numpy", "psutil", "pytest-timeout", "pytest-xdist")

@@ -9,23 +9,23 @@ import pytest
 
 import palm
 from palm.testing.simulate import simulate
-from tests.conformance.apart import CHECKS, Check
-from tests.support import apart
+from tests.conformance.child_processes import CHECKS, Check
+from tests.support import child_process_servers
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_child_processes_in_the_simulator(check: Check) -> None:
     """Each check passes and leaks nothing."""
-    with simulate(apart.Apart, name="apart", seed=5) as sim:
-        sim.serve(apart.Crew, name="crew", instances=2, service_s=0.001)
+    with simulate(child_process_servers.Apart, name="apart", seed=5) as sim:
+        sim.serve(child_process_servers.Crew, name="crew", instances=2, service_s=0.001)
         check(sim.client(timeout=60))
 
 
 @pytest.mark.conformance
 def test_lone_butterfly_instance_runs_work_in_a_child() -> None:
     """This holds from the first message, and each call is visible to recordings and scenario checks."""
-    with simulate(apart.Crew, name="crew", seed=5) as sim:
+    with simulate(child_process_servers.Crew, name="crew", seed=5) as sim:
         assert sim.client(timeout=60).call("crew.dies", b"x") == b"x"
         assert [one.server for one in sim.cluster.recorder.entries if one.kind.value == "handling"] == ["crew"]
 
@@ -34,7 +34,7 @@ def test_lone_butterfly_instance_runs_work_in_a_child() -> None:
 def test_on_term_with_process_option_runs_in_a_child() -> None:
     """The hook's log lines and exceptions appear in the instance's log."""
 
-    class Leads(apart.Apart):
+    class Leads(child_process_servers.Apart):
         @palm.function(process=True)
         def on_term(self, term: int) -> None:
             self.log.warning("term %d in %d", term, os.getpid())

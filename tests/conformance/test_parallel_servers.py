@@ -17,13 +17,13 @@ from palm import AsyncClient, Client, JobCancelled, WaitTimeout
 from palm.lab.planted import planted
 from palm.sim.portal import SimWorld
 from palm.testing.simulate import Simulation
-from tests.support import crews
+from tests.support import parallel_servers
 from tests.support.cluster import Cluster, cluster
 
 KINDS = ["wings", "shards", "eights"]
 """A butterfly, a scatter-gather, a reducer."""
 
-CREWS = [crews.Wings, crews.Shards, crews.Eights]
+CREWS = [parallel_servers.Wings, parallel_servers.Shards, parallel_servers.Eights]
 EIGHT = [b"0|"] * 8
 """Enough messages to get a result from every kind."""
 
@@ -31,7 +31,7 @@ pytestmark = pytest.mark.conformance
 
 
 class World(Protocol):
-    """Two instances of each kind, one of the other servers of `crews`, and a client."""
+    """Two instances of each kind, one of the other servers of `parallel_servers`, and a client."""
 
     client: Client
     late_s: float
@@ -88,7 +88,7 @@ class Real:
         return time.monotonic()
 
     def join(self, kind: str) -> None:
-        self._started.start("run", f"{crews.__file__}:{kind.capitalize()}")
+        self._started.start("run", f"{parallel_servers.__file__}:{kind.capitalize()}")
 
     def run(self, main: Callable[[AsyncClient], Awaitable[None]]) -> None:
         async def program() -> None:
@@ -101,8 +101,8 @@ class Real:
 @contextmanager
 def simulated() -> Iterator[World]:
     with Simulation(seed=3) as simulation:
-        simulation.serve(crews.Front, name="front")
-        simulation.serve(crews.Led, name="led")
+        simulation.serve(parallel_servers.Front, name="front")
+        simulation.serve(parallel_servers.Led, name="led")
         for kind, made in zip(KINDS, CREWS, strict=True):
             simulation.serve(made, name=kind, instances=3)
             simulation.crash(f"{kind}[2]")
@@ -114,7 +114,7 @@ def simulated() -> Iterator[World]:
 def real() -> Iterator[World]:
     with cluster() as started:
         names = ["Front", "Led", *(kind.capitalize() for kind in KINDS for _ in range(2))]
-        for running in [started.start("run", f"{crews.__file__}:{name}") for name in names]:
+        for running in [started.start("run", f"{parallel_servers.__file__}:{name}") for name in names]:
             running.wait_for("serves at")
         with Client(started.endpoint, timeout=60) as client:
             yield Real(started, client)

@@ -13,17 +13,17 @@ import pytest
 
 from palm import Client, WaitTimeout
 from palm.observe.machine import cores
-from tests.conformance.apart import CHECKS, Check
-from tests.support import apart
+from tests.conformance.child_processes import CHECKS, Check
+from tests.support import child_process_servers
 from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until
 
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
     with cluster() as made:
-        made.serve("--name", "apart", script=f"{apart.__file__}:Apart")
+        made.serve("--name", "apart", script=f"{child_process_servers.__file__}:Apart")
         for _ in range(2):
-            made.serve("--name", "crew", script=f"{apart.__file__}:Crew")
+            made.serve("--name", "crew", script=f"{child_process_servers.__file__}:Crew")
         yield made
 
 
@@ -51,7 +51,7 @@ def test_child_holding_the_gil_does_not_block_its_instance(served: Cluster) -> N
     """The instance stays registered as busy for longer than a lease, and serves other calls. It is started with `python
     server.py run`.
     """
-    bomb = served.start("run", script=apart.__file__)
+    bomb = served.start("run", script=child_process_servers.__file__)
     bomb.wait_for("serves at")
     with Client(served.endpoint, timeout=60) as client:
         [before] = [instance.peer for instance in client.instances() if instance.server == "bomb"]
@@ -81,7 +81,7 @@ def state_of(client: Client, server: str) -> str:
 def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluster, tmp_path: Path) -> None:
     """Timeout errors report the instance as stuck, and its messages go to another instance when its lease expires."""
     for _ in range(2):
-        served.serve("--name", "trap", script=f"{apart.__file__}:Trap")
+        served.serve("--name", "trap", script=f"{child_process_servers.__file__}:Trap")
     with Client(served.endpoint, timeout=60) as client:
         payloads = [os.fsencode(tmp_path / "found"), *[b""] * 50]
         results = client.submit(client.job(payloads, "trap.search"))
@@ -100,7 +100,7 @@ def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluste
 @pytest.mark.conformance
 def test_killed_child_is_replaced(served: Cluster) -> None:
     """The child is killed once while idle and once during a call."""
-    server = served.serve("--name", "killed", script=f"{apart.__file__}:Apart")
+    server = served.serve("--name", "killed", script=f"{child_process_servers.__file__}:Apart")
     [first] = children_of(server)
     os.kill(first, signal.SIGKILL)
     with Client(served.endpoint, timeout=60) as client:
@@ -116,7 +116,7 @@ def test_killed_child_is_replaced(served: Cluster) -> None:
 @pytest.mark.conformance
 def test_message_for_a_frozen_child_goes_to_another_child(served: Cluster) -> None:
     """The call had not started, so the function's timeout does not apply and the message ends once."""
-    server = served.serve("--name", "stopped", script=f"{apart.__file__}:Apart")
+    server = served.serve("--name", "stopped", script=f"{child_process_servers.__file__}:Apart")
     with Client(served.endpoint, timeout=60) as client:
         assert client.call("stopped.overruns", b"0") == b"0"
         for child in children_of(server):
@@ -158,7 +158,7 @@ def test_child_frozen_during_startup_is_replaced(served: Cluster, tmp_path: Path
     with Client(served.endpoint, timeout=60) as client:
         pid = client.call("still.here", b"x")
     assert pid == b"%d" % children_of(server)[0]
-    assert " was not ready: it took " in server.said
+    assert " was not ready: it took " in server.output
 
 
 LOSES_ITS_MODEL = """
@@ -205,7 +205,7 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cl
 @pytest.mark.conformance
 def test_ctrl_c_lets_children_finish_their_messages(served: Cluster) -> None:
     """A terminal sends SIGINT to its foreground process group, which the children are not in."""
-    server = served.serve("--name", "left", script=f"{apart.__file__}:Apart")
+    server = served.serve("--name", "left", script=f"{child_process_servers.__file__}:Apart")
     [child] = children_of(server)
     with Client(served.endpoint, timeout=60) as client:
         results = client.submit(client.job([b"3"], "left.naps"))
@@ -218,7 +218,7 @@ def test_ctrl_c_lets_children_finish_their_messages(served: Cluster) -> None:
 @pytest.mark.conformance
 def test_instance_fails_to_start_if_its_child_cannot(served: Cluster) -> None:
     """The output gives the child's error and source location."""
-    server = served.start("run", f"{apart.__file__}:NoModel")
+    server = served.start("run", f"{child_process_servers.__file__}:NoModel")
     assert server.wait() == 1
-    assert "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.said
-    assert "apart.py, line " in server.said
+    assert "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.output
+    assert "child_process_servers.py, line " in server.output

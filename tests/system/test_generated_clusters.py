@@ -15,7 +15,7 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 from palm.sim.history import EntryKind
 from palm.testing.simulate import Simulation
 from tests.system.case import Case, Do, Fault, cases
-from tests.system.play import play
+from tests.system.runner import play
 
 MORE = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
 PINNED = 25

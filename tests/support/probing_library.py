@@ -4,6 +4,6 @@ import socket
 
 try:
     socket.socketpair()[0].close()
-    SAW = True
+    COULD_OPEN_SOCKET = True
 except Exception:
-    SAW = False
+    COULD_OPEN_SOCKET = False

@@ -1,4 +1,4 @@
-"""Repeatedly kills a process that writes pairs to LMDB, at random moments: `python killed.py DIRECTORY TIMES SEED`.
+"""Repeatedly kills a process that writes pairs to LMDB, at random moments: `python kill_lmdb_writer.py DIRECTORY TIMES SEED`.
 
 The process writes a number under two keys in one batch, and reports it once confirmed. After each kill, the stored pair
 must match, and be no older than the last confirmed one. The script prints the number of confirmed batches.

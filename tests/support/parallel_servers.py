@@ -1,7 +1,7 @@
 """One server of each parallel kind, each with the functions `who` and `left`.
 
 `who` takes `MILLISECONDS|`, sleeps that long, and appends the pids of all processes that worked on the message. `left`
-returns the seconds until the message's deadline. The servers work with `palm run crews.py:Class` and in the simulator.
+returns the seconds until the message's deadline. The servers work with `palm run parallel_servers.py:Class` and in the simulator.
 """
 
 import asyncio

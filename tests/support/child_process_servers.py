@@ -1,4 +1,4 @@
-"""Servers whose functions run in child processes, for both `palm run apart.py:Class` and the simulator."""
+"""Servers whose functions run in child processes, for both `palm run child_process_servers.py:Class` and the simulator."""
 
 import ctypes
 import os

@@ -26,7 +26,7 @@ from palm.runtime.server_instance import ServerInstance
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack
-from tests.support.examples import drawn
+from tests.support.examples import scaled
 
 
 @dataclass
@@ -112,7 +112,7 @@ bodies = st.one_of(
 )
 
 
-@settings(max_examples=drawn(1500), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@settings(max_examples=scaled(1500), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(body=bodies, cut=st.integers(0, 400), flip=st.integers(0, 4000), kind=st.sampled_from(["random", "cut", "flip"]))
 def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
     running: Running, attacker: zmq.Socket[bytes], body: bytes, cut: int, flip: int, kind: str
