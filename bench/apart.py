@@ -22,18 +22,18 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     messages = 20_000 if smoke else 100_000
     with Fleet() as fleet:
         etcd = fleet.registry()
-        server = fleet.server("apart", etcd, "bench.servers:Apart").pid
+        server = fleet.server("apart", etcd, "bench.servers:ChildEcho").pid
         ask("bench.client:instances", etcd=etcd, server="apart", count=1)
         both = [server, *(child.pid for child in psutil.Process(server).children())]
         job: dict[str, Any] = {"etcd": etcd, "messages": messages, "payload_bytes": PAYLOAD_BYTES, "window": WINDOW}
-        palm, beside = alternate(
-            rounds, lambda: us_each(both, "apart.there", job), lambda: us_each(both, "apart.here", job)
+        palm, baseline = alternate(
+            rounds, lambda: us_each(both, "apart.in_child", job), lambda: us_each(both, "apart.in_parent", job)
         )
     return compared(
         "apart",
         "us of CPU per message with a child process",
         palm,
-        beside,
+        baseline,
         f"at most {MAX_US:g} us (baseline: no child process)",
         lambda us, _: us <= MAX_US,
         messages=messages,

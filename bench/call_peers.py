@@ -43,7 +43,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         def p50_us(system: str) -> float:
             return float(median(clients[system](**common))) / 1e3
 
-        results = dict(zip(clients, alternate(rounds, *(partial(p50_us, one) for one in clients)), strict=True))
+        results = dict(zip(clients, alternate(rounds, *(partial(p50_us, member) for member in clients)), strict=True))
     medians = {system: median(figures) for system, figures in results.items()}
     return Figure(
         bench="call_peers",

@@ -26,13 +26,13 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         def p50_us(function: str) -> float:
             return float(median(ask("bench.client:times_in", etcd=etcd, route=f"front.{function}", **common))) / 1e3
 
-        palm, beside = alternate(
+        palm, baseline = alternate(
             rounds,
             lambda: p50_us("time_writes"),
             lambda: p50_us("time_calls") + median(ask("bench.call_store:commits", **common)) / 1e3,
         )
     target = "at most 1.5 of a call and a commit"
-    return compared("call_store", "us p50", palm, beside, target, lambda _, ratio: ratio <= 1.5, **common)
+    return compared("call_store", "us p50", palm, baseline, target, lambda _, ratio: ratio <= 1.5, **common)
 
 
 def commits(calls: int, payload_bytes: int, warm_up: int) -> list[int]:

@@ -107,18 +107,18 @@ def instances(etcd: str, server: str, count: int) -> dict[str, str]:
     end = monotonic() + START_S
     with Client(etcd) as client:
         while monotonic() < end:
-            here = [one for one in client.instances() if one.server == server]
-            if len(here) == count and ({one.role for one in here} != {"worker"}):
-                return {str(one.pid): one.role for one in here}
+            registered = [instance for instance in client.instances() if instance.server == server]
+            if len(registered) == count and ({instance.role for instance in registered} != {"worker"}):
+                return {str(instance.pid): instance.role for instance in registered}
             sleep(0.02)
-    raise RuntimeError(f"{count} instances of {server!r} did not register within {START_S:g} s: {here}")
+    raise RuntimeError(f"{count} instances of {server!r} did not register within {START_S:g} s: {registered}")
 
 
 def _exhaust(client: Client, route: list[str], payload: bytes, messages: int) -> None:
     taken = 0
     for _ in client.map(repeat(payload, messages), route):
         taken += 1
-    assert taken == messages, f"{taken} results of {messages} messages"
+    assert taken == messages, f"got {taken} results for {messages} messages"
 
 
 def calls_at_once(etcd: str, calls: int) -> float:

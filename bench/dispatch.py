@@ -31,7 +31,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         ask("bench.client:instances", etcd=etcd, server="spread", count=WORKERS + 1)
         ask("bench.client:instances", etcd=etcd, server="echo", count=1)
         job: dict[str, Any] = {"etcd": etcd, "messages": messages, "payload_bytes": PAYLOAD_BYTES, "window": WINDOW}
-        palm, beside = alternate(
+        palm, baseline = alternate(
             rounds,
             lambda: us_each([leader], "spread.echo", job),
             lambda: us_each([plain], "echo.echo", job),
@@ -40,7 +40,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         "dispatch",
         "us of leader CPU per message",
         palm,
-        beside,
+        baseline,
         f"at most {MAX_US:g} us (baseline: a plain server)",
         lambda us, _: us <= MAX_US,
         messages=messages,
@@ -52,13 +52,13 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 def us_each(pids: list[int], route: str, job: dict[str, Any]) -> float:
     """Run the job, and return the total CPU time (us) that these processes used per message."""
-    before = sum(map(_processor_s, pids))
+    before = sum(map(_cpu_s, pids))
     ask("bench.client:stream", route=[route], warm_up=1, **job)
     messages: int = job["messages"]
-    return (sum(map(_processor_s, pids)) - before) / messages * 1e6
+    return (sum(map(_cpu_s, pids)) - before) / messages * 1e6
 
 
-def _processor_s(pid: int) -> float:
+def _cpu_s(pid: int) -> float:
     """Return a process's user and system time. The resolution is 10 ms, so a job must take much longer than that."""
     fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")

@@ -1,4 +1,4 @@
-"""Throughput of a named job on SQLite, beside the same messages in a plain job."""
+"""Throughput of a named job on SQLite, compared with the same messages in a plain job."""
 
 from __future__ import annotations
 

@@ -8,7 +8,7 @@ from bench.durable import PAYLOAD_BYTES, Numbers, journal_folder
 from bench.figures import Figure
 from bench.processes import Fleet, ask
 
-REST = 100_000
+REMAINING_MESSAGES = 100_000
 """The messages that remain after the kill. They exceed the job's read-ahead, so that it is killed at full speed."""
 
 
@@ -32,7 +32,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
 
 def _kill_and_restart(etcd: str, count: int) -> tuple[float, int]:
     with journal_folder() as folder:
-        job = {"etcd": etcd, "journal": f"{folder}/journal.db", "messages": count + min(count, REST)}
+        job = {"etcd": etcd, "journal": f"{folder}/journal.db", "messages": count + min(count, REMAINING_MESSAGES)}
         with Fleet() as fleet:
             peak_kib = fleet.announcing("bench.durable:rate", kill_at=count, **job)
         return ask("bench.durable_restart:restart", **job), peak_kib

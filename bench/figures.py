@@ -47,16 +47,15 @@ class Figure:
         }
 
     def as_line(self) -> str:
-        beside = "" if self.raw is None else f", baseline {_short(self.raw):g}"
+        baseline = "" if self.raw is None else f", baseline {_short(self.raw):g}"
         ratio = "" if self.ratio is None else f", ratio {self.ratio:.2f}"
         if self.ratio_spread:
             ratio += f" ({self.ratio_spread[0]:.2f} to {self.ratio_spread[1]:.2f})"
         if self.systems:
-            beside = f" ({', '.join(f'{name} {_short(value):g}' for name, value in self.systems.items())})"
-        shown = ", ".join(f"{_short(value):g}" for value in self.series or (self.palm,))
-        return (
-            f"{self.bench}: {shown} {self.unit}{beside}{ratio}; target {self.target}: {'met' if self.met else 'MISSED'}"
-        )
+            baseline = f" ({', '.join(f'{name} {_short(value):g}' for name, value in self.systems.items())})"
+        values = ", ".join(f"{_short(value):g}" for value in self.series or (self.palm,))
+        verdict = "met" if self.met else "MISSED"
+        return f"{self.bench}: {values} {self.unit}{baseline}{ratio}; target {self.target}: {verdict}"
 
 
 def alternate(rounds: int, *sides: Callable[[], float]) -> list[list[float]]:

@@ -12,7 +12,7 @@ from bench.http_calls import listener
 from bench.processes import Fleet, ask, peak_rss_kib
 
 PAYLOAD_BYTES = 100
-TOGETHER = 1_000
+LINES_PER_CHUNK = 1_000
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -34,8 +34,8 @@ def stream(url: str, messages: int) -> None:
     """Stream `messages` lines through the gateway and count the results."""
 
     async def lines() -> AsyncIterator[bytes]:
-        for first in range(0, messages, TOGETHER):
-            yield b"".join(b"%0*d\n" % (PAYLOAD_BYTES, first + number) for number in range(TOGETHER))
+        for first in range(0, messages, LINES_PER_CHUNK):
+            yield b"".join(b"%0*d\n" % (PAYLOAD_BYTES, first + number) for number in range(LINES_PER_CHUNK))
 
     async def there_and_back() -> int:
         bare = {"Accept": "text/plain"}
@@ -44,7 +44,7 @@ def stream(url: str, messages: int) -> None:
                 return sum([data.count(b"\n") async for data in answer.content.iter_any()])
 
     taken = asyncio.run(there_and_back())
-    assert taken == messages, f"{taken} results of {messages} messages"
+    assert taken == messages, f"got {taken} results for {messages} messages"
 
 
 def _peak(messages: int) -> int:

@@ -19,7 +19,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         gateway = fleet.gateway(etcd)
         with client(java, gateway, "echo.echo", PAYLOAD_BYTES) as stream:
             stream(warm_up_of_jvm)
-            palm, beside = alternate(
+            palm, baseline = alternate(
                 rounds,
                 lambda: stream(messages),
                 lambda: ask("bench.client:stream", etcd=etcd, route=["echo.echo"], window=1024, **common),
@@ -29,7 +29,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         "java_client",
         "messages/s",
         palm,
-        beside,
+        baseline,
         target,
         lambda _, ratio: ratio >= 0.7,
         warm_up_of_jvm=warm_up_of_jvm,

@@ -20,10 +20,10 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         etcd = fleet.registry()
         fleet.server("java", etcd, f"exec: {shlex.join(java)}")
         fleet.server("python", etcd)
-        palm, beside = alternate(
+        palm, baseline = alternate(
             rounds,
             lambda: ask("bench.client:stream", etcd=etcd, route=["java.echo"], **common),
             lambda: ask("bench.client:stream", etcd=etcd, route=["python.echo"], **common),
         )
     target = "at least 0.7 of a server in Python"
-    return compared("java_server", "messages/s", palm, beside, target, lambda _, ratio: ratio >= 0.7, **common)
+    return compared("java_server", "messages/s", palm, baseline, target, lambda _, ratio: ratio >= 0.7, **common)

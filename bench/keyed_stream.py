@@ -135,7 +135,7 @@ def by_hand(etcd: str, events: int, users: int) -> float:
             for states, own in client.map(shards, "shards.update", returns=tuple[dict[str, int], list[Click]]):
                 db.executemany("INSERT OR REPLACE INTO states VALUES (?, ?)", states.items())
                 windows.update((int(click.at // 60), click.page) for click in own)
-            closed = [one for one in windows if stop == events or one[0] < stop // EVENTS_PER_MINUTE]
+            closed = [window for window in windows if stop == events or window[0] < stop // EVENTS_PER_MINUTE]
             db.executemany("INSERT INTO counts VALUES (?, ?, ?)", [(*one, windows.pop(one)) for one in closed])
             db.execute("INSERT OR REPLACE INTO job VALUES (1, ?)", [json.dumps([stop, list(windows.items())])])
             db.commit()

@@ -17,9 +17,9 @@ from bench.figures import Figure, alternate, compared
 from bench.processes import Fleet, ask
 
 WORKERS = 3
-DETECTED_S = 5.0
+DETECTION_S = 5.0
 """The default lease, which bounds the time to detect a lost worker."""
-IN_HAND_S = 0.2
+BACKLOG_S = 0.2
 """The work that a worker has been assigned, about 40 ms in each direction, plus what is in transit to it."""
 
 
@@ -39,13 +39,13 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         "s for a job in which a worker is killed",
         with_kill,
         without,
-        f"costs at most {DETECTED_S:g} s to detect and {IN_HAND_S:g} s of lost work (baseline: no kill)",
-        lambda _palm, _ratio: costs[-1] <= DETECTED_S + IN_HAND_S,
+        f"costs at most {DETECTION_S:g} s to detect and {BACKLOG_S:g} s of lost work (baseline: no kill)",
+        lambda _palm, _ratio: costs[-1] <= DETECTION_S + BACKLOG_S,
         messages=messages,
         workers=WORKERS,
         work_ms=WORK_S * 1_000,
         cost_s=[round(cost, 3) for cost in costs],
-        bound_s=DETECTED_S + IN_HAND_S,
+        bound_s=DETECTION_S + BACKLOG_S,
     )
 
 
@@ -75,6 +75,6 @@ def run(etcd: str, messages: int, victim: int) -> dict[str, float]:
                 if victim:
                     os.kill(victim, signal.SIGKILL)
         took = perf_counter() - begin
-    assert taken == messages, f"{taken} results of {messages} messages"
+    assert taken == messages, f"got {taken} results for {messages} messages"
     rest = (at_third - begin) * (messages - third) / third * (WORKERS / (WORKERS - 1) if victim else 1)
     return {"took_s": took, "cost_s": max(0.0, took - (at_third - begin) - rest)}

@@ -13,7 +13,7 @@ from bench.figures import Figure
 from bench.processes import Fleet, ask, peak_rss_kib
 
 PAYLOAD_BYTES = 100
-TAKE_EVERY = 256
+CLOCK_CHECK_EVERY = 256
 """The consumer checks the clock once per this many results."""
 
 
@@ -25,7 +25,7 @@ def flat(bench: str, servers: dict[str, str], *, smoke: bool) -> Figure:
     """Compare the peak memory of a client and of each instance between a large and a small job."""
     many, few, rate = (10_000, 1_000, 10_000) if smoke else (1_000_000, 10_000, 16_000)
     at_many, at_few = _peaks(servers, many, rate), _peaks(servers, few, rate)
-    ratios = {who: at_many[who] / at_few[who] for who in at_many}
+    ratios = {process_name: at_many[process_name] / at_few[process_name] for process_name in at_many}
     return Figure(
         bench=bench,
         unit=f"MiB peak of {' and '.join(ratios)} at {many} messages",
@@ -39,7 +39,7 @@ def flat(bench: str, servers: dict[str, str], *, smoke: bool) -> Figure:
             "messages_beside": few,
             "payload_bytes": PAYLOAD_BYTES,
             "taken_per_s": rate,
-            **{f"{who}_ratio": round(ratio, 3) for who, ratio in ratios.items()},
+            **{f"{process_name}_ratio": round(ratio, 3) for process_name, ratio in ratios.items()},
         },
     )
 
@@ -52,9 +52,9 @@ def consume(etcd: str, messages: int, rate: int) -> int:
     with Client(etcd) as client:
         for _ in client.map((b"%0*d" % (PAYLOAD_BYTES, number) for number in range(messages)), "echo.echo"):
             taken += 1
-            if taken % TAKE_EVERY == 0:
+            if taken % CLOCK_CHECK_EVERY == 0:
                 sleep(max(0.0, begin + taken / rate - monotonic()))
-    assert taken == messages, f"{taken} results of {messages} messages"
+    assert taken == messages, f"got {taken} results for {messages} messages"
     return peak_rss_kib(os.getpid())
 
 
@@ -64,8 +64,10 @@ def _peaks(servers: dict[str, str], messages: int, rate: int) -> dict[str, int]:
         etcd = fleet.registry()
         # Start them in order, so that the first becomes the leader.
         running = {}
-        for who, target in servers.items():
-            running[who] = fleet.server("echo", etcd, target)
+        for process_name, target in servers.items():
+            running[process_name] = fleet.server("echo", etcd, target)
             ask("bench.client:instances", etcd=etcd, server="echo", count=len(running))
         client = ask("bench.memory:consume", etcd=etcd, messages=messages, rate=rate)
-        return {"client": int(client)} | {who: peak_rss_kib(process.pid) for who, process in running.items()}
+        return {"client": int(client)} | {
+            process_name: peak_rss_kib(process.pid) for process_name, process in running.items()
+        }

@@ -73,9 +73,9 @@ def _calls(client: Client, pid: int, seconds: float) -> tuple[float, int]:
     """Make calls for `seconds`, and return their p99 latency (ms) and the server's peak memory."""
     server, took, most_bytes = psutil.Process(pid), [], 0
     end = time.perf_counter() + seconds
-    while (begun := time.perf_counter()) < end:
+    while (started_at := time.perf_counter()) < end:
         client.call("echo.echo", b"x" * 100)
-        took.append(time.perf_counter() - begun)
+        took.append(time.perf_counter() - started_at)
         most_bytes = max(most_bytes, server.memory_info().rss)
         time.sleep(PAUSE_S)
     return sorted(took)[len(took) * 99 // 100] * 1e3, most_bytes
@@ -86,9 +86,9 @@ def _calls(client: Client, pid: int, seconds: float) -> tuple[float, int]:
 
 def silent(address: str, seconds: float) -> None:
     """Hold 300 idle connections, reopening them periodically."""
-    end, place = time.monotonic() + seconds, _host_and_port(address)
+    end, host_and_port = time.monotonic() + seconds, _host_and_port(address)
     while time.monotonic() < end:
-        connections = [socket.create_connection(place) for _ in range(300)]
+        connections = [socket.create_connection(host_and_port) for _ in range(300)]
         time.sleep(min(2.5, max(0.0, end - time.monotonic())))
         for connection in connections:
             connection.close()
@@ -96,9 +96,9 @@ def silent(address: str, seconds: float) -> None:
 
 def noise(address: str, seconds: float) -> None:
     """Open 100 connections per second, and send 3,000 random bytes on each."""
-    end, place = time.monotonic() + seconds, _host_and_port(address)
+    end, host_and_port = time.monotonic() + seconds, _host_and_port(address)
     while time.monotonic() < end:
-        with socket.create_connection(place) as connection:
+        with socket.create_connection(host_and_port) as connection:
             try:
                 connection.sendall(os.urandom(3000))
             except ConnectionError:
@@ -127,9 +127,9 @@ def flood(address: str, seconds: float, peer: str) -> None:
 
 def _ask_and_read_nothing(address: str, seconds: float, peer: str, route: str, payload: bytes) -> None:
     with zmq.Context() as context, _dial(context, address) as dealer:
-        me = Peer(dealer.get_string(zmq.ROUTING_ID))
+        own_id = Peer(dealer.get_string(zmq.ROUTING_ID))
         dealer.send(encode_control(Hello(1, Peer(peer), "palm", "deaf")))
-        header, codec = Header(JobId(me, 1, 1), parse_route(route), 0), Codec()
+        header, codec = Header(JobId(own_id, 1, 1), parse_route(route), 0), Codec()
         for frame in codec.encode([Batch(header, 0, list(range(2000)), [payload] * 2000)]):
             dealer.send_multipart(frame)
         time.sleep(seconds)

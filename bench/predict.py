@@ -18,10 +18,10 @@ from palm.lab.calibrate import as_yaml, calibrate
 from palm.lab.plan import Vary, plan
 from palm.observe.record import read
 
-FITTED, ASKED = 1, 2
+CALIBRATED_WORKERS, PREDICTED_WORKERS = 1, 2
 """The numbers of workers in the calibration and in the prediction."""
 WINDOW = 64
-WITHIN = 0.15
+TOLERANCE = 0.15
 
 SERVER = """
 from palm import ButterflyServer
@@ -48,7 +48,7 @@ load:
 
 
 @dataclass(frozen=True, slots=True)
-class Seen:
+class Measurement:
     """Throughput in messages per second, and p99 latency."""
 
     throughput: float
@@ -57,12 +57,12 @@ class Seen:
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
     messages, warm_up = (300, 60) if smoke else (3_000, 500)
-    predicted: list[Seen] = []
-    measured: list[Seen] = []
+    predicted: list[Measurement] = []
+    measured: list[Measurement] = []
     loads: list[float] = []
     for _ in range(rounds):
         predicted.append(_predicted(messages, warm_up))
-        measured.append(_run(ASKED, messages, warm_up))
+        measured.append(_run(PREDICTED_WORKERS, messages, warm_up))
         loads.append(os.getloadavg()[0])
     rates = [one.throughput / other.throughput for one, other in zip(predicted, measured, strict=True)]
     tails = [one.p99_ms / other.p99_ms for one, other in zip(predicted, measured, strict=True)]
@@ -74,37 +74,37 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         raw=median(one.throughput for one in measured),
         ratio=ratio,
         target=f"throughput and p99 (ratio {tail:.2f}, {min(tails):.2f} to {max(tails):.2f}) within 15%",
-        met=abs(ratio - 1) <= WITHIN and abs(tail - 1) <= WITHIN,
+        met=abs(ratio - 1) <= TOLERANCE and abs(tail - 1) <= TOLERANCE,
         palm_rounds=[one.throughput for one in predicted],
         raw_rounds=[one.throughput for one in measured],
         ratio_spread=(min(rates), max(rates)),
         more={
-            "fitted_on_workers": FITTED,
-            "asked_for_workers": ASKED,
+            "fitted_on_workers": CALIBRATED_WORKERS,
+            "asked_for_workers": PREDICTED_WORKERS,
             "p99_ms": [round(one.p99_ms, 2) for one in predicted],
             "measured_p99_ms": [round(one.p99_ms, 2) for one in measured],
             "p99_ratio": round(tail, 3),
-            "load_average": [round(one, 1) for one in loads],
+            "load_average": [round(load_result, 1) for load_result in loads],
         },
     )
 
 
-def _predicted(messages: int, warm_up: int) -> Seen:
+def _predicted(messages: int, warm_up: int) -> Measurement:
     """Predict the results for two workers from a recording of one."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         recording = folder / "one.jsonl"
-        _run(FITTED, messages, warm_up, str(recording))
+        _run(CALIBRATED_WORKERS, messages, warm_up, str(recording))
         with open(recording, "rb") as lines:
             (folder / "fit.yaml").write_text(as_yaml(calibrate(read({recording.name: lines}))))
         (folder / "work.py").write_text(SERVER)
         (folder / "predict.yaml").write_text(SCENARIO.replace("COUNT", str(messages)).replace("WINDOW", str(WINDOW)))
-        vary = Vary(key="workers", owner="burn", values=(ASKED,))
+        vary = Vary(key="workers", owner="burn", values=(PREDICTED_WORKERS,))
         [point] = list(plan(str(folder / "predict.yaml"), vary, [1, 2, 3]))
-        return Seen(point.throughput, point.p99 / 1e6)
+        return Measurement(point.throughput, point.p99 / 1e6)
 
 
-def _run(workers: int, messages: int, warm_up: int, record: str = "") -> Seen:
+def _run(workers: int, messages: int, warm_up: int, record: str = "") -> Measurement:
     """Measure the results on real processes."""
     with Fleet() as fleet:
         etcd = fleet.registry()
@@ -122,4 +122,4 @@ def _run(workers: int, messages: int, warm_up: int, record: str = "") -> Seen:
             warm_up=warm_up,
             record=record,
         )
-        return Seen(rate, p99_ms)
+        return Measurement(rate, p99_ms)

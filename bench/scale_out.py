@@ -10,7 +10,7 @@ from bench.figures import Figure
 from bench.load.compare import compare, start_workers
 from bench.load.system import System, Workers
 
-LATE = ("b", "c", "d")
+LATE_WORKERS = ("b", "c", "d")
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
@@ -23,10 +23,10 @@ def workload(system: System, workers: Workers, scale: float) -> float:
     with closing(system.connect()) as client:
         client.call(0.0)
         begin = time.time()
-        for name in LATE:
+        for name in LATE_WORKERS:
             Timer(2 * scale, system.add_worker, [name]).start()
         client.batch(count, 0.1)
         took = time.time() - begin
-    ready = sorted(workers.ready_at(name) - begin for name in LATE)
+    ready = sorted(workers.ready_at(name) - begin for name in LATE_WORKERS)
     # Ideally every worker is busy from the moment that it is ready. One that is ready too late does not help.
-    return took / min((0.1 * count + sum(ready[:late])) / (late + 1) for late in range(len(LATE) + 1))
+    return took / min((0.1 * count + sum(ready[:late])) / (late + 1) for late in range(len(LATE_WORKERS) + 1))

@@ -28,12 +28,12 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
             raise RuntimeError("`palm secure on` failed; run it by hand to see why")
         for etcd in (guarded, plain):
             fleet.server("echo", etcd)
-        secure, beside = alternate(rounds, lambda: stream(guarded), lambda: stream(plain))
+        secure, baseline = alternate(rounds, lambda: stream(guarded), lambda: stream(plain))
     return compared(
         "secure",
         "messages/s",
         secure,
-        beside,
+        baseline,
         "at least 0.7 of an open cluster",
         lambda _, ratio: ratio >= 0.7,
         messages=messages,

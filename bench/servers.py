@@ -1,6 +1,7 @@
 """The servers of the benchmarks.
 
-`Bench`, `Apart` and `Spread` do no work, so that only PALM's overhead is measured. `Burn` uses CPU, and `Nap` sleeps.
+`Bench`, `ChildEcho` and `Spread` do no work, so that only PALM's overhead is measured. `Burn` uses CPU, and `Nap`
+sleeps.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ class Bench(RegisteredServer):
         return b"x" * 100_000
 
 
-class Apart(RegisteredServer):
-    def here(self, message: bytes) -> bytes:
+class ChildEcho(RegisteredServer):
+    def in_parent(self, message: bytes) -> bytes:
         return message
 
     @palm.function(process=True)
-    def there(self, message: bytes) -> bytes:
+    def in_child(self, message: bytes) -> bytes:
         return message
 
 

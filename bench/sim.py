@@ -14,7 +14,7 @@ from bench.processes import ask
 from bench.servers import Bench
 
 PAYLOAD_BYTES = 100
-HOPS_OF_A_MESSAGE = 3
+HOPS_PER_MESSAGE = 3
 MIN_HOPS_PER_S = 60_000
 
 
@@ -46,5 +46,5 @@ def stream(messages: int) -> float:
         begin = perf_counter()
         taken = sum(1 for _ in client.map(payloads, ["first.echo", "second.echo"]))
         seconds = perf_counter() - begin
-    assert taken == messages, f"{taken} results of {messages} messages"
-    return HOPS_OF_A_MESSAGE * messages / seconds
+    assert taken == messages, f"got {taken} results for {messages} messages"
+    return HOPS_PER_MESSAGE * messages / seconds

@@ -15,8 +15,8 @@ from bench.processes import ask
 from bench.servers import Bench
 
 PAYLOAD_BYTES = 100
-HOPS_OF_A_MESSAGE = 3
-UNDER_WAY = 16
+HOPS_PER_MESSAGE = 3
+IN_FLIGHT = 16
 GROUP, FIRST, SECOND = 10, 4, 5
 """The nodes per group, and the instances of its two servers. The remaining node is the client."""
 MIN_HOPS_PER_S = 60_000
@@ -30,10 +30,10 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         for size in sizes
     }
     medians = {size: median(hops) for size, hops in by_size.items()}
-    shown = ", ".join(f"{size:,}" for size in sizes)
+    formatted = ", ".join(f"{size:,}" for size in sizes)
     return Figure(
         bench="sim_nodes",
-        unit=f"hops/s at {shown} nodes",
+        unit=f"hops/s at {formatted} nodes",
         palm=medians[sizes[-1]],
         raw=None,
         ratio=None,
@@ -44,7 +44,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         more={
             "messages": messages,
             "payload_bytes": PAYLOAD_BYTES,
-            "under_way_of_a_client": UNDER_WAY,
+            "under_way_of_a_client": IN_FLIGHT,
             "rounds": {str(size): [float(f"{one:.4g}") for one in hops] for size, hops in by_size.items()},
         },
     )
@@ -65,15 +65,15 @@ def hops(nodes: int, messages: int) -> float:
             sim.serve(Bench, name=f"first-{group}", instances=FIRST)
             sim.serve(Bench, name=f"second-{group}", instances=SECOND)
         sim.run(1.0)
-        clients = [sim.client(window=UNDER_WAY) for _ in range(groups)]
+        clients = [sim.client(window=IN_FLIGHT) for _ in range(groups)]
         routes = [[f"first-{group}.echo", f"second-{group}.echo"] for group in range(groups)]
         for client, route in zip(clients, routes, strict=True):
             # Send a full window, to establish every connection that will be used.
-            assert len(list(client.map([b"hello"] * UNDER_WAY, route))) == UNDER_WAY
+            assert len(list(client.map([b"hello"] * IN_FLIGHT, route))) == IN_FLIGHT
         payloads = [b"%0*d" % (PAYLOAD_BYTES, number) for number in range(messages // groups)]
         begin = perf_counter()
         jobs = [client.map(payloads, route) for client, route in zip(clients, routes, strict=True)]
         taken = sum(1 for job in jobs for _ in job)
         seconds = perf_counter() - begin
-    assert taken == len(payloads) * groups, f"{taken} results of {messages} messages"
-    return HOPS_OF_A_MESSAGE * taken / seconds
+    assert taken == len(payloads) * groups, f"got {taken} results for {messages} messages"
+    return HOPS_PER_MESSAGE * taken / seconds

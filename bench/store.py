@@ -48,25 +48,25 @@ def write(folder: str, keys: int) -> None:
 
 def move(folder: str, keys: int) -> float:
     begin = process_time()
-    there = Replica("first", asyncio.run(_load(folder)), durable=True)
-    here = Replica("second", StoreContent(), durable=True)
+    source = Replica("first", asyncio.run(_load(folder)), durable=True)
+    destination = Replica("second", StoreContent(), durable=True)
     number = 0
-    while not len(here.store):
-        piece = read_answer(write_answer(there.chunk(7, number)))
-        assert isinstance(piece, SnapshotChunk)
-        here.apply_command(piece)
+    while not len(destination.store):
+        chunk = read_answer(write_answer(source.chunk(7, number)))
+        assert isinstance(chunk, SnapshotChunk)
+        destination.apply_command(chunk)
         number += 1
-    [persist] = here.start_write()
+    [persist] = destination.start_write()
     with TemporaryDirectory() as other:
         asyncio.run(_commit(other, persist.rows))
-    assert len(here.store) == keys
+    assert len(destination.store) == keys
     return keys / (process_time() - begin)
 
 
 async def _load(folder: str) -> StoreContent:
     storage, store, reader = LmdbStorage(folder, "store"), StoreContent(), DiskReader()
-    async for piece in storage.load():
-        store.load(reader.rows(piece))
+    async for chunk in storage.load():
+        store.load(reader.rows(chunk))
     store.finish_loading()
     await storage.aclose()
     return store

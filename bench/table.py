@@ -26,11 +26,11 @@ def rendered(figures: list[dict[str, Any]]) -> str:
     lines = [*_by_system(compared), ""] if compared else []
     lines += ["| Benchmark | PALM | Baseline | Ratio (range) | Target | Result |", "|---|---|---|---|---|---|"]
     for figure in (figure for figure in figures if "systems" not in figure):
-        beside = "-" if figure["raw"] is None else f"{figure['raw']:,g}"
+        baseline = "-" if figure["raw"] is None else f"{figure['raw']:,g}"
         palm = ", ".join(f"{value:,g}" for value in figure.get("series") or [figure["palm"]])
         name = figure["bench"] + (f" ({figure['release']})" if "release" in figure else "")
         lines.append(
-            f"| {name} | {palm} {figure['unit']} | {beside} | {_ratio(figure)} "
+            f"| {name} | {palm} {figure['unit']} | {baseline} | {_ratio(figure)} "
             f"| {figure['target']} | {'met' if figure['met'] else 'missed'} |"
         )
     return "\n".join(lines)

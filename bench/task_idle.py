@@ -1,4 +1,4 @@
-"""The CPU use of an idle server with a dispatcher, beside that of an idle Celery worker and its Redis."""
+"""The CPU use of an idle server with a dispatcher, compared with that of an idle Celery worker and its Redis."""
 
 from __future__ import annotations
 

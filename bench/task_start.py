@@ -1,4 +1,4 @@
-"""The time from `enqueue` until the function starts on an idle cluster, beside Celery. Both sync to disk."""
+"""The time from `enqueue` until the function starts on an idle cluster, compared with Celery. Both sync to disk."""
 
 from __future__ import annotations
 

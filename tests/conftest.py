@@ -29,7 +29,7 @@ settings.load_profile("palm")
 
 
 @pytest.fixture(scope="session", autouse=True)
-def letters_are_kept_aside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(os.environ, "PALM_DLQ", str(tmp_path_factory.mktemp("letters")))
         patch.setitem(os.environ, "XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
@@ -38,7 +38,7 @@ def letters_are_kept_aside(tmp_path_factory: pytest.TempPathFactory) -> Iterator
 
 
 @pytest.fixture(scope="session", autouse=True)
-def interrupts_reach_children() -> None:
+def restore_sigint_handler() -> None:
     """Restore the SIGINT handler. A shell makes background jobs, and all their children, ignore the signal."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -54,7 +54,7 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-LONG_S = 60.0
+REPORT_THRESHOLD_S = 60.0
 """A run that takes more CPU time than this reports where the time went."""
 
 
@@ -64,35 +64,35 @@ def cpu_s() -> float:
     return sum([*os.times()[:4], *others])
 
 
-spent = cpu_s()
+last_cpu_s = cpu_s()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     """Attach the CPU time spent since the previous report."""
-    global spent
+    global last_cpu_s
     report = yield
-    before, spent = spent, cpu_s()
-    report.user_properties.append(("cpu_s", spent - before))
+    before, last_cpu_s = last_cpu_s, cpu_s()
+    report.user_properties.append(("cpu_s", last_cpu_s - before))
     return report
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the files and tests with the most CPU time, which limits a run on two cores more than waiting does."""
     tests, files = Counter[str](), Counter[str]()
-    for report in (one for reports in terminalreporter.stats.values() for one in reports):
+    for report in (report for reports in terminalreporter.stats.values() for report in reports):
         if isinstance(report, pytest.TestReport):
             seconds = dict(report.user_properties).get("cpu_s", 0.0)
             tests[report.nodeid] += seconds
             files[report.nodeid.partition("::")[0]] += seconds
-    if tests.total() > LONG_S:
-        terminalreporter.section(f"{tests.total():.0f} s of processor time")
+    if tests.total() > REPORT_THRESHOLD_S:
+        terminalreporter.section(f"{tests.total():.0f} s of CPU time")
         for name, seconds in [*files.most_common(40), *tests.most_common(40)]:
             terminalreporter.write_line(f"{seconds:6.1f} s  {name}")
 
 
 SWEEP = ("tests/scenarios/test_sweep.py", "tests/scenarios/test_planted.py")
-LONGEST = (
+SLOWEST_FILES = (
     "containers",
     "tests/hosts/test_outsiders.py",
     "tests/conformance/test_scenarios_real.py",
@@ -116,7 +116,7 @@ LONGEST = (
 """The files (and the `containers` group) that start first, so that none is left running alone at the end."""
 
 
-class InFiles(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
+class FileScheduling(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
     """Keeps each file in one process, so that shared fixtures start once. All files that use Docker also stay together.
 
     Scenario tests share nothing, and are scheduled individually. They are CPU-bound while most other tests wait, so
@@ -131,9 +131,9 @@ class InFiles(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
         return nodeid if file in SWEEP else file
 
     def _assign_work_unit(self, node: object) -> None:
-        others = [work for one, work in self.assigned_work.items() if one is not node]
+        others = [work for worker, work in self.assigned_work.items() if worker is not node]
         sweeping = any(scope.startswith(SWEEP) and not all(work[scope].values()) for work in others for scope in work)
-        waiting = [scope for scope in LONGEST if scope in self.workqueue] + list(self.workqueue)
+        waiting = [scope for scope in SLOWEST_FILES if scope in self.workqueue] + list(self.workqueue)
         wanted = next((scope for scope in waiting if scope.startswith(SWEEP) != sweeping), None)
         if wanted is not None:
             self.workqueue.move_to_end(wanted, last=False)
@@ -141,5 +141,5 @@ class InFiles(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
 
 
 @pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> InFiles:
-    return InFiles(config, log)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
+    return FileScheduling(config, log)

@@ -29,7 +29,7 @@ from palm.lab.mutation import Function, mutant
 ROOT = Path(__file__).parents[1]
 CPU_S = 3
 """A mutant that takes this much longer than its tests normally do is in an endless loop, and counts as detected."""
-NOBODY = -1
+NO_FAILING_TEST = -1
 """The index of the failing test when no test fails."""
 SWAPS: dict[type[ast.AST], type[ast.AST]] = {
     ast.Lt: ast.LtE,
@@ -65,20 +65,20 @@ def pytest_runtestloop(session: pytest.Session) -> bool:
         for path in sorted((ROOT / name).rglob("*.py")) or [ROOT / name]:
             noticed = Counter[int | None]()  # mutants detected by each test
             found = list(_changes(path))
-            for where, line, change in random.sample(found, min(option.mutants, len(found))):
-                function, code = mutant(where, change)
-                place = code.co_filename, code.co_firstlineno
-                callers = [number for number, (_, called) in enumerate(profile) if place in called]
+            for function_key, line, change in random.sample(found, min(option.mutants, len(found))):
+                function, code = mutant(function_key, change)
+                location = code.co_filename, code.co_firstlineno
+                callers = [number for number, (_, called) in enumerate(profile) if location in called]
                 callers.sort(key=lambda number: (-noticed[number], profile[number][0]))
                 tests = {number: session.items[number] for number in callers}
                 most_s = CPU_S + round(sum(profile[number][0] for number in callers))
                 by = _in_child(partial(_first_to_fail, function, code, tests), most_s)
                 noticed[by] += 1
-                survived = by == NOBODY
+                survived = by == NO_FAILING_TEST
                 tried, missed = tried + 1, missed + survived
                 verdict = "MISSED " if survived else "noticed"
-                _say(f"{verdict} {path.relative_to(ROOT)}:{line} {change.__doc__} ({len(tests)} tests)")
-    _say(f"{tried} mutants, {missed} missed")
+                _report(f"{verdict} {path.relative_to(ROOT)}:{line} {change.__doc__} ({len(tests)} tests)")
+    _report(f"{tried} mutants, {missed} missed")
     session.testsfailed = missed
     return True
 
@@ -95,7 +95,7 @@ def _profiled(item: pytest.Item) -> tuple[float, set[tuple[str, int]]]:
 
 def _first_to_fail(function: FunctionType, code: CodeType, tests: dict[int, pytest.Item]) -> int:
     function.__code__ = code
-    return next((number for number, item in tests.items() if not _passes(item)), NOBODY)
+    return next((number for number, item in tests.items() if not _passes(item)), NO_FAILING_TEST)
 
 
 def _passes(item: pytest.Item) -> bool:
@@ -118,12 +118,12 @@ def _in_child(work: Callable[[], Any], cpu_s: int) -> Any:
             os._exit(0)
     os.close(writer)
     with open(reader, "rb") as file:
-        said = file.read()
+        reply = file.read()
     os.waitpid(child, 0)
-    return pickle.loads(said) if said else None
+    return pickle.loads(reply) if reply else None
 
 
-def _say(line: str) -> None:
+def _report(line: str) -> None:
     os.write(1, f"{line}\n".encode())
 
 
@@ -131,7 +131,7 @@ def _changes(path: Path) -> Iterator[tuple[str, int, Change]]:
     """Yield the function, line and change of each possible mutation."""
     module = ".".join(path.relative_to(ROOT).with_suffix("").parts)
     tree = ast.parse(path.read_text())
-    owners = [("", tree), *((f"{one.name}.", one) for one in tree.body if isinstance(one, ast.ClassDef))]
+    owners = [("", tree), *((f"{node.name}.", node) for node in tree.body if isinstance(node, ast.ClassDef))]
     for owner, body in owners:
         for function in body.body:
             if isinstance(function, Function):
@@ -155,9 +155,9 @@ def _changed(node: ast.AST) -> tuple[Callable[[Any], None], str] | None:
     return None
 
 
-def _at(number: int, change: Callable[[Any], None], about: str) -> Change:
+def _at(number: int, change: Callable[[Any], None], description: str) -> Change:
     def mutate(function: Function) -> None:
         change(list(ast.walk(function))[number])
 
-    mutate.__doc__ = about
+    mutate.__doc__ = description
     return mutate

@@ -42,11 +42,11 @@ def problems(name: str, value: Any) -> Iterator[str]:
     documented = getattr(getattr(palm, twin[1], None), twin[2], value) if twin and not api.sections(value) else value
     sections = api.sections(palm.Client if value is palm.AsyncClient else documented)
     listed = "\n".join(sections.get(title, "") for title in ("Args", "Attributes"))
-    described = {one.strip("*") for names, _ in api.ITEM.findall(listed) for one in names.split(", ")}
-    yield from (f"{one} is not in Args" for one in parameters(value) if one not in described)
+    described = {name.strip("*") for names, _ in api.ITEM.findall(listed) for name in names.split(", ")}
+    yield from (f"{parameter} is not in Args" for parameter in parameters(value) if parameter not in described)
     if inspect.isclass(value):
         return
-    yield from (f"{one} is in Args but is not a parameter" for one in described - set(parameters(value)))
+    yield from (f"{parameter} is in Args but is not a parameter" for parameter in described - set(parameters(value)))
     if not str(value.__annotations__.get("return")).endswith("None") and not {"Returns", "Yields"} & set(sections):
         yield "no Returns"
     body = ast.parse(textwrap.dedent(inspect.getsource(value)))

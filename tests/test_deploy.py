@@ -22,7 +22,7 @@ DEPLOY = Path(__file__).resolve().parents[1] / "deploy"
 
 def workloads() -> dict[str, Any]:
     manifests = yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text())
-    return {one["metadata"]["name"]: one["spec"] for one in manifests if "template" in one["spec"]}
+    return {manifest["metadata"]["name"]: manifest["spec"] for manifest in manifests if "template" in manifest["spec"]}
 
 
 def etcd_flags() -> dict[str, str]:
@@ -55,10 +55,10 @@ def test_the_etcd_volume_holds_the_quota_twice_and_the_log() -> None:
 def test_containers_have_a_read_only_root_and_volumes_for_what_they_write() -> None:
     for name, workload in workloads().items():
         pod = workload["template"]["spec"]
-        volumes = {one["name"] for one in pod.get("volumes", ())}
-        volumes |= {one["metadata"]["name"] for one in workload.get("volumeClaimTemplates", ())}
+        volumes = {volume["name"] for volume in pod.get("volumes", ())}
+        volumes |= {volume["metadata"]["name"] for volume in workload.get("volumeClaimTemplates", ())}
         for container in (*pod.get("initContainers", ()), *pod["containers"]):
-            mounts = {one["mountPath"]: one["name"] for one in container["volumeMounts"]}
+            mounts = {volume["mountPath"]: volume["name"] for volume in container["volumeMounts"]}
             assert container["securityContext"]["readOnlyRootFilesystem"], name
             assert set(mounts.values()) <= volumes, name
             assert set(mounts) >= ({"/data"} if name == "etcd" else {"/tmp", "/var/lib/palm"}), name

@@ -109,7 +109,7 @@ RUN = [
 """Pages whose `python` blocks are run in order, in one namespace. Blocks marked `py` are only compiled."""
 
 
-def promised(text: str) -> dict[int, object]:
+def expected_values(text: str) -> dict[int, object]:
     """Map line numbers to the literal values in their trailing comments."""
     found = {}
     for token in tokenize.generate_tokens(StringIO(text).readline):
@@ -127,13 +127,13 @@ def test_examples_return_the_values_in_their_comments(name: str) -> None:
     page = ROOT / "docs" / f"{name}.md"
     module = ModuleType(f"docs_{name}")  # where type hints are looked up
     space: dict[str, Any] = vars(module)
-    space.update({one: getattr(palm, one) for one in palm.__all__}, palm=palm)
+    space.update({name: getattr(palm, name) for name in palm.__all__}, palm=palm)
     checked = 0
     with pytest.MonkeyPatch.context() as patch, Simulation(seed=1) as sim:
         patch.setitem(sys.modules, module.__name__, module)
         space["client"] = sim.client(timeout=60)
         for text in blocks(page, "python"):
-            values = promised(text)
+            values = expected_values(text)
             for statement in ast.parse(text).body:
                 code = ast.unparse(statement)
                 if isinstance(statement, ast.Expr) and statement.end_lineno in values:
@@ -183,23 +183,23 @@ def test_api_page_is_up_to_date() -> None:
 SCENARIOS = ROOT / "docs" / "scenarios.md"
 
 
-def words_of(shape: object) -> set[str]:
+def schema_terms(shape: object) -> set[str]:
     """Return every key and enum value of a JSON Schema."""
     if isinstance(shape, list):
-        return set().union(*map(words_of, shape))
+        return set().union(*map(schema_terms, shape))
     if not isinstance(shape, dict):
         return set()
     words = {one for one in [*shape.get("enum", []), shape.get("const")] if isinstance(one, str)}
     if isinstance(shape.get("properties"), dict):
         words |= set(shape["properties"])
-        return words | words_of([*shape["properties"].values(), {**shape, "properties": None}])
-    return words | words_of([one for key, one in shape.items() if key not in ("enum", "const")])
+        return words | schema_terms([*shape["properties"].values(), {**shape, "properties": None}])
+    return words | schema_terms([one for key, one in shape.items() if key not in ("enum", "const")])
 
 
 def test_scenarios_page_documents_the_whole_schema() -> None:
     """Every key, action, check and event is mentioned."""
-    said = set(re.findall(r"[\w./-]+", " ".join(re.findall(r"`([^`]+)`", prose(SCENARIOS)))))
-    assert words_of(schema()) - said == set()
+    mentioned = set(re.findall(r"[\w./-]+", " ".join(re.findall(r"`([^`]+)`", prose(SCENARIOS)))))
+    assert schema_terms(schema()) - mentioned == set()
 
 
 def test_example_of_the_scenarios_page_passes() -> None:
@@ -213,18 +213,18 @@ def test_example_of_the_scenarios_page_passes() -> None:
 
 def parser() -> argparse.ArgumentParser:
     whole = CommandParser(prog="palm")
-    verbs = whole.add_subparsers()
-    for verb in SUBCOMMANDS:
-        import_module(f"palm.cli.{verb}").add_parser(verbs)
+    subparsers = whole.add_subparsers()
+    for subcommand in SUBCOMMANDS:
+        import_module(f"palm.cli.{subcommand}").add_parser(subparsers)
     return whole
 
 
 def subcommands_of(of: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
-    groups = [one for one in of._actions if isinstance(one, argparse._SubParsersAction)]
+    groups = [action for action in of._actions if isinstance(action, argparse._SubParsersAction)]
     return dict(groups[0].choices) if groups else {}
 
 
-def misnamed(line: str, at: argparse.ArgumentParser) -> list[str]:
+def unknown_names(line: str, at: argparse.ArgumentParser) -> list[str]:
     """Return the subcommands and options in a command line that do not exist."""
     wrong = []
     words = [word for word in shlex.split(line.partition(" # ")[0])[1:] if word not in ("...", "|")]
@@ -245,7 +245,7 @@ def test_quoted_subcommands_and_options_exist(page: Path) -> None:
     lines = [re.split(r"[;|&>]", line)[0] for text in blocks(page, "sh") for line in text.splitlines()]
     commands = [line for line in lines if line.startswith("palm ")] + _CODE.findall(prose(page))
     whole = parser()
-    assert {line: wrong for line in commands if (wrong := misnamed(line, whole))} == {}
+    assert {line: wrong for line in commands if (wrong := unknown_names(line, whole))} == {}
 
 
 # -- error messages ---------------------------------------------------------------------------------------------------
@@ -258,8 +258,8 @@ def test_troubleshooting_quotes_messages_that_exist() -> None:
     docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
     strings = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
     quotes = blocks(ROOT / "docs" / "troubleshooting.md", "text")
-    pieces = [piece for quote in quotes for piece in re.split(r"<\w+>", quote.strip())]
-    assert quotes and [piece for piece in pieces if piece not in strings] == []
+    fragments = [fragment for quote in quotes for fragment in re.split(r"<\w+>", quote.strip())]
+    assert quotes and [fragment for fragment in fragments if fragment not in strings] == []
 
 
 # -- what each fault costs --------------------------------------------------------------------------------------------
@@ -279,9 +279,9 @@ def slowest(server: type[palm.RegisteredServer], inject: Callable[[Simulation, s
     with simulate(server, name="echo", instances=3, seed=1, service_s=0.05) as sim:
         client = sim.client(timeout=60)
         sim.run(8)
-        who = next((one.host for one in client.instances() if one.role == "leader"), "echo[0]")
+        target = next((instance.host for instance in client.instances() if instance.role == "leader"), "echo[0]")
         begin = sim.now
-        sim.at(begin + 0.5, lambda: inject(sim, who))
+        sim.at(begin + 0.5, lambda: inject(sim, target))
 
         def moments() -> Iterator[bytes]:
             while sim.now < begin + 2:
@@ -294,18 +294,18 @@ def slowest(server: type[palm.RegisteredServer], inject: Callable[[Simulation, s
 
 
 @pytest.mark.parametrize(
-    ("server", "inject", "least", "most"),
+    ("server", "inject", "min_s", "max_s"),
     [
         (Echo, Simulation.crash, 0, 1),
-        (Echo, lambda sim, who: sim.freeze(who, 20), 3, 5),
-        (Echo, lambda sim, who: sim.registry_down(15), 0, 0.5),
+        (Echo, lambda sim, target: sim.freeze(target, 20), 3, 5),
+        (Echo, lambda sim, target: sim.registry_down(15), 0, 0.5),
         (Shared, Simulation.crash, 0, 1),
         (Shared, Simulation.drain, 0, 1),
     ],
     ids=["kill", "freeze", "registry", "leader-killed", "leader-drained"],
 )
 def test_fault_delays_match_the_guarantees_page(
-    server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object], least: float, most: float
+    server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object], min_s: float, max_s: float
 ) -> None:
     """No message is lost, and the slowest one is within the documented delay."""
-    assert least < slowest(server, inject) < most
+    assert min_s < slowest(server, inject) < max_s

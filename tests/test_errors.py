@@ -14,8 +14,8 @@ from palm.errors import Compacted, HandlerFailed, MessageFailed, PalmError
 
 def kinds(kind: type[PalmError]) -> Iterator[type[PalmError]]:
     yield kind
-    for one in kind.__subclasses__():
-        yield from kinds(one)
+    for subclass in kind.__subclasses__():
+        yield from kinds(subclass)
 
 
 def one_of(kind: type[PalmError]) -> PalmError:
@@ -49,7 +49,7 @@ JAVASCRIPT_TRACE = """RangeError: no such word
 """
 
 
-@pytest.mark.parametrize("kind", [one for one in kinds(PalmError) if one.__module__ == errors.__name__])
+@pytest.mark.parametrize("kind", [subclass for subclass in kinds(PalmError) if subclass.__module__ == errors.__name__])
 def test_errors_survive_pickling(kind: type[PalmError]) -> None:
     """The text, fields and notes survive every pickle protocol, and copying."""
     error = one_of(kind)
@@ -61,7 +61,7 @@ def test_errors_survive_pickling(kind: type[PalmError]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("trace", "place"),
+    ("trace", "location"),
     [
         (TRACE, "/srv/shop.py, line 12"),
         (
@@ -80,10 +80,10 @@ def test_errors_survive_pickling(kind: type[PalmError]) -> None:
         ("", ""),
     ],
 )
-def test_place_is_in_user_code(trace: str, place: str) -> None:
+def test_error_location_is_in_user_code(trace: str, location: str) -> None:
     """It is the innermost frame outside libraries, or else the innermost frame."""
     error = HandlerFailed(kind="ValueError", text="no JSON", remote_traceback=trace, server="shop", function="f")
-    assert error.place == place and (f"({place}; attempt 1)" if place else "(attempt 1)") in str(error)
+    assert error.place == location and (f"({location}; attempt 1)" if location else "(attempt 1)") in str(error)
 
 
 def test_exception_without_a_message_is_shown_by_name() -> None:

@@ -53,8 +53,8 @@ def named(served: Served) -> tuple[type, str]:
         return getattr(module, wanted), wanted.lower()
     for node in ast.walk(ast.parse((EXAMPLES / file).read_text(encoding="utf-8"))):
         match node:
-            case ast.Call(func=ast.Name("run_server"), args=[ast.Name(made), ast.Constant(name), *_]):
-                return getattr(module, made), name
+            case ast.Call(func=ast.Name("run_server"), args=[ast.Name(deployment), ast.Constant(name), *_]):
+                return getattr(module, deployment), name
     raise AssertionError(f"{file} runs no server")
 
 
@@ -168,8 +168,8 @@ def upgrade(client: Client) -> None:
 
 def errors(client: Client) -> None:
     """Covers retries, a timeout, a type error and an exception. File paths are stripped from the messages."""
-    said = [line.split(" (/")[0] for line in load("errors/errors.py").main(client)]
-    assert said == [
+    errors_seen = [line.split(" (/")[0] for line in load("errors/errors.py").main(client)]
+    assert errors_seen == [
         "1.0",
         "1.1",
         "KeyError: 'XXX'",
@@ -210,9 +210,9 @@ RUNS: dict[str, list[Example]] = {
     "nexmark": [Example(NEXMARK, nexmark)],
     "errors": [Example([Served("errors/bank.py")], errors)],
 }
-"""The examples by directory. Those with their own tests are in `ELSEWHERE` instead."""
+"""The examples by directory. Those with their own tests are in `TESTED_SEPARATELY` instead."""
 
-ELSEWHERE = {
+TESTED_SEPARATELY = {
     "batch": "tests/connectors/test_examples.py",
     "redis_streams": "tests/connectors/test_examples.py",
     "testing": "examples/testing/test_word_server.py",
@@ -233,7 +233,7 @@ def test_each_example_is_listed_and_run(folder: str) -> None:
     """Each has a row with a command in examples/README.md, and a test."""
     lines = (EXAMPLES / "README.md").read_text(encoding="utf-8").splitlines()
     assert [line for line in lines if line.startswith(f"| [{folder}]({folder}) |") and "`" in line], folder
-    assert folder in RUNS or (EXAMPLES.parent / ELSEWHERE[folder]).is_file()
+    assert folder in RUNS or (EXAMPLES.parent / TESTED_SEPARATELY[folder]).is_file()
 
 
 @pytest.mark.parametrize("name", ALL)
@@ -241,8 +241,8 @@ def test_the_example_in_the_simulator(name: str) -> None:
     servers, use = ALL[name]
     with simulate(named(servers[0])[0], name=named(servers[0])[1], instances=servers[0].instances, seed=1) as sim:
         for served in servers[1:]:
-            made, called = named(served)
-            sim.serve(made, name=called, instances=served.instances, service_s=0.001)
+            deployment, called = named(served)
+            sim.serve(deployment, name=called, instances=served.instances, service_s=0.001)
         use(sim.client(timeout=60))
 
 
@@ -250,10 +250,10 @@ def test_the_example_in_the_simulator(name: str) -> None:
 def test_the_example_with_processes(name: str) -> None:
     """The servers are started with `palm run`, as in examples/README.md."""
     servers, use = ALL[name]
-    with cluster() as made:
+    with cluster() as deployment:
         for served in servers:
-            made.serve(*served.options, script=str(EXAMPLES / served.script))
-        with Client(made.endpoint, timeout=60) as client:
+            deployment.serve(*served.options, script=str(EXAMPLES / served.script))
+        with Client(deployment.endpoint, timeout=60) as client:
             use(client)
 
 

@@ -40,8 +40,8 @@ def folder(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def running() -> Iterator[Cluster]:
-    with cluster() as made:
-        yield made
+    with cluster() as deployment:
+        yield deployment
 
 
 def serve(running: Cluster, folder: Path, command: str, instances: int) -> Running:

@@ -15,27 +15,27 @@ import grimp
 import pytest
 
 ROOT = Path(__file__).resolve().parents[1]
-ROOMS_WITHOUT_A_WORLD = ("core", "ports", "runtime")
+SANS_IO_PACKAGES = ("core", "ports", "runtime")
 # Local paths and package registry hosts both tie a file to one machine.
 MACHINE_PATH = re.compile(r"(?<![\w.])/(?:work|opt|tmp|root|home)/\w")
 PACKAGE_HOST = re.compile(
     r"\b(?:pypi\.(?:org|io)|pythonhosted\.(?:org)|crates\.(?:io)|npmjs\.(?:org|com)|proxy\.golang\.(?:org)"
     r"|maven\.(?:apache\.)?(?:org)|deb\.debian\.(?:org))"
 )
-BUILT = re.compile(r"\..*|__pycache__|build|dist|found|.*\.egg-info")
+GENERATED_FOLDER = re.compile(r"\..*|__pycache__|build|dist|found|.*\.egg-info")
 UNFINISHED = re.compile(r"\b(?:TO" + r"DO|FIX" + r"ME|XX" + r"X|NotImplemented" + r"Error)\b")
 PAGE = re.compile(r"(?<![\w*{<>-])\w[\w./-]*\.md\b")
 CODE = re.compile(r"`((?:palm|tests|tools|bench)/[\w./-]+)`")
-NAMED_BEHIND = re.compile(r"`([\w/]+\.py)` (`[\w.]+`(?:, `[\w.]+`)*)")
-NAMED_BEFORE = re.compile(r"(`[\w.]+`) in `([\w/]+\.py)`")
-WIDE_EXCEPT = re.compile(r"except(?:\s+\(?(?:.*\W)?(?:Base)?Exception\b[^#]*)?:\s*$")
-UNREASONED = re.compile(r"#\s*(?:type:\s*ignore(?:\[[\w, -]+\])?|noqa(?::\s*[A-Z0-9, ]+)?)\s*$")
+NAMES_AFTER_FILE = re.compile(r"`([\w/]+\.py)` (`[\w.]+`(?:, `[\w.]+`)*)")
+NAME_BEFORE_FILE = re.compile(r"(`[\w.]+`) in `([\w/]+\.py)`")
+BROAD_EXCEPT = re.compile(r"except(?:\s+\(?(?:.*\W)?(?:Base)?Exception\b[^#]*)?:\s*$")
+SUPPRESSION_WITHOUT_REASON = re.compile(r"#\s*(?:type:\s*ignore(?:\[[\w, -]+\])?|noqa(?::\s*[A-Z0-9, ]+)?)\s*$")
 
 
 def own_files() -> Iterator[Path]:
     """Yield the project's own files, without build output, caches, virtual environments or git's files."""
     for at, folders, names in os.walk(ROOT):
-        folders[:] = sorted(name for name in folders if name == ".ci" or not BUILT.fullmatch(name))
+        folders[:] = sorted(name for name in folders if name == ".ci" or not GENERATED_FOLDER.fullmatch(name))
         yield from (Path(at, name) for name in sorted(names) if not name.endswith(".pyc") and name != ".git")
 
 
@@ -47,7 +47,7 @@ def written_by_hand(path: Path) -> bool:
     return not path.name.endswith("_pb2.py")
 
 
-def places(pattern: re.Pattern[str], paths: Iterator[Path] | list[Path]) -> list[str]:
+def matching_lines(pattern: re.Pattern[str], paths: Iterator[Path] | list[Path]) -> list[str]:
     """Return `file:line: text` for each line that matches `pattern`, skipping binary files."""
     found = []
     for path in paths:
@@ -91,7 +91,7 @@ def test_no_modules_import_each_other() -> None:
 def test_sans_io_packages_import_only_the_random_type() -> None:
     """core, ports and runtime get their randomness from the host."""
     wrong = []
-    for path in (path for room in ROOMS_WITHOUT_A_WORLD for path in python_files(f"palm/{room}")):
+    for path in (path for package in SANS_IO_PACKAGES for path in python_files(f"palm/{package}")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.Import) and any(alias.name == "random" for alias in node.names):
                 wrong.append(f"{path.relative_to(ROOT)}:{node.lineno}")
@@ -132,17 +132,17 @@ def test_modules_begin_with_a_docstring() -> None:
 
 def test_files_hold_no_machine_path_and_no_package_host() -> None:
     paths = [path for path in own_files() if path.name != "LICENSE"]
-    assert places(MACHINE_PATH, paths) + places(PACKAGE_HOST, paths) == []
+    assert matching_lines(MACHINE_PATH, paths) + matching_lines(PACKAGE_HOST, paths) == []
 
 
 def test_every_referenced_page_exists() -> None:
     """This covers references from code, scenarios and other documents."""
     pages = [f"/{path.relative_to(ROOT)}" for path in own_files() if path.suffix == ".md"]
     missing = [
-        f"{place}: {page}"
-        for place in places(PAGE, own_files())
-        for page in PAGE.findall(place.split(": ", 1)[1])
-        if not any(there.endswith(f"/{page}") for there in pages)
+        f"{match_line}: {page}"
+        for match_line in matching_lines(PAGE, own_files())
+        for page in PAGE.findall(match_line.split(": ", 1)[1])
+        if not any(existing.endswith(f"/{page}") for existing in pages)
     ]
     assert missing == []
 
@@ -152,7 +152,7 @@ def test_files_and_functions_named_in_documents_exist() -> None:
     for page in [path for path in own_files() if path.suffix == ".md"]:
         text = page.read_text()
         missing += [f"{page.name}: {path}" for path in CODE.findall(text) if not (ROOT / path).exists()]
-        named = NAMED_BEHIND.findall(text) + [(file, names) for names, file in NAMED_BEFORE.findall(text)]
+        named = NAMES_AFTER_FILE.findall(text) + [(file, names) for names, file in NAME_BEFORE_FILE.findall(text)]
         for file, names in [one for one in named if (ROOT / one[0]).exists()]:
             code = (ROOT / file).read_text()
             for name in re.findall(r"(\w+)`", names):
@@ -162,15 +162,15 @@ def test_files_and_functions_named_in_documents_exist() -> None:
 
 
 def test_source_has_no_reminders_or_stubs() -> None:
-    assert places(UNFINISHED, python_files("palm")) == []
+    assert matching_lines(UNFINISHED, python_files("palm")) == []
 
 
 def test_suppressed_warnings_have_a_reason() -> None:
-    assert places(UNREASONED, list(filter(written_by_hand, python_files("palm")))) == []
+    assert matching_lines(SUPPRESSION_WITHOUT_REASON, list(filter(written_by_hand, python_files("palm")))) == []
 
 
 def test_broad_excepts_have_a_reason() -> None:
-    assert places(WIDE_EXCEPT, python_files("palm")) == []
+    assert matching_lines(BROAD_EXCEPT, python_files("palm")) == []
 
 
 def test_scenarios_say_what_they_prove() -> None:

@@ -30,7 +30,7 @@ QUICK = (
 TOOLS = ("numpy", "psutil", "pytest-timeout", "pytest-xdist")
 
 
-def quick_part(python: str, **environment: str) -> None:
+def run_quick_tests(python: str, **environment: str) -> None:
     done = subprocess.run(
         [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *QUICK],
         cwd=ROOT,
@@ -43,7 +43,7 @@ def quick_part(python: str, **environment: str) -> None:
 
 def test_tests_pass_without_linux_only_apis() -> None:
     """The subset covers servers, workers, child processes, stores on disk and the simulator."""
-    quick_part(sys.executable, PYTHONPATH=str(MAC))
+    run_quick_tests(sys.executable, PYTHONPATH=str(MAC))
 
 
 def versions() -> list[str]:
@@ -55,9 +55,9 @@ def versions() -> list[str]:
 def interpreters(version: str) -> Iterator[str]:
     """Yield working interpreters from the PATH and from pyenv's folders, since its shims fail for inactive versions."""
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    for one in (shutil.which(f"python{version}"), *pyenv.glob(f"versions/{version}.*/bin/python")):
-        if one is not None and subprocess.run([one, "-c", "import venv"], capture_output=True).returncode == 0:
-            yield str(one)
+    for python in (shutil.which(f"python{version}"), *pyenv.glob(f"versions/{version}.*/bin/python")):
+        if python is not None and subprocess.run([python, "-c", "import venv"], capture_output=True).returncode == 0:
+            yield str(python)
 
 
 def environment(python: str, folder: Path) -> str:
@@ -65,23 +65,26 @@ def environment(python: str, folder: Path) -> str:
 
     As in tools/test.sh, uv is tried first because it is ten times faster, and pip is the fallback.
     """
-    own = str(folder / "bin/python")
+    venv_python = str(folder / "bin/python")
     wanted = ["--quiet", "--editable", f"{ROOT}[testing]", *TOOLS]
     uv = Path(sys.executable).with_name("uv")
-    quick = [[uv, "venv", "--quiet", "--python", python, folder], [uv, "pip", "install", "--python", own, *wanted]]
+    quick = [
+        [uv, "venv", "--quiet", "--python", python, folder],
+        [uv, "pip", "install", "--python", venv_python, *wanted],
+    ]
     if uv.exists() and all(subprocess.run(step).returncode == 0 for step in quick):
-        return own
+        return venv_python
     subprocess.run([python, "-m", "venv", "--clear", folder], check=True)
     # Another Python's pip may be too old for this one.
-    subprocess.run([own, "-m", "pip", "install", "--no-compile", *wanted], check=True)
-    return own
+    subprocess.run([venv_python, "-m", "pip", "install", "--no-compile", *wanted], check=True)
+    return venv_python
 
 
 @pytest.mark.parametrize("which", ["oldest", "newest"])
 def test_tests_pass_on_the_oldest_and_newest_python(which: str, tmp_path: Path) -> None:
     """Each runs in a fresh virtual environment."""
-    here = [(version, python) for version in versions() if (python := next(interpreters(version), None))]
-    version, python = here[0 if which == "oldest" else -1]
+    available = [(version, python) for version in versions() if (python := next(interpreters(version), None))]
+    version, python = available[0 if which == "oldest" else -1]
     if version == f"{sys.version_info.major}.{sys.version_info.minor}":
         pytest.skip(f"the {which} Python on this machine is {version}, and all tests run on that")
-    quick_part(environment(python, tmp_path))
+    run_quick_tests(environment(python, tmp_path))

@@ -14,12 +14,12 @@ def test_each_command_prints_what_the_tutorial_shows(tmp_path: Path) -> None:
     """`...` in the tutorial stands for any text. A passing test gets a smaller budget than the reader's."""
     blocks = _BLOCK.findall((ROOT / "docs" / "tutorial.md").read_text(encoding="utf-8"))
     exit_codes = []
-    for (kind, text), (_, shown) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
+    for (kind, text), (_, expected_output) in zip(blocks, [*blocks[1:], ("", "")], strict=True):
         if kind == "python":
             (tmp_path / text.partition("\n")[0].removeprefix("# ")).write_text(text)
         elif kind == "sh":
-            done = command(tmp_path, f"{text.strip()} --palm-budget {0.3 if 'passed' in shown else 60}")
+            done = command(tmp_path, f"{text.strip()} --palm-budget {0.3 if 'passed' in expected_output else 60}")
             exit_codes.append(done.returncode)
-            for line in shown.splitlines():
+            for line in expected_output.splitlines():
                 assert re.search(".*".join(map(re.escape, line.split("..."))), done.stdout), done.stdout
     assert exit_codes == [1, 0, 1, 0]

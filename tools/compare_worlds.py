@@ -50,27 +50,29 @@ def row(found: dict[str, Any]) -> str:
 
 
 def checks(found: dict[str, Any]) -> str:
-    """Say how many checks agree, and list those that do not."""
-    ours = found["simulated"]["verdicts"]
-    apart = [
-        f"{one['check']}: simulated {sim}, real {one['verdict']}"
-        for one, sim in zip(found["checks"], ours, strict=True)
-        if one["verdict"] != sim
+    """Report how many checks agree, and list those that do not."""
+    simulated = found["simulated"]["verdicts"]
+    disagreements = [
+        f"{check['check']}: simulated {sim}, real {check['verdict']}"
+        for check, sim in zip(found["checks"], simulated, strict=True)
+        if check["verdict"] != sim
     ]
-    return f"{len(ours) - len(apart)} of {len(ours)}" + (": " + "; ".join(apart) if apart else "")
+    return f"{len(simulated) - len(disagreements)} of {len(simulated)}" + (
+        ": " + "; ".join(disagreements) if disagreements else ""
+    )
 
 
 def quantiles(found: dict[str, Any]) -> list[str]:
     """Format the first job's latency quantiles, for messages outside faults if there are any, otherwise for all."""
-    figures = {one["what"]: one for one in found["figures"]}
+    figures = {figure["what"]: figure for figure in found["figures"]}
     job = next(name for name in figures if ": in flight" in name).split(":")[0]
-    calm = f"{job}: in flight, outside the faults"
-    base = calm if figures[f"{calm} p50"]["real"] is not None else f"{job}: in flight"
+    without_faults = f"{job}: in flight, outside the faults"
+    base = without_faults if figures[f"{without_faults} p50"]["real"] is not None else f"{job}: in flight"
     return [cell(figures[f"{base} {quantile}"]) for quantile in QUANTILES]
 
 
 def jobs(found: dict[str, Any]) -> str:
-    return cell(next(one for one in found["figures"] if one["what"].endswith("from first to last")))
+    return cell(next(figure for figure in found["figures"] if figure["what"].endswith("from first to last")))
 
 
 def cell(figure: dict[str, Any]) -> str:
@@ -97,7 +99,7 @@ def main() -> int:
             rows.append(row(found))
             loads.append(os.getloadavg()[0])
             print(rows[-1], flush=True)
-    told = (
+    heading = (
         f"{time.strftime('%Y-%m-%d')}, {os.cpu_count()} cores, {args.at_once} at a time, "
         f"load average {min(loads):.1f} to {max(loads):.1f} (including other work).\n\n"
         "| scenario | checks that agree | p50 | p90 | p99 | first to last |\n|---|---|---|---|---|---|\n"
@@ -105,7 +107,7 @@ def main() -> int:
     text = args.out.read_text()
     head, _, rest = text.partition(BEGIN)
     _, _, tail = rest.partition(END)
-    args.out.write_text(head + BEGIN + told + "\n".join(rows) + "\n" + END + tail)
+    args.out.write_text(head + BEGIN + heading + "\n".join(rows) + "\n" + END + tail)
     return 0
 
 

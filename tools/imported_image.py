@@ -40,7 +40,7 @@ def make(tag: str, files: Mapping[str, Path | bytes], changes: Sequence[str]) ->
     for change in [f"LABEL {LABEL}={repository}", *changes]:
         command += ["--change", change]
     importing = subprocess.Popen([*command, "-", tag], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
-    assert importing.stdin is not None, "it was started with a pipe"
+    assert importing.stdin is not None, "stdin is not a pipe"
     with importing.stdin as stream, tarfile.open(fileobj=stream, mode="w|", bufsize=1 << 20) as tar:
         _add_all(tar, files)
     if importing.wait() != 0:

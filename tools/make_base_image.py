@@ -47,9 +47,9 @@ FOR_WHEELS = ("libdl.so.2", "libgcc_s.so.1", "libm.so.6", "libpthread.so.0", "li
 """The system libraries that manylinux wheels may rely on (PEP 600)."""
 CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
 CHANGES = [f"ENV PATH={HOME}/bin:/bin", f"ENV PYTHONHOME={HOME}", f"ENV PIP_CERT={CERTIFICATES}"]
-IS_DEBIANS = "deb_system" in sysconfig.get_scheme_names()
+IS_DEBIAN_PYTHON = "deb_system" in sysconfig.get_scheme_names()
 """Whether this is Debian's Python, which has its own package layout and by default leaves installation to apt."""
-if IS_DEBIANS:
+if IS_DEBIAN_PYTHON:
     CHANGES += ["ENV DEB_PYTHON_INSTALL_LAYOUT=deb", "ENV PIP_BREAK_SYSTEM_PACKAGES=1"]
 
 
@@ -113,7 +113,7 @@ def shared_libraries(binaries: list[Path], inside: set[Path]) -> dict[str, Path]
 
 def main() -> None:
     version = f"{sys.version_info.major}.{sys.version_info.minor}"
-    site = f"{HOME}/lib/" + ("python3/dist-packages" if IS_DEBIANS else f"python{version}/site-packages")
+    site = f"{HOME}/lib/" + ("python3/dist-packages" if IS_DEBIAN_PYTHON else f"python{version}/site-packages")
     files: dict[str, Path | bytes] = {f"{HOME}/bin/python": interpreter()}
     files.update(with_bytecode([*standard_library(), *packages(site)]))
     programs = [Path(found).resolve() for name in PROGRAMS if (found := shutil.which(name))]
@@ -131,7 +131,7 @@ def main() -> None:
     files["/etc/nsswitch.conf"] = b"hosts: files dns\n"
     files["/etc/passwd"] = b"root:x:0:0:root:/:/bin/sh\n"
     parts = [str(path).encode() for path in files.values()]
-    versions = [f"{name} {one.version}".encode() for name, one in required_distributions().items()]
+    versions = [f"{name} {distribution.version}".encode() for name, distribution in required_distributions().items()]
     script = [Path(__file__).read_bytes(), sys.version.encode()]
     tag = f"palm-test/base:{imported_image.content_hash([*script, *versions, *parts])}"
     if not imported_image.exists(tag):

@@ -43,7 +43,7 @@ def compare(
     systems = {**PALM, **installed_peers()}
     run = partial(ask, f"{__name__}:run_once", name=name, scale=SMOKE_SCALE if smoke else 1.0)
     results = dict(
-        zip(systems, alternate(rounds, *(partial(run, system=one) for one in systems.values())), strict=True)
+        zip(systems, alternate(rounds, *(partial(run, system=system) for system in systems.values())), strict=True)
     )
     medians = {system: median(figures) for system, figures in results.items()}
     worst = (min if at_most is None else max)(medians[kind] for kind in PALM)

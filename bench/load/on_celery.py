@@ -19,9 +19,9 @@ HIGH, LOW = 0, 6
 
 
 def make_app(url: str) -> Any:
-    made = Celery("bench", broker=url, backend=url)
-    made.conf.update(worker_prefetch_multiplier=1, task_acks_late=True, broker_connection_retry_on_startup=True)
-    return made
+    celery = Celery("bench", broker=url, backend=url)
+    celery.conf.update(worker_prefetch_multiplier=1, task_acks_late=True, broker_connection_retry_on_startup=True)
+    return celery
 
 
 app = make_app(os.environ.get("BENCH_REDIS", "memory://"))

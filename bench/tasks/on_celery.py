@@ -20,9 +20,9 @@ POLL_S = 0.01
 
 
 def make_app(url: str, backend: str | None) -> Any:
-    made = Celery("bench", broker=url, backend=backend)
-    made.conf.update(worker_prefetch_multiplier=256, task_acks_late=True, broker_connection_retry_on_startup=True)
-    return made
+    celery = Celery("bench", broker=url, backend=backend)
+    celery.conf.update(worker_prefetch_multiplier=256, task_acks_late=True, broker_connection_retry_on_startup=True)
+    return celery
 
 
 def now() -> float:

@@ -14,7 +14,7 @@ def main(client, question, count=3):
     lines = [line for line in HARBOUR.read_text(encoding="utf-8").splitlines() if line.strip()]
     wanted, *vectors = client.map([question, *lines], "meaning.vector", returns=numpy.ndarray, ordered=True)
     near = [vector @ wanted / numpy.linalg.norm(vector) for vector in vectors]
-    return [lines[place] for place in numpy.argsort(near)[: -count - 1 : -1]]
+    return [lines[index] for index in numpy.argsort(near)[: -count - 1 : -1]]
 
 
 if __name__ == "__main__":

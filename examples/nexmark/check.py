@@ -18,7 +18,7 @@ from queries import ROUTES, Bid  # type: ignore[import-not-found]  # in this dir
 
 from palm import Client
 
-PATIENCE_S = 30
+TIMEOUT_S = 30
 
 
 def generate(count: int) -> list[Bid]:
@@ -43,7 +43,7 @@ class Feed:
         start = 0 if position is None else position + 1
         if start >= len(self._bids) and len(self.results) >= self._expected:
             return None
-        if time.monotonic() - self._written_at > PATIENCE_S:
+        if time.monotonic() - self._written_at > TIMEOUT_S:
             raise TimeoutError(f"only {len(self.results)} of {self._expected} results have arrived")
         return list(enumerate(self._bids[start : start + 500], start))
 
@@ -82,7 +82,7 @@ def run(client: Client, query: int, count: int) -> tuple[list[Any], list[Any]]:
     client.run(name, feed, ROUTES[query], into=feed)
     results = list(feed.results.values())
     if query in (5, 7):
-        results = [[one["start"], one["value"]["score"], sorted(one["value"]["ids"])] for one in results]
+        results = [[result["start"], result["value"]["score"], sorted(result["value"]["ids"])] for result in results]
     return sorted(results, key=str), sorted(expected, key=str)
 
 

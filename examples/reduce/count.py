@@ -15,14 +15,14 @@ from words import WORD  # type: ignore[import-not-found]  # in this directory
 from palm import Client
 
 
-def sources(most: int) -> list[bytes]:
+def sources(max_files: int) -> list[bytes]:
     folder = Path(sysconfig.get_paths()["stdlib"])
-    return [path.read_bytes() for path in sorted(folder.glob("*.py"))[:most]]
+    return [path.read_bytes() for path in sorted(folder.glob("*.py"))[:max_files]]
 
 
-def main(client: Client, most: int = 1000) -> tuple[Counter[bytes], Counter[bytes]]:
+def main(client: Client, max_files: int = 1000) -> tuple[Counter[bytes], Counter[bytes]]:
     """Return the cluster's word counts, and the same counts computed locally."""
-    files = sources(most)
+    files = sources(max_files)
     counted: Counter[bytes] = Counter()
     for result in client.map(files, ["words.of", "count.add"]):
         word, _, count = result.partition(b" ")

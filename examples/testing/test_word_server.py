@@ -72,17 +72,17 @@ scripts = st.builds(list.__add__, st.lists(crashes, max_size=2), st.lists(others
 
 
 def inject(sim: Simulation, fault):
-    kind, at, who = fault
+    kind, at, instance = fault
     if kind == "crash":  # like SIGKILL, with a restart three seconds later
-        sim.at(at, lambda: sim.crash(who))
-        sim.at(at + 3.0, lambda: sim.restart(who))
+        sim.at(at, lambda: sim.crash(instance))
+        sim.at(at + 3.0, lambda: sim.restart(instance))
     elif kind == "drain":  # like Ctrl-C
-        sim.at(at, lambda: sim.drain(who))
-        sim.at(at + 3.0, lambda: sim.restart(who))
+        sim.at(at, lambda: sim.drain(instance))
+        sim.at(at + 3.0, lambda: sim.restart(instance))
     elif kind == "freeze":  # like SIGSTOP
-        sim.at(at, lambda: sim.freeze(who, seconds=4.0))
+        sim.at(at, lambda: sim.freeze(instance, seconds=4.0))
     elif kind == "cut":  # use f"client -> {who}" to cut only one direction
-        sim.at(at, lambda: sim.cut(f"client <-> {who}", seconds=4.0))
+        sim.at(at, lambda: sim.cut(f"client <-> {instance}", seconds=4.0))
     else:
         sim.at(at, lambda: sim.registry_down(seconds=6.0))
 
@@ -111,11 +111,11 @@ def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
 # Simulated time is exact, so you can assert on it. Here, one frozen instance of three must not stall the job.
 @settings(max_examples=10, deadline=None)
 @given(st.sampled_from(INSTANCES), st.floats(0.1, 2.0))
-def test_a_frozen_instance_does_not_hold_up_the_job(who, at):
+def test_a_frozen_instance_does_not_hold_up_the_job(instance, at):
     with simulate(WordServer, name="words", instances=3, seed=1, service_s=0.02) as sim:
         client = sim.client()
         client.call("words.count", b"is everybody there?")
-        sim.at(at, lambda: sim.freeze(who, seconds=60.0))
+        sim.at(at, lambda: sim.freeze(instance, seconds=60.0))
         began = sim.now
         assert len(list(client.map([b"word"] * 400, "words.count"))) == 400
         assert sim.now - began < 20.0

@@ -12,7 +12,7 @@ from tests.support.aio import in_loop
 from tests.support.cluster import Cluster, cluster, wait_until
 
 CHAT = str(Path(__file__).parents[1] / "support" / "chat.py")
-FUNCTIONS = ["answer", "answer_async", "answer_apart"]
+FUNCTIONS = ["answer", "answer_async", "answer_in_child"]
 
 
 @pytest.fixture(scope="module")

@@ -50,11 +50,11 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
     shutil.copytree(ROOT / "examples/single", tmp_path / "examples/single")
     (tmp_path / "deploy/token").write_text("secret")
     port = free_port()
-    surroundings = {**os.environ, "PALM_IMAGE": image, "PALM_PORT": str(port)}
+    variables = {**os.environ, "PALM_IMAGE": image, "PALM_PORT": str(port)}
 
     def compose(*words: str) -> str:
         command = [program, "-p", f"palm-test-{port}", "-f", str(tmp_path / "deploy/compose.yaml"), *words]
-        done = subprocess.run(command, env=surroundings, capture_output=True, text=True)
+        done = subprocess.run(command, env=variables, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -65,7 +65,7 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
         }
 
     def are_well() -> bool:
-        return all(one.get("Health", {}).get("Status", "healthy") == "healthy" for one in states().values())
+        return all(state.get("Health", {}).get("Status", "healthy") == "healthy" for state in states().values())
 
     try:
         compose("up", "--detach", "--no-build")
@@ -93,7 +93,7 @@ class Pod:
     def waits_for_nothing(self) -> bool:
         """Return whether all init containers succeed."""
         wrapped = self._container.get_wrapped_container()
-        return all(wrapped.exec_run(one["command"]).exit_code == 0 for one in self._spec["initContainers"])
+        return all(wrapped.exec_run(container["command"]).exit_code == 0 for container in self._spec["initContainers"])
 
     def passes(self, probe: str) -> bool:
         asked = self._made[probe]
@@ -153,8 +153,8 @@ def pod(network: Network, manifest: dict[str, Any], image: str, files: dict[str,
 def test_kubernetes_manifests_start_a_working_cluster(image: str, tmp_path: Path) -> None:
     """In any start order, pods become ready only once they have found each other. They drain on SIGTERM."""
     manifests = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
-    workloads = {one["metadata"]["name"]: one for one in manifests if "template" in one["spec"]}
-    for service in (one for one in manifests if one["kind"] == "Service"):
+    workloads = {manifest["metadata"]["name"]: manifest for manifest in manifests if "template" in manifest["spec"]}
+    for service in (manifest for manifest in manifests if manifest["kind"] == "Service"):
         labels = workloads[service["metadata"]["name"]]["spec"]["template"]["metadata"]["labels"]
         assert service["spec"]["selector"] == labels
     secret = tmp_path / "palm"

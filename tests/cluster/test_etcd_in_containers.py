@@ -20,10 +20,10 @@ from tests.support.registry_load import (
     LAST,
     LeaseKeeper,
     Writer,
-    cancelled,
+    cancel_tasks,
     differences,
-    together,
-    unkept,
+    gather_within,
+    missing_writes,
     watch_to_the_end,
 )
 
@@ -33,7 +33,7 @@ pytestmark = pytest.mark.containers
 CHAOS_S = float(os.environ.get("PALM_CHAOS_S", "20"))
 CHAOS_SEEDS = (11,)
 CATCH_UP_S = 60.0
-FROM_THE_FIRST = Revision(0)
+START_OF_HISTORY = Revision(0)
 # This is over twice `probe_s`, so a freeze this long counts as a dead connection.
 FAULT_S = 6.0
 LEASE_TTL_S = 20
@@ -59,7 +59,7 @@ class ContainedWorld:
 
 
 @pytest.fixture(scope="module")
-def lasting_member() -> Iterator[Member]:
+def shared_member() -> Iterator[Member]:
     """One etcd for all checks, each of which has its own prefix."""
     with etcd_members("solo") as (member,):
         yield member
@@ -67,20 +67,20 @@ def lasting_member() -> Iterator[Member]:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_etcd_in_a_container_conforms_to_the_port(lasting_member: Member, check: Check) -> None:
+def test_etcd_in_a_container_conforms_to_the_port(shared_member: Member, check: Check) -> None:
 
     async def checked() -> None:
-        registry = registry_at([lasting_member])
+        registry = registry_at([shared_member])
         try:
             async with asyncio.timeout(60):
-                await check(ContainedWorld(member=lasting_member, registry=registry, prefix=f"{check.__name__}/"))
+                await check(ContainedWorld(member=shared_member, registry=registry, prefix=f"{check.__name__}/"))
         finally:
             await registry.aclose()
 
     asyncio.run(checked())
 
 
-def strike(action: Action, member: Member) -> None:
+def inject(action: Action, member: Member) -> None:
     match action:
         case "kill":
             member.kill()
@@ -103,10 +103,10 @@ def test_watch_and_lease_survive_etcd_faults(action: Action) -> None:
         registry, prefix, seen = registry_at([member]), "load/", list[Event]()
         writer = Writer(registry=registry, prefix=prefix)
         keeper = await LeaseKeeper.begin(registry, "held/one", LEASE_TTL_S)
-        watching = asyncio.create_task(watch_to_the_end(registry, prefix, FROM_THE_FIRST, seen))
+        watching = asyncio.create_task(watch_to_the_end(registry, prefix, START_OF_HISTORY, seen))
         running = [asyncio.create_task(writer.run()), asyncio.create_task(keeper.run())]
         await writer.confirm_more(100, within_s=30)
-        await asyncio.to_thread(strike, action, member)
+        await asyncio.to_thread(inject, action, member)
         await writer.confirm_more(100, within_s=30)
         await writer.finish(within_s=30)
         async with asyncio.timeout(CATCH_UP_S):
@@ -116,7 +116,7 @@ def test_watch_and_lease_survive_etcd_faults(action: Action) -> None:
         assert [(record.key, record.lease, record.version) for record in held.records] == [
             ("held/one", keeper.lease.id, 1)
         ]
-        await cancelled(*running)
+        await cancel_tasks(*running)
         await registry.aclose()
         return seen, writer
 
@@ -124,7 +124,7 @@ def test_watch_and_lease_survive_etcd_faults(action: Action) -> None:
         seen, writer = asyncio.run(under_load(member))
         history = member.history("load/", "load/" + LAST)
     assert differences(history, seen) == []
-    assert unkept(history, writer.confirmed) == []
+    assert missing_writes(history, writer.confirmed) == []
 
 
 @pytest.mark.timeout(CHAOS_S + 240)
@@ -144,17 +144,17 @@ def test_no_watch_event_is_lost_doubled_or_out_of_order_under_chaos(seed: int) -
 
         async def watch_late() -> None:
             await asyncio.sleep(CHAOS_S / 2)
-            await watch_to_the_end(late, prefix, FROM_THE_FIRST, seen["late"])
+            await watch_to_the_end(late, prefix, START_OF_HISTORY, seen["late"])
 
         watching = [
-            watch_to_the_end(registry, prefix, FROM_THE_FIRST, events)
+            watch_to_the_end(registry, prefix, START_OF_HISTORY, events)
             for registry, events in zip(rotations, seen.values(), strict=False)
         ]
-        watchers = asyncio.create_task(together([*watching, watch_late()], CHAOS_S + 180))
+        watchers = asyncio.create_task(gather_within([*watching, watch_late()], CHAOS_S + 180))
         running = [asyncio.create_task(writer.run()), asyncio.create_task(keeper.run())]
-        played = await play(script(seed, len(members), CHAOS_S), members, CHAOS_S)
-        assert {action for action, _ in played.bitten} == set(ACTIONS)
-        assert played.took_s >= CHAOS_S
+        script_result = await play(script(seed, len(members), CHAOS_S), members, CHAOS_S)
+        assert {action for action, _ in script_result.effective} == set(ACTIONS)
+        assert script_result.took_s >= CHAOS_S
         await writer.confirm_more(50, within_s=30)
         await writer.finish(within_s=30)
         async with asyncio.timeout(CATCH_UP_S):
@@ -162,7 +162,7 @@ def test_no_watch_event_is_lost_doubled_or_out_of_order_under_chaos(seed: int) -
         await keeping.keep_alive(keeper.lease.id)
         held = await keeping.get("held/")
         assert [(record.key, record.version) for record in held.records] == [("held/one", 1)]
-        await cancelled(*running)
+        await cancel_tasks(*running)
         for registry in (writing, keeping, late, *rotations):
             await registry.aclose()
         return seen, writer, keeper
@@ -175,6 +175,6 @@ def test_no_watch_event_is_lost_doubled_or_out_of_order_under_chaos(seed: int) -
             f"{len(history)} events, {len(writer.confirmed)} confirmed, {writer.failed} failed, "
             f"{keeper.renewed} renewals, {members[0].term - term} elections"
         )
-        assert members[0].term > term or CHAOS_S < 90, "no leader was struck: the script did not bite"
+        assert members[0].term > term or CHAOS_S < 90, "no fault affected the leader"
     assert {name: differences(history, events)[:10] for name, events in seen.items()} == dict.fromkeys(seen, [])
-    assert unkept(history, writer.confirmed) == []
+    assert missing_writes(history, writer.confirmed) == []

@@ -24,5 +24,5 @@ def test_scenario_passes_while_etcd_containers_are_killed_and_paused(
     monkeypatch.setenv(IMAGE_VARIABLE, etcd_image())
     scenario = parse(SCENARIO.read_text(), str(SCENARIO))
     result = run_real(scenario, str(SCENARIO), 7, make_etcd=lambda folder, count: etcd_in_containers(count))
-    assert [one for one in result.checks if one.verdict is not Verdict.HOLDS] == []
+    assert [check for check in result.checks if check.verdict is not Verdict.HOLDS] == []
     assert result.ledger.delivered == 300 and result.ledger.adds_up

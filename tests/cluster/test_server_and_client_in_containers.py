@@ -83,8 +83,10 @@ def test_server_in_a_container_drains_on_sigterm(image: str, server_file: Path) 
             with palm(image, network, "call", "my_server.shout", "hello", "--etcd", ETCD, "--timeout", "30") as client:
                 assert ended(client)[0] == 0, f"client: {logs(client)}\nserver: {logs(server)}"
             wrapped = server.get_wrapped_container()
-            assert etcd.etcdctl("get", "--prefix", "", "--keys-only").strip(), "it was registered"
+            assert etcd.etcdctl("get", "--prefix", "", "--keys-only").strip(), "the server did not register"
             wrapped.stop(timeout=10)
             assert wrapped.wait()["StatusCode"] == 0, logs(server)
             left = etcd.etcdctl("get", "--prefix", "", "--keys-only").split()
-            assert [key for key in left if "my_server" in key] == ["/palm/palm/terms/my_server"], "the count of terms"
+            assert [key for key in left if "my_server" in key] == ["/palm/palm/terms/my_server"], (
+                "only the term counter may remain"
+            )

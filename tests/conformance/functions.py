@@ -1,4 +1,4 @@
-"""Checks for function features. They need a cluster with one instance each of `front`, `fitted` and `hooked`, and two
+"""Checks for function features. They need a cluster with one instance each of `front`, `options` and `hooked`, and two
 of `back`.
 """
 
@@ -39,8 +39,8 @@ def nested_call_error_is_raised_in_the_handler(client: Client) -> None:
 
 def self_call_deadlock_is_explained(client: Client) -> None:
     """The error names the stage and the function that keeps it busy, and the server then recovers."""
-    said = "WaitTimeout: no answer from front.echo within 1 s: .*busy in ask_itself"
-    with pytest.raises(HandlerFailed, match=said):
+    logged = "WaitTimeout: no answer from front.echo within 1 s: .*busy in ask_itself"
+    with pytest.raises(HandlerFailed, match=logged):
         client.call("front.ask_itself", b"x")
     assert client.call("front.ask", b"x") == b"front(back(x))"
 
@@ -57,7 +57,7 @@ def nested_call_inherits_deadline_and_trace(client: Client) -> None:
         assert 15 <= int(left) <= 20 and trace == TRACE.hex().encode()
         [result] = client.submit(client.job([b"x"], f"front.{function}", trace=TRACE))
         left, trace = result.split()
-        assert int(left) >= 55 and trace == TRACE.hex().encode(), "a call has a minute, unless somebody says less"
+        assert int(left) >= 55 and trace == TRACE.hex().encode(), "the default timeout of a call is a minute"
 
 
 def nested_call_ends_at_the_deadline_of_the_current_message(client: Client) -> None:
@@ -77,13 +77,13 @@ def marks_do_not_affect_results(client: Client) -> None:
 
 def errors_are_retried_as_configured(client: Client) -> None:
     """Only the listed exceptions are retried, with pauses. The final error gives the number of attempts."""
-    assert client.call("fitted.third_time", b"x") == b"x at try 3"
-    assert client.call("fitted.bare", b"x") == b"x"
+    assert client.call("options.third_time", b"x") == b"x at try 3"
+    assert client.call("options.bare", b"x") == b"x"
     with pytest.raises(HandlerFailed, match=r"ConnectionError: never \(3 tries\)"):
-        client.call("fitted.never", b"x")
+        client.call("options.never", b"x")
     with pytest.raises(HandlerFailed, match=r"ValueError: another \(\S+, line \d+; inst"):
-        client.call("fitted.another", b"x")
-    job = client.job([b"%d" % number for number in range(50)], "fitted.third_time", ordered=True)
+        client.call("options.another", b"x")
+    job = client.job([b"%d" % number for number in range(50)], "options.third_time", ordered=True)
     assert list(client.submit()) == [b"%d at try 3" % number for number in range(50)]
     assert tuple(job.ledger) == (50, 50, 0, 0, 0, 0)
 
@@ -91,23 +91,23 @@ def errors_are_retried_as_configured(client: Client) -> None:
 def call_fails_after_its_timeout(client: Client) -> None:
     """A coroutine is cancelled, and a plain function's late result is dropped. Both keep serving."""
     for function in ("slow", "slow_plain"):
-        assert client.call(f"fitted.{function}", b"0.01") == b"0.01"
+        assert client.call(f"options.{function}", b"0.01") == b"0.01"
         with pytest.raises(HandlerFailed, match="TimeoutError: .*ran longer than its timeout of 0.3 s"):
-            client.call(f"fitted.{function}", b"0.8")
-        assert client.call(f"fitted.{function}", b"0.01") == b"0.01"
+            client.call(f"options.{function}", b"0.8")
+        assert client.call(f"options.{function}", b"0.01") == b"0.01"
 
 
 def concurrency_is_bounded(client: Client) -> None:
     """The limit applies to coroutines, and to the threads of plain functions."""
-    assert max(client.map([b"x"] * 40, "fitted.three")) == b"3"
-    assert sorted(client.map([b"%d" % number for number in range(8)], "fitted.threads")) == [
+    assert max(client.map([b"x"] * 40, "options.three")) == b"3"
+    assert sorted(client.map([b"%d" % number for number in range(8)], "options.threads")) == [
         b"%d" % number for number in range(8)
     ]
 
 
 def batches_contain_the_ready_messages(client: Client) -> None:
     """A batch never exceeds its maximum size, and each result goes to the right message."""
-    results = list(client.map([b"%d" % number for number in range(40)], "fitted.together", ordered=True))
+    results = list(client.map([b"%d" % number for number in range(40)], "options.together", ordered=True))
     assert [int(result.split()[0]) for result in results] == list(range(40))
     assert 1 < max(int(result.split()[2]) for result in results) <= 8
 
@@ -116,72 +116,72 @@ def batch_results_are_assigned_per_message(client: Client) -> None:
     """Each message can get one result, none, several or an error. An exception or a wrong result count fails the whole
     batch.
     """
-    job = client.job([b"a", b"error", b"none", b"two"], "fitted.mixed", ordered=True, errors="yield")
+    job = client.job([b"a", b"error", b"none", b"two"], "options.mixed", ordered=True, errors="yield")
     first, error, *rest = list(client.submit(job))
     assert [first, *rest] == [b"a", b"1", b"2"] and isinstance(error, HandlerFailed) and error.text == "bad"
     with pytest.raises(HandlerFailed, match="returned 0 results for a batch of 1, but must return a list"):
-        client.call("fitted.too_few", b"x")
+        client.call("options.too_few", b"x")
     with pytest.raises(HandlerFailed, match="all of them"):
-        client.call("fitted.raises", b"x")
+        client.call("options.raises", b"x")
 
 
 def message_that_fails_a_batch_fails_alone_on_retry(client: Client) -> None:
     """The other messages of the batch get their results."""
-    job = client.job([b"%d" % (number % 10) for number in range(20)], "fitted.picky", errors="skip")
+    job = client.job([b"%d" % (number % 10) for number in range(20)], "options.picky", errors="skip")
     assert len(list(client.submit(job))) == 18
     assert (job.ledger.delivered, job.ledger.failed) == (18, 2)
 
 
 def function_can_be_at_most_once(client: Client) -> None:
     """Without faults the function behaves like any other, and the registry records the option."""
-    assert client.call("fitted.once", b"x") == b"x"
-    [fitted] = [instance for instance in client.instances() if instance.server == "fitted"]
-    assert fitted.once == ("once",)
+    assert client.call("options.once", b"x") == b"x"
+    [options] = [instance for instance in client.instances() if instance.server == "options"]
+    assert options.once == ("once",)
 
 
 def server_class_can_raise_the_payload_limit(client: Client) -> None:
     """Results can then exceed the default of 32 MiB. The error for a larger result says how to raise the limit."""
-    assert client.call("fitted.zeros", b"%d" % (33 << 20)) == bytes(33 << 20)
+    assert client.call("options.zeros", b"%d" % (33 << 20)) == bytes(33 << 20)
     with pytest.raises(HandlerFailed, match="over the limit of 41943040 .*s max_payload_bytes = ..., up to 6606"):
-        client.call("fitted.zeros", b"%d" % (41 << 20))
+        client.call("options.zeros", b"%d" % (41 << 20))
 
 
 def type_hints_choose_the_codec(client: Client) -> None:
     """Text, JSON and protobuf are supported. None and generators behave as they do without hints."""
-    assert client.call("fitted.shout", "grün".encode()) == "GRÜN".encode()
-    assert client.call("fitted.total", b"[1, 2, 3]") == b"6"
-    assert client.call("fitted.bill", b'{"item": "rope", "count": 2}') == b'{"rope":6}'
+    assert client.call("options.shout", "grün".encode()) == "GRÜN".encode()
+    assert client.call("options.total", b"[1, 2, 3]") == b"6"
+    assert client.call("options.bill", b'{"item": "rope", "count": 2}') == b'{"rope":6}'
     for function in ("letters", "aletters"):
-        assert list(client.map([b"abc"], f"fitted.{function}", ordered=True)) == [b"a", b"b", b"c"]
-    assert list(client.map([b"no", b"yes!"], "fitted.maybe")) == [b"yes!"]
+        assert list(client.map([b"abc"], f"options.{function}", ordered=True)) == [b"a", b"b", b"c"]
+    assert list(client.map([b"no", b"yes!"], "options.maybe")) == [b"yes!"]
     wired = palm_pb2.Failure(text="loud")
-    assert palm_pb2.Failure.FromString(client.call("fitted.wired", wired.SerializeToString())).text == "LOUD"
-    assert pickle.loads(client.call("fitted.pickled", pickle.dumps({1, 2}))) == ({1, 2}, "set")
-    assert list(client.map([b"[1,2]", b"[]", b"[5]"], "fitted.totals", ordered=True)) == [b"3", b"0", b"5"]
+    assert palm_pb2.Failure.FromString(client.call("options.wired", wired.SerializeToString())).text == "LOUD"
+    assert pickle.loads(client.call("options.pickled", pickle.dumps({1, 2}))) == ({1, 2}, "set")
+    assert list(client.map([b"[1,2]", b"[]", b"[5]"], "options.totals", ordered=True)) == [b"3", b"0", b"5"]
 
 
 def callers_can_use_typed_values(client: Client) -> None:
     """An argument is encoded by its own type, and a result is decoded as the requested type."""
-    assert client.call("fitted.total", [1, 2, 3], returns=int) == 6
-    assert client.call("fitted.wired", palm_pb2.Failure(text="loud"), returns=palm_pb2.Failure).text == "LOUD"
-    assert list(client.map(["abc"], "fitted.letters", returns=str, ordered=True)) == ["a", "b", "c"]
+    assert client.call("options.total", [1, 2, 3], returns=int) == 6
+    assert client.call("options.wired", palm_pb2.Failure(text="loud"), returns=palm_pb2.Failure).text == "LOUD"
+    assert list(client.map(["abc"], "options.letters", returns=str, ordered=True)) == ["a", "b", "c"]
 
 
 def undecodable_payload_fails_with_details(client: Client) -> None:
     """The error names the function, type and position. Nothing crashes, and the rest of a batch is unaffected."""
-    for function, payload, said in (
-        ("total", b'[1, "2"]', r"'total' of server 'fitted' cannot read its payload as list\[int\]: .*\$\[1\]"),
+    for function, payload, logged in (
+        ("total", b'[1, "2"]', r"'total' of server 'options' cannot read its payload as list\[int\]: .*\$\[1\]"),
         ("total", b"[1, 2", r"'total' .*list\[int\]: Input data was truncated"),
         ("bill", b'{"count": 2}', r"'bill' .* as Order: .*missing required field `item`"),
         ("shout", b"ab\xff", r"'shout' .* as str: byte 2 is not UTF-8"),
         ("wired", b"\xff", r"'wired' .* as Failure: the payload is not valid protobuf"),
         ("pickled", b"x", r"'pickled' .* as pickle: "),
     ):
-        with pytest.raises(MessageFailed, match=said):
-            client.call(f"fitted.{function}", payload)
+        with pytest.raises(MessageFailed, match=logged):
+            client.call(f"options.{function}", payload)
     with pytest.raises(HandlerFailed, match="'lies' .*returned a value that is not str: expected str, got int"):
-        client.call("fitted.lies", b"x")
-    job = client.job([b"[1]", b"oops", b"[2]"], "fitted.totals", ordered=True, errors="yield")
+        client.call("options.lies", b"x")
+    job = client.job([b"[1]", b"oops", b"[2]"], "options.totals", ordered=True, errors="yield")
     results = list(client.submit(job))
     assert results[::2] == [b"1", b"2"] and isinstance(results[1], MessageFailed)
 
@@ -244,13 +244,13 @@ def log_can_be_queried(client: Client) -> None:
         found: list[dict[str, object]] = json.loads(client.call("hooked._log_query", json.dumps(query).encode()))
         return found
 
-    said = lines(trace=TRACE.hex())[-2:]
-    assert [(line["sequence"], line["level"], line["trace"]) for line in said] == [
+    logged = lines(trace=TRACE.hex())[-2:]
+    assert [(line["sequence"], line["level"], line["trace"]) for line in logged] == [
         (0, "WARNING", TRACE.hex()),
         (1, "WARNING", TRACE.hex()),
     ]
-    text = str(said[0]["text"])
-    assert text.endswith(f":0 {TRACE.hex()}] it says one") and str(said[0]["job"]) in text
+    text = str(logged[0]["text"])
+    assert text.endswith(f":0 {TRACE.hex()}] it says one") and str(logged[0]["job"]) in text
     assert [line["level"] for line in lines(level="error", text="three")][-1:] == ["ERROR"]
     assert len(lines(last=1)) == 1 and lines(last=0) == [] == lines(text="never said")
     for query, error in (

@@ -1,6 +1,6 @@
 """Checks for multiple results, branches, joins and reductions.
 
-They need a cluster with two instances each of `work`, `split`, `crew`, `parts` and `folded`, and one each of
+They need a cluster with two instances each of `work`, `split`, `butterfly`, `parts` and `folded`, and one each of
 `skipping`, `showing`, `hanging`, `zipped`, `ended`, `ordered` and `tens`.
 """
 
@@ -21,7 +21,7 @@ def multiple_results_arrive_in_path_order(client: Client) -> None:
     """The results come from a sync or async generator and pass through another stage."""
     for function in ("count", "count_async"):
         job = client.job(NUMBERS[:12], [f"work.{function}", "work.tag"], ordered=True)
-        expected = [b"%d.%dt" % (number, place) for number in range(12) for place in range(number)]
+        expected = [b"%d.%dt" % (number, index) for number in range(12) for index in range(number)]
         assert list(client.submit()) == expected
         assert tuple(job.ledger) == (12, 12, 0, 0, 0, 0)
 
@@ -30,7 +30,7 @@ def unordered_results_are_complete(client: Client) -> None:
     """Nested fan-out produces many times more results than the window holds."""
     route = ["work.count", "work.odd", "split.copy", [["work.tag"], ["work.tag"]]]
     job = client.job(NUMBERS[:10] * 60, route, window=16)
-    odd = [b"%d.%dt" % (number, place) for number in range(10) for place in range(number) if place % 2]
+    odd = [b"%d.%dt" % (number, index) for number in range(10) for index in range(number) if index % 2]
     assert sorted(client.submit()) == sorted(odd * 120)
     assert tuple(job.ledger) == (600, 600, 0, 0, 0, 0)
 
@@ -104,7 +104,7 @@ def invalid_route_is_rejected_before_sending(client: Client) -> None:
     """Routes are invalid if branches follow a non-source, never join, contain an ordered sink, or differ from the
     declared outputs.
     """
-    for route, said in (
+    for route, text in (
         (
             ["work.tag", [["work.tag"], ["work.odd"]]],
             "branches cannot start after work.tag, which is a RegisteredServer",
@@ -118,14 +118,14 @@ def invalid_route_is_rejected_before_sending(client: Client) -> None:
         (["split.sort", {"odd": ["work.tag"], "x": ["work.tag"]}], "split.sort names its outputs odd, even"),
     ):
         job = client.job(NUMBERS, route)
-        with pytest.raises(BadRequest, match=said):
+        with pytest.raises(BadRequest, match=text):
             list(client.submit())
         assert job.ledger.sent == 0
 
 
 def handler_can_inspect_its_message(client: Client) -> None:
     """Plain functions and coroutines see the index, part, stage, attempt, deadline and client."""
-    for function in ("who", "who_async"):
+    for function in ("describe", "describe_async"):
         assert list(client.map([b"x", b"y"], f"work.{function}", ordered=True)) == [
             b"0 () 0 1 True True",
             b"1 () 0 1 True True",
@@ -136,13 +136,18 @@ def handler_can_inspect_its_message(client: Client) -> None:
 
 def butterfly_workers_can_return_any_number_of_results(client: Client) -> None:
     """Sync and async generators, None and named outputs all work through the leader."""
-    expected = [b"%d.%dt" % (number, place) for number in range(12) for place in range(number)]
+    expected = [b"%d.%dt" % (number, index) for number in range(12) for index in range(number)]
     for function in ("count", "count_async"):
-        job = client.job(NUMBERS[:12], [f"crew.{function}", "work.tag"], ordered=True)
+        job = client.job(NUMBERS[:12], [f"butterfly.{function}", "work.tag"], ordered=True)
         assert list(client.submit()) == expected
         assert tuple(job.ledger) == (12, 12, 0, 0, 0, 0)
-    assert list(client.map(NUMBERS[:4], ["crew.odd", "crew.count"], ordered=True)) == [b"1.0", b"3.0", b"3.1", b"3.2"]
-    route = ["crew.sort", {"odd": ["work.tag"], "even": ["crew.count"]}]
+    assert list(client.map(NUMBERS[:4], ["butterfly.odd", "butterfly.count"], ordered=True)) == [
+        b"1.0",
+        b"3.0",
+        b"3.1",
+        b"3.2",
+    ]
+    route = ["butterfly.sort", {"odd": ["work.tag"], "even": ["butterfly.count"]}]
     assert list(client.map([b"1", b"2", b"3"], route, ordered=True)) == [b"1t", b"2.0", b"2.1", b"3t"]
 
 
@@ -150,7 +155,7 @@ def message_is_scattered_and_gathered_in_order(client: Client) -> None:
     """Parts run on any worker, and `gather` can produce one result, several or none."""
     messages = [b" ".join(b"%d" % part for part in range(number + 1)) for number in range(40)]
     job = client.job(messages, ["work.tag", "parts.tag", "work.tag"], ordered=True)
-    assert list(client.submit()) == [b"t ".join((one + b"t").split()) + b"tt" for one in messages]
+    assert list(client.submit()) == [b"t ".join((payload + b"t").split()) + b"tt" for payload in messages]
     assert tuple(job.ledger) == (40, 40, 0, 0, 0, 0)
     results = list(client.map([b"many a b", b"c d", b"many e"], "parts.tag", ordered=True))
     assert results == [b"at", b"bt", b"ct dt", b"et"]
@@ -160,10 +165,10 @@ def message_is_scattered_and_gathered_in_order(client: Client) -> None:
 def message_can_have_thousands_of_results_or_parts(client: Client) -> None:
     """There are more than one step can forward. All arrive in order while other messages are processed."""
     many = b"%d" % 5_000
-    expected = [b"%s.%d" % (many, place) for place in range(5_000)]
+    expected = [b"%s.%d" % (many, index) for index in range(5_000)]
     assert list(client.map([many, b"1"], "work.count", ordered=True)) == [*expected, b"1.0"]
-    words = b" ".join(b"%d" % place for place in range(5_000))
-    assert client.call("parts.tag", words) == b" ".join(b"%dt" % place for place in range(5_000))
+    words = b" ".join(b"%d" % index for index in range(5_000))
+    assert client.call("parts.tag", words) == b" ".join(b"%dt" % index for index in range(5_000))
 
 
 def nested_parts_are_gathered_separately(client: Client) -> None:
@@ -261,7 +266,7 @@ def message_that_cannot_be_reduced_fails_alone(client: Client) -> None:
         results = list(client.submit())
         [error] = [error for error in results if isinstance(error, HandlerFailed)]
         assert error.kind == kind and (error.sequence == 1) != ("key b''" in str(error)), error
-        assert [one for one in results if one is not error and one != b"a"] == [b"k=ak=b"]
+        assert [result for result in results if result is not error and result != b"a"] == [b"k=ak=b"]
         assert tuple(job.ledger) == (4, 3, 1, 0, 0, 0)
 
 
@@ -277,18 +282,18 @@ def result_that_fails_after_a_reduction_counts_as_a_failure(client: Client) -> N
 
 def misplaced_reduction_is_rejected(client: Client) -> None:
     """Reductions are not allowed in a branch, an at-most-once job or a single call."""
-    for job, said in (
+    for job, text in (
         (client.job(NUMBERS, ["split.copy", [["folded.join"], ["work.tag"]]]), "is inside a branch"),
         (client.job(NUMBERS, ["folded.join"], at_most_once=True), "remove at_most_once"),
     ):
-        with pytest.raises(BadRequest, match=said):
+        with pytest.raises(BadRequest, match=text):
             list(client.submit(job))
     with pytest.raises(BadRequest, match="use map or a job"):
         client.call("folded.join", b"x")
 
 
 def servers_of_every_kind_have_a_store_and_answer_pings(client: Client) -> None:
-    for server in ("work", "split", "crew", "parts", "folded", "zipped", "ended", "ordered"):
+    for server in ("work", "split", "butterfly", "parts", "folded", "zipped", "ended", "ordered"):
         client.store(server).set(server.encode(), "kind")
         assert client.store(server).get("kind") == server.encode()
         assert client.call(f"{server}._ping", b"x") == b"x"

@@ -42,9 +42,9 @@ class Simulated:
         self._name = name
 
     def crash(self, role: str) -> None:
-        leading = {one.name for one in self._simulation.cluster.leader(self._name)}
-        living = [one for one in self._simulation.cluster.instances[self._name] if one.is_up]
-        self._simulation.crash(next(one.name for one in living if (one.name in leading) == (role == "leader")))
+        leading = {instance.name for instance in self._simulation.cluster.leader(self._name)}
+        alive = [instance for instance in self._simulation.cluster.instances[self._name] if instance.is_up]
+        self._simulation.crash(next(one.name for one in alive if (one.name in leading) == (role == "leader")))
 
 
 class Real:
@@ -53,10 +53,10 @@ class Real:
         self._running = running
 
     def crash(self, role: str) -> None:
-        living = [one for one in self._running if one.process.poll() is None]
-        leading = [one for one in living if "is led by this instance" in one.output]
+        alive = [process for process in self._running if process.process.poll() is None]
+        leading = [instance for instance in alive if "is led by this instance" in instance.output]
         assert leading, "somebody leads"
-        chosen = leading if role == "leader" else [one for one in living if one not in leading]
+        chosen = leading if role == "leader" else [instance for instance in alive if instance not in leading]
         chosen[0].kill()
 
 
@@ -75,32 +75,32 @@ def real(server: type[object], name: str, instances: int) -> Iterator[World]:
         script = str(EXAMPLES / f"{name}.py")
         running = [started.serve("--info", script=script) for _ in range(instances)]
         wait_until(
-            lambda: any("is led by this instance" in one.output for one in running),
+            lambda: any("is led by this instance" in process.output for process in running),
             20,
-            lambda: "nobody leads: " + "".join(one.output for one in running),
+            lambda: "nobody leads: " + "".join(process.output for process in running),
         )
         yield Real(started, running, stack.enter_context(Client(started.endpoint, timeout=60)))
 
 
-Made = Callable[[type[object], str, int], AbstractContextManager[World]]
+MakeWorld = Callable[[type[object], str, int], AbstractContextManager[World]]
 
 
 @pytest.fixture(params=[simulated, real], ids=["sim", "net"])
-def made(request: pytest.FixtureRequest) -> Made:
-    chosen: Made = request.param
+def make_world(request: pytest.FixtureRequest) -> MakeWorld:
+    chosen: MakeWorld = request.param
     return chosen
 
 
-def test_single_instance_delivers_each_message_once(made: Made) -> None:
+def test_single_instance_delivers_each_message_once(make_world: MakeWorld) -> None:
     """The tests below get the same results from the same code with several instances."""
-    with made(Primes, "primes", 1) as world:
+    with make_world(Primes, "primes", 1) as world:
         assert sorted(world.client.map(LIMITS * 100, "primes.below")) == sorted(PRIMES * 100)
 
 
 @pytest.mark.parametrize("role", ["worker", "leader"])
-def test_killed_instance_loses_no_message(made: Made, role: str) -> None:
+def test_killed_instance_loses_no_message(make_world: MakeWorld, role: str) -> None:
     """Whether the leader or a worker is killed during a job, each message is delivered once and the ledger balances."""
-    with made(Primes, "primes", 3) as world:
+    with make_world(Primes, "primes", 3) as world:
         job = world.client.job((LIMITS[n % 3] for n in range(600)), "primes.below", window=32)
         results = []
         for n, result in enumerate(world.client.submit(job)):
@@ -111,11 +111,11 @@ def test_killed_instance_loses_no_message(made: Made, role: str) -> None:
         assert job.ledger.adds_up and job.ledger.delivered == 600
 
 
-def test_message_that_kills_its_workers_is_dead_lettered(made: Made) -> None:
+def test_message_that_kills_its_workers_is_dead_lettered(make_world: MakeWorld) -> None:
     """After three crashes the caller gets `DeadLettered`, which lists them. All other messages get their results."""
-    with made(Fragile, "fragile", 5) as world:
+    with make_world(Fragile, "fragile", 5) as world:
         results = list(world.client.map([b"x"] * 50 + [b""] + [b"x"] * 50, "fragile.measure", errors="yield"))
-        dead = [one for one in results if isinstance(one, DeadLettered)]
+        dead = [result for result in results if isinstance(result, DeadLettered)]
         assert len(dead) == 1 and "3 instances of" in str(dead[0])
         assert results.count(b"1") == 100
 
@@ -134,10 +134,10 @@ def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> N
             time.sleep(7)
             before = job.ledger.delivered
             time.sleep(1)
-            assert job.ledger.delivered > before, "nobody hands out work without a registry"
+            assert job.ledger.delivered > before, "no work was dispatched during the outage"
             started.start_registry()
-            for one in running:
-                one.wait_for("it is registered again")
+            for process in running:
+                process.wait_for("it is registered again")
         finally:
             over.set()
         assert results.result() == job.ledger.delivered == job.ledger.sent
@@ -145,4 +145,4 @@ def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> N
 
 
 def roles(client: Client) -> list[str]:
-    return sorted(one.role for one in client.instances() if one.server == "primes")
+    return sorted(instance.role for instance in client.instances() if instance.server == "primes")

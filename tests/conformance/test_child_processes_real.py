@@ -20,11 +20,11 @@ from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_unti
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
-    with cluster() as made:
-        made.serve("--name", "apart", script=f"{child_process_servers.__file__}:Apart")
+    with cluster() as deployment:
+        deployment.serve("--name", "offloaded", script=f"{child_process_servers.__file__}:Offloaded")
         for _ in range(2):
-            made.serve("--name", "crew", script=f"{child_process_servers.__file__}:Crew")
-        yield made
+            deployment.serve("--name", "parallel", script=f"{child_process_servers.__file__}:Parallel")
+        yield deployment
 
 
 @pytest.mark.conformance
@@ -42,7 +42,7 @@ def children_of(running: Running) -> list[int]:
 def test_children_share_the_cores(served: Cluster) -> None:
     """With up to three children, each child's numeric libraries get a third of the cores."""
     with Client(served.endpoint, timeout=60) as client:
-        child, *_ = client.call("apart.there", b"x").split()
+        child, *_ = client.call("offloaded.in_child", b"x").split()
     assert psutil.Process(int(child)).environ()["OMP_NUM_THREADS"] == str(max(1, cores() // 3))
 
 
@@ -51,25 +51,25 @@ def test_child_holding_the_gil_does_not_block_its_instance(served: Cluster) -> N
     """The instance stays registered as busy for longer than a lease, and serves other calls. It is started with `python
     server.py run`.
     """
-    bomb = served.start("run", script=child_process_servers.__file__)
-    bomb.wait_for("serves at")
+    gil_in_child = served.start("run", script=child_process_servers.__file__)
+    gil_in_child.wait_for("serves at")
     with Client(served.endpoint, timeout=60) as client:
-        [before] = [instance.peer for instance in client.instances() if instance.server == "bomb"]
-        served.start("call", "bomb.search", "x")
-        wait_until(lambda: state_of(client, "bomb") == "busy", 30, lambda: state_of(client, "bomb"))
+        [before] = [instance.peer for instance in client.instances() if instance.server == "gil_in_child"]
+        served.start("call", "gil_in_child.search", "x")
+        wait_until(lambda: state_of(client, "gil_in_child") == "busy", 30, lambda: state_of(client, "gil_in_child"))
         end = time.monotonic() + 6  # a lease lasts 5 s
         while time.monotonic() < end:
-            assert client.call("bomb.echo", b"x") == b"x"
+            assert client.call("gil_in_child.echo", b"x") == b"x"
             time.sleep(0.05)  # otherwise three processes would use all of the machine's CPU
-        assert state_of(client, "bomb") == "busy"
-        assert [instance.peer for instance in client.instances() if instance.server == "bomb"] == [before]
-    [child] = children_of(bomb)
-    bomb.kill()
+        assert state_of(client, "gil_in_child") == "busy"
+        assert [instance.peer for instance in client.instances() if instance.server == "gil_in_child"] == [before]
+    [child] = children_of(gil_in_child)
+    gil_in_child.kill()
     wait_until(lambda: not is_alive(child), 60, lambda: "the child has outlived its parent")
 
 
 def states_of(client: Client, server: str) -> list[str]:
-    return [one.state for one in client.survey() if one.instance.server == server]
+    return [instance.state for instance in client.survey() if instance.instance.server == server]
 
 
 def state_of(client: Client, server: str) -> str:
@@ -81,30 +81,34 @@ def state_of(client: Client, server: str) -> str:
 def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluster, tmp_path: Path) -> None:
     """Timeout errors report the instance as stuck, and its messages go to another instance when its lease expires."""
     for _ in range(2):
-        served.serve("--name", "trap", script=f"{child_process_servers.__file__}:Trap")
+        served.serve("--name", "gil_in_parent", script=f"{child_process_servers.__file__}:GilInParent")
     with Client(served.endpoint, timeout=60) as client:
         payloads = [os.fsencode(tmp_path / "found"), *[b""] * 50]
-        results = client.submit(client.job(payloads, "trap.search"))
-        wait_until(lambda: "stuck" in states_of(client, "trap"), 30, lambda: str(states_of(client, "trap")))
+        results = client.submit(client.job(payloads, "gil_in_parent.search"))
+        wait_until(
+            lambda: "stuck" in states_of(client, "gil_in_parent"), 30, lambda: str(states_of(client, "gil_in_parent"))
+        )
         assert sorted(results) == sorted(payloads)
         # The message may be resent just before the instance's record disappears.
-        wait_until(lambda: states_of(client, "trap") == ["idle"], 60, lambda: str(states_of(client, "trap")))
-        waiting = client.submit(client.job([os.fsencode(tmp_path / "other")], "trap.search"), timeout=0.4)
-        said = ""
-        while "is stuck: its process is running" not in said:
-            with pytest.raises(WaitTimeout) as told:  # until the lease expires
+        wait_until(
+            lambda: states_of(client, "gil_in_parent") == ["idle"], 60, lambda: str(states_of(client, "gil_in_parent"))
+        )
+        waiting = client.submit(client.job([os.fsencode(tmp_path / "other")], "gil_in_parent.search"), timeout=0.4)
+        error_text = ""
+        while "is stuck: its process is running" not in error_text:
+            with pytest.raises(WaitTimeout) as caught_timeout:  # until the lease expires
                 next(waiting)
-            said = str(told.value)
+            error_text = str(caught_timeout.value)
 
 
 @pytest.mark.conformance
 def test_killed_child_is_replaced(served: Cluster) -> None:
     """The child is killed once while idle and once during a call."""
-    server = served.serve("--name", "killed", script=f"{child_process_servers.__file__}:Apart")
+    server = served.serve("--name", "killed", script=f"{child_process_servers.__file__}:Offloaded")
     [first] = children_of(server)
     os.kill(first, signal.SIGKILL)
     with Client(served.endpoint, timeout=60) as client:
-        assert client.call("killed.there", b"x").split()[1] == b"1"
+        assert client.call("killed.in_child", b"x").split()[1] == b"1"
         results = client.submit(client.job([b"3"], "killed.naps"))
         wait_until(lambda: state_of(client, "killed") != "idle", 30, lambda: "nothing runs")
         [second] = children_of(server)
@@ -116,7 +120,7 @@ def test_killed_child_is_replaced(served: Cluster) -> None:
 @pytest.mark.conformance
 def test_message_for_a_frozen_child_goes_to_another_child(served: Cluster) -> None:
     """The call had not started, so the function's timeout does not apply and the message ends once."""
-    server = served.serve("--name", "stopped", script=f"{child_process_servers.__file__}:Apart")
+    server = served.serve("--name", "stopped", script=f"{child_process_servers.__file__}:Offloaded")
     with Client(served.endpoint, timeout=60) as client:
         assert client.call("stopped.overruns", b"0") == b"0"
         for child in children_of(server):
@@ -126,7 +130,7 @@ def test_message_for_a_frozen_child_goes_to_another_child(served: Cluster) -> No
     assert is_alive(server.pid)
 
 
-STANDS_STILL = """
+FREEZING_SERVER = """
 import os, signal
 import palm
 from palm.runtime.children import pool as children
@@ -142,7 +146,7 @@ class Still(palm.RegisteredServer):
                 os.kill(os.getpid(), signal.SIGSTOP)
 
     @palm.function(process=True)
-    def here(self, message):
+    def in_parent(self, message):
         return b"%d" % os.getpid()
 """
 
@@ -151,17 +155,17 @@ class Still(palm.RegisteredServer):
 def test_child_frozen_during_startup_is_replaced(served: Cluster, tmp_path: Path) -> None:
     """The waiting message then runs."""
     script = tmp_path / "still.py"
-    script.write_text(STANDS_STILL.replace("STARTED", str(tmp_path / "started")))
+    script.write_text(FREEZING_SERVER.replace("STARTED", str(tmp_path / "started")))
     server = served.serve(script=str(script))
     [first] = children_of(server)
     os.kill(first, signal.SIGKILL)
     with Client(served.endpoint, timeout=60) as client:
-        pid = client.call("still.here", b"x")
+        pid = client.call("still.in_parent", b"x")
     assert pid == b"%d" % children_of(server)[0]
     assert " was not ready: it took " in server.output
 
 
-LOSES_ITS_MODEL = """
+MODEL_LOSING_SERVER = """
 import os
 import palm
 
@@ -182,7 +186,7 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cl
     for name in ("one", "two"):
         (tmp_path / name).touch()
         script = tmp_path / f"{name}.py"
-        script.write_text(LOSES_ITS_MODEL.replace("MODEL", str(tmp_path / name)))
+        script.write_text(MODEL_LOSING_SERVER.replace("MODEL", str(tmp_path / name)))
         servers.append(served.serve("--name", "model", script=str(script)))
     one, two = (os.fsencode(tmp_path / name) for name in ("one", "two"))
     with Client(served.endpoint, timeout=60) as client:
@@ -191,9 +195,9 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cl
         os.kill(child, signal.SIGKILL)
         assert set(client.map([b""] * 50, "model.whose")) == {two}
         servers[0].wait_for("was not ready: it did not start: FileNotFoundError")
-        why = "in starting a child process (the last one did not start: FileNotFoundError: "
+        reason = "in starting a child process (the last one did not start: FileNotFoundError: "
         wait_until(
-            lambda: any(why in one.detail for one in client.survey()), 30, lambda: str(states_of(client, "model"))
+            lambda: any(reason in one.detail for one in client.survey()), 30, lambda: str(states_of(client, "model"))
         )
         Path(os.fsdecode(one)).touch()
         os.unlink(two)
@@ -205,7 +209,7 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cl
 @pytest.mark.conformance
 def test_ctrl_c_lets_children_finish_their_messages(served: Cluster) -> None:
     """A terminal sends SIGINT to its foreground process group, which the children are not in."""
-    server = served.serve("--name", "left", script=f"{child_process_servers.__file__}:Apart")
+    server = served.serve("--name", "left", script=f"{child_process_servers.__file__}:Offloaded")
     [child] = children_of(server)
     with Client(served.endpoint, timeout=60) as client:
         results = client.submit(client.job([b"3"], "left.naps"))
@@ -220,5 +224,7 @@ def test_instance_fails_to_start_if_its_child_cannot(served: Cluster) -> None:
     """The output gives the child's error and source location."""
     server = served.start("run", f"{child_process_servers.__file__}:NoModel")
     assert server.wait() == 1
-    assert "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.output
+    assert (
+        "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.output
+    )
     assert "child_process_servers.py, line " in server.output

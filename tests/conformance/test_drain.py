@@ -68,9 +68,9 @@ class Real:
             self._started.serve(script=self._script)
 
         def roll() -> None:
-            for one in self._running:
-                one.process.send_signal(signal.SIGTERM)
-                codes.append(one.wait())
+            for process in self._running:
+                process.process.send_signal(signal.SIGTERM)
+                codes.append(process.wait())
 
         rolling = threading.Thread(target=roll, daemon=True)
         rolling.start()
@@ -96,26 +96,31 @@ def real(name: str, instances: int) -> Iterator[World]:
         yield Real(started, client, running, script)
 
 
-Made = Callable[[str, int], AbstractContextManager[World]]
+MakeWorld = Callable[[str, int], AbstractContextManager[World]]
 
 
 @pytest.fixture(params=[simulated, real], ids=["sim", "net"])
-def made(request: pytest.FixtureRequest) -> Made:
-    chosen: Made = request.param
+def make_world(request: pytest.FixtureRequest) -> MakeWorld:
+    chosen: MakeWorld = request.param
     return chosen
 
 
 @pytest.mark.parametrize(
     ("route", "payload", "for_each"),
-    [("clean.line", b"200", 1), ("primes.below", b"200", 1), ("shards.who", b"3|", 1), ("eights.who", b"3|", 8)],
+    [
+        ("clean.line", b"200", 1),
+        ("primes.below", b"200", 1),
+        ("shards.add_pid", b"3|", 1),
+        ("eights.add_pid", b"3|", 8),
+    ],
 )
-def test_rolling_restart_loses_nothing(made: Made, route: str, payload: bytes, for_each: int) -> None:
+def test_rolling_restart_loses_nothing(make_world: MakeWorld, route: str, payload: bytes, for_each: int) -> None:
     """All instances, including the leader, are replaced under load. Each message is delivered once, and each group of a
     reduction has one result.
     """
     name = route.partition(".")[0]
-    with made(name, 2) as world:
-        before = {one.peer for one in world.client.instances()}
+    with make_world(name, 2) as world:
+        before = {instance.peer for instance in world.client.instances()}
         is_over = world.roll(name, 2)
 
         def payloads() -> Iterator[bytes]:
@@ -126,16 +131,16 @@ def test_rolling_restart_loses_nothing(made: Made, route: str, payload: bytes, f
         results = list(world.client.submit(job))
         assert job.ledger.adds_up and job.ledger.delivered == job.ledger.sent > 0
         assert len(results) == -(-job.ledger.sent // for_each)
-        assert not before & {one.peer for one in world.client.instances()}
+        assert not before & {instance.peer for instance in world.client.instances()}
 
 
-def test_client_can_drain_one_instance(made: Made) -> None:
+def test_client_can_drain_one_instance(make_world: MakeWorld) -> None:
     """The instance is chosen by a prefix of its id. An unknown id gives an error that lists the known ones."""
-    with made("clean", 2) as world:
+    with make_world("clean", 2) as world:
         first, second = sorted(world.client.instances(), key=lambda one: one.peer)
         [departure] = world.client.drain("clean", instance=first.peer[:12])
         assert departure.instance.peer == first.peer and departure.heard and departure.left
-        assert [one.peer for one in world.client.instances()] == [second.peer]
+        assert [instance.peer for instance in world.client.instances()] == [second.peer]
         with pytest.raises(BadRequest, match=second.peer):
             world.client.drain("clean", instance="nobody")
         with pytest.raises(NoSuchServer, match="did you mean 'clean'"):
@@ -199,13 +204,13 @@ def test_killed_client_does_not_keep_an_instance_busy(tmp_path: Path) -> None:
         "import sys\nfrom palm import Client\n"
         "for result in Client(sys.argv[2]).map([b'0.5'] * 1200, 'letters.nap'):\n    print('one', flush=True)\n"
     )
-    with cluster() as made:
-        server = made.serve()
+    with cluster() as make_world:
+        server = make_world.serve()
         for _ in range(2):
-            job = made.start(script=str(program))
+            job = make_world.start(script=str(program))
             job.wait_for("one")
             job.kill()
-            with Client(made.endpoint, timeout=60) as client:
+            with Client(make_world.endpoint, timeout=60) as client:
                 assert client.call("letters.shout", b"x") == b"X"
         server.interrupt()
         assert server.wait(60) == 0

@@ -83,15 +83,15 @@ def kills_etcd(txn: wire.TxnRequest) -> bool:
     makes a real etcd panic.
     """
     operations = list(_operations(txn))
-    return any(one.request_delete_range.range_end == b"\0" for one in operations) and any(
-        one.request_put.ignore_value or one.request_put.ignore_lease for one in operations
+    return any(operation.request_delete_range.range_end == b"\0" for operation in operations) and any(
+        operation.request_put.ignore_value or operation.request_put.ignore_lease for operation in operations
     )
 
 
 def _operations(txn: wire.TxnRequest) -> Iterator[wire.RequestOp]:
-    for one in (*txn.success, *txn.failure):
-        yield one
-        yield from _operations(one.request_txn)
+    for operation in (*txn.success, *txn.failure):
+        yield operation
+        yield from _operations(operation.request_txn)
 
 
 class SideBySide(RuleBasedStateMachine):
@@ -242,13 +242,13 @@ def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
             answers = watch(iter(creates), timeout=30)
             assert [next(answers).created for _ in creates] == [True, True]
             before = next(answers)
-            begun = time.monotonic()
+            started_at = time.monotonic()
             changed = put(wire.PutRequest(key=b"a"), timeout=TIMEOUT_S).header.revision
-            told: set[int] = set()
-            while told != {5, 6}:
-                told |= {answer.watch_id for answer in [next(answers)] if answer.events}
+            notified: set[int] = set()
+            while notified != {5, 6}:
+                notified |= {answer.watch_id for answer in [next(answers)] if answer.events}
             after = next(answers)
-            passed = time.monotonic() - begun
+            passed = time.monotonic() - started_at
             answers.cancel()
     assert (before.watch_id, list(before.events), before.header.revision) == (5, [], changed - 1)
     assert (after.watch_id, list(after.events), after.header.revision) == (5, [], changed) and passed >= 1.0
@@ -286,7 +286,7 @@ def test_expired_lease_deletes_its_keys_in_one_revision(channel: grpc.Channel) -
     the fake.
     """
     pair = Pair(channel)
-    begun = time.monotonic()
+    started_at = time.monotonic()
     pair.ask(wire.LEASE_GRANT, wire.LeaseGrantRequest(id=9, ttl=1))
     for key in (b"c", b"a", b"b"):
         pair.ask(wire.PUT, wire.PutRequest(key=key, lease=9))
@@ -296,7 +296,7 @@ def test_expired_lease_deletes_its_keys_in_one_revision(channel: grpc.Channel) -
     create = wire.WatchCreateRequest(key=b"a", range_end=b"d")
     answers = watch(iter([wire.WatchRequest(create_request=create)]), timeout=TIMEOUT_S)
     gone = next(answer for answer in answers if answer.events)
-    assert time.monotonic() - begun >= 2.0
+    assert time.monotonic() - started_at >= 2.0
     assert [event.kv.key for event in gone.events] == [b"a", b"b", b"c"]
     assert len({event.kv.mod_revision for event in gone.events}) == 1
     answers.cancel()  # type: ignore[no-untyped-call] the stubs have no types for it

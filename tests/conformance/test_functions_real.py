@@ -15,11 +15,11 @@ from tests.support.cluster import Cluster, cluster
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
-    with cluster() as made:
-        for name, count in (("Front", 1), ("Back", 2), ("Fitted", 1), ("Hooked", 1)):
+    with cluster() as deployment:
+        for name, count in (("Front", 1), ("Back", 2), ("Options", 1), ("Hooked", 1)):
             for _ in range(count):
-                made.serve("--name", name.lower(), script=f"{functions.__file__}:{name}")
-        yield made
+                deployment.serve("--name", name.lower(), script=f"{functions.__file__}:{name}")
+        yield deployment
 
 
 @pytest.mark.conformance
@@ -33,8 +33,8 @@ def test_functions_on_processes(served: Cluster, check: Check) -> None:
 @in_loop
 async def test_async_client_supports_typed_values(served: Cluster) -> None:
     async with AsyncClient(served.endpoint, timeout=30) as client:
-        assert await client.call("fitted.total", [1, 2, 3], returns=int) == 6
-        assert [one async for one in client.map([[1], [2, 3]], "fitted.total", returns=int, ordered=True)] == [1, 5]
+        assert await client.call("options.total", [1, 2, 3], returns=int) == 6
+        assert [one async for one in client.map([[1], [2, 3]], "options.total", returns=int, ordered=True)] == [1, 5]
 
 
 @pytest.mark.conformance
@@ -44,7 +44,11 @@ def test_on_stop_runs_after_the_drain_on_processes(served: Cluster) -> None:
     hooked.interrupt()
     assert hooked.wait() == 0
     assert hooked.output.count("steps: started stopped") == 1
-    assert hooked.output.index("drains") < hooked.output.index("steps: started stopped") < hooked.output.index("is drained")
+    assert (
+        hooked.output.index("drains")
+        < hooked.output.index("steps: started stopped")
+        < hooked.output.index("is drained")
+    )
 
 
 @pytest.mark.conformance
@@ -62,9 +66,9 @@ def test_exception_in_on_start_ends_the_process_before_it_registers(served: Clus
 @pytest.mark.conformance
 def test_hook_exception_is_printed_at_default_verbosity(served: Cluster) -> None:
     """No caller would see this exception otherwise. The server keeps running."""
-    grumbles = served.serve("--name", "grumbles", script=f"{functions.__file__}:Grumbles")
-    grumbles.wait_for("ValueError: no term")
+    failing_hooks = served.serve("--name", "failing_hooks", script=f"{functions.__file__}:FailingHooks")
+    failing_hooks.wait_for("ValueError: no term")
     with Client(served.endpoint, timeout=30) as client:
-        assert client.call("grumbles.answer", b"x") == b"x"
-    grumbles.interrupt()
-    assert grumbles.wait() == 0 and "ValueError: no end" in grumbles.output
+        assert client.call("failing_hooks.answer", b"x") == b"x"
+    failing_hooks.interrupt()
+    assert failing_hooks.wait() == 0 and "ValueError: no end" in failing_hooks.output

@@ -18,7 +18,7 @@ def test_functions_in_the_simulator(check: Check) -> None:
     """Each check passes and leaks nothing."""
     with simulate(functions.Front, name="front", seed=5, service_s=0.001) as sim:
         sim.serve(functions.Back, name="back", instances=2, service_s=0.001)
-        sim.serve(functions.Fitted, name="fitted")
+        sim.serve(functions.Options, name="options")
         sim.serve(functions.Hooked, name="hooked")
         check(sim.client(timeout=60))
 
@@ -63,9 +63,9 @@ def test_exception_in_on_start_ends_the_instance_before_it_registers() -> None:
     with simulate(functions.Broken, name="broken", seed=1) as sim:
         sim.run(10)
         broken = sim.instance("broken[0]")
-        said = str(broken.refused)
-        assert said.startswith("broken does not start: on_start raised FileNotFoundError: no model here (")
-        assert "functions.py, line " in said
+        error_text = str(broken.refused)
+        assert error_text.startswith("broken does not start: on_start raised FileNotFoundError: no model here (")
+        assert "functions.py, line " in error_text
         assert not broken.is_up and sim.client().instances() == []
 
 

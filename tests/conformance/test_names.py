@@ -60,16 +60,16 @@ class Simulated:
         self._simulation.run(1)
 
     def kinds(self) -> list[str]:
-        return [one.kind for one in self._client.instances()]
+        return [instance.kind for instance in self._client.instances()]
 
     def refusals(self, count: int) -> list[str]:
-        said = [str(one.refused) for one in self._all if one.refused is not None]
-        assert all(isinstance(one.refused, NameTaken | None) for one in self._all) and len(said) == count
-        return said
+        refusal_text = [str(instance.refused) for instance in self._all if instance.refused is not None]
+        assert all(isinstance(one.refused, NameTaken | None) for one in self._all) and len(refusal_text) == count
+        return refusal_text
 
     def end(self) -> None:
-        for one in self._all:
-            self._simulation.cluster.drain(one)
+        for instance in self._all:
+            self._simulation.cluster.drain(instance)
         self._simulation.run(2)
 
 
@@ -91,19 +91,19 @@ class Real:
         from palm import Client
 
         with Client(self._started.endpoint) as client:
-            return [one.kind for one in client.instances()]
+            return [instance.kind for instance in client.instances()]
 
     def refusals(self, count: int) -> list[str]:
-        ended = [one for one in self._all if one.process.poll() is not None]
+        ended = [instance for instance in self._all if instance.process.poll() is not None]
         assert [one.process.returncode for one in ended] == [EXIT_USAGE_ERROR] * count
         return [one.output for one in ended]
 
     def end(self) -> None:
-        living = [one for one in self._all if one.process.poll() is None]
-        for one in living:
+        alive = [instance for instance in self._all if instance.process.poll() is None]
+        for one in alive:
             one.process.send_signal(signal.SIGTERM)
-        assert [one.wait() for one in living] == [0] * len(living)
-        self._all = [one for one in self._all if one not in living]
+        assert [instance.wait() for instance in alive] == [0] * len(alive)
+        self._all = [instance for instance in self._all if instance not in alive]
 
 
 @contextmanager
@@ -132,9 +132,12 @@ def test_second_kind_under_one_name_is_rejected(world: World) -> None:
     world.start("clean")
     world.start("primes", "clean")
     assert world.kinds() == ["RegisteredServer"] * 2
-    [said] = world.refusals(1)
-    assert "'same' is a RegisteredServer" in said and "serves line under that name; this is a ButterflyServer" in said
-    assert " on " in said and "palm drain same" in said
+    [refusal_text] = world.refusals(1)
+    assert (
+        "'same' is a RegisteredServer" in refusal_text
+        and "serves line under that name; this is a ButterflyServer" in refusal_text
+    )
+    assert " on " in refusal_text and "palm drain same" in refusal_text
 
 
 def test_one_of_two_kinds_that_start_together_is_rejected(world: World) -> None:

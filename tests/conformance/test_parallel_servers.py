@@ -20,10 +20,10 @@ from palm.testing.simulate import Simulation
 from tests.support import parallel_servers
 from tests.support.cluster import Cluster, cluster
 
-KINDS = ["wings", "shards", "eights"]
+KINDS = ["butterfly", "shards", "eights"]
 """A butterfly, a scatter-gather, a reducer."""
 
-CREWS = [parallel_servers.Wings, parallel_servers.Shards, parallel_servers.Eights]
+PARALLEL_CLASSES = [parallel_servers.Butterfly, parallel_servers.Shards, parallel_servers.Eights]
 EIGHT = [b"0|"] * 8
 """Enough messages to get a result from every kind."""
 
@@ -102,8 +102,8 @@ class Real:
 def simulated() -> Iterator[World]:
     with Simulation(seed=3) as simulation:
         simulation.serve(parallel_servers.Front, name="front")
-        simulation.serve(parallel_servers.Led, name="led")
-        for kind, made in zip(KINDS, CREWS, strict=True):
+        simulation.serve(parallel_servers.TermRecorder, name="term_recorder")
+        for kind, made in zip(KINDS, PARALLEL_CLASSES, strict=True):
             simulation.serve(made, name=kind, instances=3)
             simulation.crash(f"{kind}[2]")
         simulation.run(10)  # the lease has expired by then
@@ -113,7 +113,7 @@ def simulated() -> Iterator[World]:
 @contextmanager
 def real() -> Iterator[World]:
     with cluster() as started:
-        names = ["Front", "Led", *(kind.capitalize() for kind in KINDS for _ in range(2))]
+        names = ["Front", "TermRecorder", *(kind.capitalize() for kind in KINDS for _ in range(2))]
         for running in [started.start("run", f"{parallel_servers.__file__}:{name}") for name in names]:
             running.wait_for("serves at")
         with Client(started.endpoint, timeout=60) as client:
@@ -133,15 +133,15 @@ def workers(result: bytes) -> set[bytes]:
 
 def test_leader_is_notified_of_its_term(world: World) -> None:
     """The leader is notified once, with the term that the rest of the cluster sees."""
-    assert world.client.call("led.terms", b"") != b""
-    [led] = [one for one in world.client.instances() if one.server == "led"]
-    assert led.term and world.client.call("led.terms", b"") == b"%d" % led.term
+    assert world.client.call("term_recorder.terms", b"") != b""
+    [term_recorder] = [instance for instance in world.client.instances() if instance.server == "term_recorder"]
+    assert term_recorder.term and world.client.call("term_recorder.terms", b"") == b"%d" % term_recorder.term
 
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_deadlines_reach_the_workers(world: World, kind: str) -> None:
     """A worker sees the time that remains after the previous stage."""
-    job = world.client.job(EIGHT, ["front.doze", f"{kind}.left"], deadline=30)
+    job = world.client.job(EIGHT, ["front.doze", f"{kind}.time_left"], deadline=30)
     for result in world.client.submit(job):
         assert all(0 < float(left) <= 29.7 for left in result.split(b",")), result
     assert job.ledger.delivered == 8
@@ -151,9 +151,9 @@ def test_deadlines_reach_the_workers(world: World, kind: str) -> None:
 def test_expired_work_is_not_run(world: World, kind: str) -> None:
     """After a minute of work with a two-second deadline, the next job is answered promptly."""
     begin = world.now()
-    job = world.client.job([b"100|"] * 600, f"{kind}.who", deadline=2, errors="skip")
+    job = world.client.job([b"100|"] * 600, f"{kind}.add_pid", deadline=2, errors="skip")
     assert list(world.client.submit(job)) is not None and job.ledger.expired > 300 and job.ledger.adds_up
-    assert list(world.client.map(EIGHT, f"{kind}.who"))
+    assert list(world.client.map(EIGHT, f"{kind}.add_pid"))
     assert 2 <= world.now() - begin < 15 + world.late_s
 
 
@@ -163,7 +163,7 @@ def test_cancelled_work_is_not_run(world: World, kind: str) -> None:
     assert seconds_after_a_cancel(world, kind) < 10 + world.late_s
 
 
-@pytest.mark.parametrize("kind", ["front", "wings", "shards"])
+@pytest.mark.parametrize("kind", ["front", "butterfly", "shards"])
 def test_abandoned_calls_are_not_run(world: World, kind: str) -> None:
     """After callers abandon half a minute of work queued at a later stage, the next call is answered promptly."""
     assert seconds_after_giving_up(world, kind) < 10 + world.late_s
@@ -180,7 +180,7 @@ def seconds_after_giving_up(world: World, kind: str) -> float:
 
     It takes the same route, because a call on another one would not queue behind them.
     """
-    route = ["front.doze", f"{kind}.who"]
+    route = ["front.doze", f"{kind}.add_pid"]
 
     async def give_up(client: AsyncClient) -> None:
         calls = [asyncio.ensure_future(client.call(route, b"1000|")) for _ in range(60)]
@@ -201,13 +201,13 @@ def seconds_after_giving_up(world: World, kind: str) -> float:
 def test_cancelled_work_runs_if_the_notification_is_disabled() -> None:
     """With this planted bug, the only worker stays busy and the next job times out."""
     with planted("cancelled-and-run"), simulated() as world:
-        with pytest.raises(WaitTimeout, match="is busy in who for 59"):
-            seconds_after_a_cancel(world, "wings")
+        with pytest.raises(WaitTimeout, match="is busy in add_pid for 59"):
+            seconds_after_a_cancel(world, "butterfly")
 
 
 def seconds_after_a_cancel(world: World, kind: str) -> float:
     """Return how long the next job takes after a job was cancelled."""
-    job = world.client.job([b"100|"] * 600, f"{kind}.who", errors="yield")
+    job = world.client.job([b"100|"] * 600, f"{kind}.add_pid", errors="yield")
     results = world.client.submit(job, timeout=1)
     try:
         next(results), next(results)  # the first one opens the window
@@ -217,7 +217,7 @@ def seconds_after_a_cancel(world: World, kind: str) -> float:
     begin = world.now()
     assert all(isinstance(end, bytes | JobCancelled) for end in results)
     assert job.ledger.adds_up and job.ledger.failed > 300
-    assert list(world.client.map(EIGHT, f"{kind}.who"))
+    assert list(world.client.map(EIGHT, f"{kind}.add_pid"))
     return world.now() - begin
 
 
@@ -233,13 +233,13 @@ def test_new_instance_gets_work_immediately(world: World, kind: str) -> None:
                 return
             yield b"10|"
 
-    job = world.client.job(source(), f"{kind}.who", window=64)
-    for place, result in enumerate(world.client.submit(job)):
-        if place < 20:
+    job = world.client.job(source(), f"{kind}.add_pid", window=64)
+    for index, result in enumerate(world.client.submit(job)):
+        if index < 20:
             before |= workers(result)
-            if place == 19:
+            if index == 19:
                 world.join(kind)
         elif after or workers(result) - before:
             after.append(bool(workers(result) - before))
-    assert len(after) >= 50, f"nobody but {before} has worked"
+    assert len(after) >= 50, f"only the old instances {before} got work"
     assert sum(after) >= len(after) / 5, f"{sum(after)} of {len(after)}"

@@ -11,18 +11,18 @@ from tests.conformance.patterns import CHECKS, Check
 from tests.support import patterns
 from tests.support.cluster import Cluster, cluster
 
-TWICE = ("Work", "Split", "Crew", "Parts", "Folded")
+TWICE = ("Work", "Split", "Butterfly", "Parts", "Folded")
 ONCE = ("Skipping", "Showing", "Hanging", "Zipped", "Ended", "Ordered", "Tens")
 
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
-    with cluster() as made:
+    with cluster() as deployment:
         for name in TWICE + ONCE:
             count = 2 if name in TWICE else 1
             for _ in range(count):
-                made.serve("--name", name.lower(), script=f"{patterns.__file__}:{name}")
-        yield made
+                deployment.serve("--name", name.lower(), script=f"{patterns.__file__}:{name}")
+        yield deployment
 
 
 @pytest.mark.conformance

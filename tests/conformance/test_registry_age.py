@@ -55,12 +55,12 @@ def test_simulated_etcd_lease_id_reveals_start_time() -> None:
     host = world.host("client")
     ages: list[int] = []
 
-    async def look() -> None:
+    async def check_lease() -> None:
         for _ in range(2):
             ages.append(age_ms((await host.registry.grant(5)).id, host.wall() // 1_000_000))
             world.registry.down()
             await host.sleep(2_000_000_000)
             world.registry.up()
 
-    world.kernel.complete(look(), limit_ns=60_000_000_000)
+    world.kernel.complete(check_lease(), limit_ns=60_000_000_000)
     assert ages[0] > YOUNG_REGISTRY_MS > 2_000 > ages[1]

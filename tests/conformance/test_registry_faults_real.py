@@ -50,7 +50,7 @@ class RealMembers(RealClock):
 
     async def leader(self) -> int:
         while True:
-            for number in self._well:
+            for number in self._healthy:
                 endpoint = self._cluster.endpoints[number]
                 status = await asyncio.to_thread(call, endpoint, wire.STATUS, wire.StatusRequest())
                 if status.leader == status.header.member_id:
@@ -78,7 +78,7 @@ class RealMembers(RealClock):
 
     async def compact(self, revision: Revision) -> None:
         request = wire.CompactionRequest(revision=revision, physical=True)
-        await asyncio.to_thread(call, self._cluster.endpoints[self._well[0]], wire.COMPACT, request)
+        await asyncio.to_thread(call, self._cluster.endpoints[self._healthy[0]], wire.COMPACT, request)
 
     async def aclose(self) -> None:
         """Close the client and restart dead members, even after a failed check."""
@@ -87,7 +87,7 @@ class RealMembers(RealClock):
             await self.restart(member)
 
     @property
-    def _well(self) -> list[int]:
+    def _healthy(self) -> list[int]:
         return [number for number in range(3) if number not in self._dead | self._frozen]
 
 

@@ -35,12 +35,12 @@ LONG = ("worker-crash", "under-load")
 second.
 """
 
-AT_ONCE = 2
+MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
 
 
-def not_held(result: RealResult) -> list[str]:
-    return [f"{one.check}: {one.why}" for one in result.checks if one.verdict is not Verdict.HOLDS]
+def failed_checks(result: RealResult) -> list[str]:
+    return [f"{check.check}: {check.why}" for check in result.checks if check.verdict is not Verdict.HOLDS]
 
 
 def run_by_itself(path: Path) -> RealResult:
@@ -53,7 +53,7 @@ def with_bug(name: str) -> list[str]:
     return [sys.executable, "-m", "tests.support.planted_process", name]
 
 
-def changed(path: Path, folder: Path, old: str, new: str) -> Path:
+def edited_copy(path: Path, folder: Path, old: str, new: str) -> Path:
     """Return a copy of the scenario file with `old` replaced by `new`."""
     text = path.read_text()
     assert old in text
@@ -70,9 +70,9 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[
     one_way = FOLDER / "one-way.yaml"
     folder = tmp_path_factory.mktemp("changed")
     # One run gets shorter limits, because it is expected to time out. The other duplicates every answer.
-    short = changed(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
-    twice = changed(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
-    with ThreadPoolExecutor(AT_ONCE) as pool:
+    short = edited_copy(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
+    twice = edited_copy(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
+    with ThreadPoolExecutor(MAX_CONCURRENT_RUNS) as pool:
         files = {name: path for name, path in FILES.items() if name not in LONG}
         runs = {name: pool.submit(run_by_itself, path) for name, path in {**files, "revoked": REVOKED}.items()}
         runs["no retries"] = pool.submit(run_real, load(short), str(short), 7, command=with_bug("no-retry"))
@@ -88,7 +88,7 @@ def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[
 def test_scenario_passes_on_real_processes(name: str, real: dict[str, Future[RealResult]]) -> None:
     """No check is skipped, and the ledger is exact."""
     result = real[name].result() if name in real else run_by_itself(FILES[name])
-    assert not_held(result) == [] and result.skipped == () and result.unsupported == ()
+    assert failed_checks(result) == [] and result.skipped == () and result.unsupported == ()
     count = sum(job.messages.count for job in load(FILES[name]).load)
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == count
 
@@ -99,7 +99,7 @@ def test_partition_scenario_loses_nothing_on_real_processes() -> None:
     because other tests share the machine.
     """
     result = run_real(load(PARTITION), str(PARTITION), 7, scale=0.45)
-    assert [check for check in not_held(result) if not check.startswith(("latency: ", "registered: "))] == []
+    assert [check for check in failed_checks(result) if not check.startswith(("latency: ", "registered: "))] == []
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == 2250
 
 
@@ -108,14 +108,14 @@ def test_revoked_peer_is_cut_off_on_real_processes(real: dict[str, Future[RealRe
     depends on the machine's load.
     """
     result = real["revoked"].result()
-    assert [check for check in not_held(result) if not check.startswith("custom: ")] == []
+    assert [check for check in failed_checks(result) if not check.startswith("custom: ")] == []
     assert result.ledger.expired > 0
 
 
 def test_without_retries_messages_are_lost_on_real_processes(real: dict[str, Future[RealResult]]) -> None:
     """With this planted bug, the one-way cut fails the same checks as in the simulator."""
     result = real["no retries"].result()
-    broken = [one.check for one in result.checks if one.verdict is Verdict.BROKEN]
+    broken = [check.check for check in result.checks if check.verdict is Verdict.BROKEN]
     assert "exactly-once" in broken and "drained" in broken
     assert result.ledger.adds_up and result.ledger.in_flight > 0
 

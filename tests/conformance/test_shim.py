@@ -115,18 +115,18 @@ async def test_reset_breaks_matching_connections_and_they_reconnect(guarded: boo
     """Only connections between the named hosts break, encrypted or not, and later frames arrive."""
     async with ZmqWorld(guarded=guarded) as world:
         network = small_network()
-        near, far, beside = [await world.member(name) for name in ("near", "far", "beside")]
+        near, far, bystander = [await world.member(name) for name in ("near", "far", "beside")]
         proxies = Proxies("one", network)
-        shim = ShimTransport(near.transport, network, "near", "one", {far.peer: "two", beside.peer: "one"}, proxies)
-        for other in (far, beside):
+        shim = ShimTransport(near.transport, network, "near", "one", {far.peer: "two", bystander.peer: "one"}, proxies)
+        for other in (far, bystander):
             shim.connect(other.peer, other.transport.bind())
             shim.send(other.peer, (b"before",))
-        both = far.inbox, beside.inbox
+        both = far.inbox, bystander.inbox
         assert await world.run_until(lambda: all(one.received(near.peer) == [(b"before",)] for one in both), WITHIN_S)
         assert proxies.reset(Ends("two", "registry")).count_affected() == 0
         assert proxies.reset(Ends("one", "two")).count_affected() == 1
         assert await world.run_until(lambda: shim.link_state(far.peer) == "down", WITHIN_S)
-        assert shim.link_state(beside.peer) == "up"
+        assert shim.link_state(bystander.peer) == "up"
         assert await world.run_until(lambda: shim.link_state(far.peer) == "up", WITHIN_S)
         shim.send(far.peer, (b"after",))
         assert await world.run_until(lambda: (b"after",) in far.inbox.received(near.peer), WITHIN_S)
@@ -168,9 +168,9 @@ async def test_watches_can_be_delayed_and_dropped_independently_of_calls() -> No
         network = small_network()
         proxies = Proxies("one", network)
         asked, watched = proxies.to_registry(cluster.settings())
-        told: list[WatchEvent] = []
+        delivered: list[WatchEvent] = []
         shim = ShimRegistry(
-            EtcdRegistry(asked), network, "near", "one", watching=EtcdRegistry(watched), on_events=told.extend
+            EtcdRegistry(asked), network, "near", "one", watching=EtcdRegistry(watched), on_events=delivered.extend
         )
         try:
             watch = shim.watch("/a/", (await shim.get("/a/")).revision)
@@ -200,7 +200,7 @@ async def test_watches_can_be_delayed_and_dropped_independently_of_calls() -> No
             assert proxies.drop_watches().count_affected() == 1
             await shim.put("/a/3", b"x")
             await until_seen(["/a/1", "/a/2", "/a/3"])
-            assert len(told) == 3
+            assert len(delivered) == 3
             task.cancel()
         finally:
             await shim.aclose()

@@ -30,9 +30,9 @@ class RealDisk:
         return self.opened[-1]
 
     async def commit(self, storage: Storage, changes: Changes) -> str:
-        told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-        storage.commit(changes, told.set_result)
-        return await told
+        committed: asyncio.Future[str] = asyncio.get_running_loop().create_future()
+        storage.commit(changes, committed.set_result)
+        return await committed
 
     def fill(self, full: bool) -> int:
         return MAP_BYTES
@@ -94,8 +94,8 @@ def test_unusable_directory_error_names_the_path_and_fix(tmp_path: Path) -> None
 
     with pytest.raises(StorageError, match="file.*--db a writable directory"):
         asyncio.run(run(tmp_path / "file"))
-    place = tmp_path / "kv" / "0"
-    place.mkdir(parents=True)
-    (place / "data.mdb").write_bytes(b"x" * 8192)
+    subdirectory = tmp_path / "kv" / "0"
+    subdirectory.mkdir(parents=True)
+    (subdirectory / "data.mdb").write_bytes(b"x" * 8192)
     with pytest.raises(StorageError, match=r"data.mdb|0: .*--db a writable directory"):
         asyncio.run(run(tmp_path))

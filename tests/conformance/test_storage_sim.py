@@ -27,9 +27,9 @@ class SimDisk:
         return SimStorage(self.host, self.disk)
 
     async def commit(self, storage: Storage, changes: Changes) -> str:
-        told: Future[str] = Future()
-        storage.commit(changes, told.set)
-        return await told
+        committed: Future[str] = Future()
+        storage.commit(changes, committed.set)
+        return await committed
 
     def fill(self, full: bool) -> int:
         self.disk.full = full

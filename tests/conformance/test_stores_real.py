@@ -18,11 +18,11 @@ from tests.support.cluster import Cluster, cluster, wait_until
 
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
-    with cluster() as made:
+    with cluster() as deployment:
         for name in ("Plain", "Parallel"):
             for _ in range(3):
-                made.serve("--name", name.lower(), script=f"{store_servers.__file__}:{name}")
-        yield made
+                deployment.serve("--name", name.lower(), script=f"{store_servers.__file__}:{name}")
+        yield deployment
 
 
 @pytest.mark.conformance
@@ -36,48 +36,48 @@ def test_writes_survive_killing_all_instances(tmp_path: Path) -> None:
     """Every instance gets SIGKILL and restarts with the same `--db`."""
     options = ("--name", "kv", "--db", str(tmp_path))
     script = f"{store_servers.__file__}:Plain"
-    with cluster() as made, Client(made.endpoint, timeout=40) as client:
-        running = [made.serve(*options, script=script) for _ in range(2)]
+    with cluster() as deployment, Client(deployment.endpoint, timeout=40) as client:
+        running = [deployment.serve(*options, script=script) for _ in range(2)]
         store = client.store("kv")
         for number in range(50):
             store.append(b"%d," % number, "log")
-        for one in running:
-            one.kill()
+        for process in running:
+            process.kill()
         for _ in range(2):
-            made.serve(*options, script=script)
+            deployment.serve(*options, script=script)
         assert store.get("log") == b"".join(b"%d," % number for number in range(50))
         assert store.append(b"!", "log") == 141
 
 
 def test_new_primary_has_all_acknowledged_writes(tmp_path: Path) -> None:
     """The store is in memory, and two instances survive."""
-    with cluster() as made, Client(made.endpoint, timeout=40) as client:
+    with cluster() as deployment, Client(deployment.endpoint, timeout=40) as client:
         running = {}
         for _ in range(3):
-            one = made.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
+            one = deployment.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
             running[one.pid] = one
         store = client.store("kv")
         written = [store.set(b"%d" % number) for number in range(20)]
-        wait_until(lambda: len(copies(client)) == 3, 20, lambda: "not copied")
-        leader = next(one for one in client.instances() if one.role == "keeper")
+        wait_until(lambda: len(replica_set(client)) == 3, 20, lambda: "not copied")
+        leader = next(instance for instance in client.instances() if instance.role == "keeper")
         running[leader.pid].kill()
         assert [store.get(key) for key in written] == [b"%d" % number for number in range(20)]
 
 
 def test_rolling_restart_keeps_an_in_memory_store() -> None:
     """Each of two instances stops as soon as the other is back."""
-    with cluster() as made, Client(made.endpoint, timeout=40) as client:
-        running = [made.serve("--name", "kv", script=f"{store_servers.__file__}:Plain") for _ in range(2)]
+    with cluster() as deployment, Client(deployment.endpoint, timeout=40) as client:
+        running = [deployment.serve("--name", "kv", script=f"{store_servers.__file__}:Plain") for _ in range(2)]
         store = client.store("kv")
         written = [store.set(b"%d" % number) for number in range(20)]
         for which in (0, 1):
             running[which].interrupt()
             assert running[which].wait() == 0
-            running[which] = made.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
+            running[which] = deployment.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
             assert store.list() == sorted(written)
 
 
-def copies(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:
+def replica_set(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:
     """Return the replica set recorded in the registry."""
     record = decode_store(client.run_steps(lambda open: _record(client, server, open)))
     return () if record is None else record.members

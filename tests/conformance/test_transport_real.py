@@ -37,7 +37,7 @@ def test_guarded_zeromq_transport_conforms_to_the_port(check: Check) -> None:
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", GUARD_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
-def test_zeromq_transport_keeps_strangers_out(check: GuardCheck) -> None:
+def test_zeromq_transport_rejects_outsiders(check: GuardCheck) -> None:
     """Each check of `tests.conformance.ports.transport_guards` holds on real sockets."""
 
     async def run() -> None:

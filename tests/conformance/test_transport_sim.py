@@ -14,7 +14,7 @@ from tests.conformance.ports.transport import CHECKS, Check, Inbox, Member
 from tests.conformance.ports.transport_guards import CHECKS as GUARD_CHECKS
 from tests.conformance.ports.transport_guards import GuardCheck
 
-LOOK_NS = 200_000
+POLL_INTERVAL_NS = 200_000
 
 
 class SimWorld:
@@ -22,7 +22,7 @@ class SimWorld:
 
     def __init__(self, seed: int, *, guarded: bool = False) -> None:
         self.guarded = guarded
-        self.strangers: set[Peer] = set()
+        self.outsiders: set[Peer] = set()
         self.settings = TransportSettings(
             connect_timeout_s=1.0,
             hold_when_refused=True,
@@ -42,8 +42,8 @@ class SimWorld:
 
     async def member(self, name: str, at: Address | None = None) -> Member:
         self.made += 1
-        place = f"{name}-{self.made}" if at is None else at.removeprefix("sim://").partition(":")[0]
-        host = self.world.host(f"{name}-{self.made}", machine=place, settings=self.settings, listen=at)
+        host_name = f"{name}-{self.made}" if at is None else at.removeprefix("sim://").partition(":")[0]
+        host = self.world.host(f"{name}-{self.made}", machine=host_name, settings=self.settings, listen=at)
         inbox = Inbox()
         host.transport.start(inbox)
         if self.guarded:
@@ -51,7 +51,7 @@ class SimWorld:
         return Member(host.transport, inbox)
 
     def may_join(self, peer: Peer) -> bool:
-        return peer not in self.strangers
+        return peer not in self.outsiders
 
     def reserve(self) -> Address:
         self.made += 1
@@ -68,7 +68,7 @@ class SimWorld:
         while not reached():
             if self.now() >= deadline:
                 return False
-            await self.world.kernel.sleep(LOOK_NS)
+            await self.world.kernel.sleep(POLL_INTERVAL_NS)
         return True
 
     async def sleep(self, duration_s: float) -> None:
@@ -93,7 +93,7 @@ def test_simulated_transport_conforms_to_the_port(check: Check, seed: int) -> No
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", GUARD_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
 @pytest.mark.parametrize("seed", [7, 41])
-def test_simulated_transport_keeps_strangers_out(check: GuardCheck, seed: int) -> None:
+def test_simulated_transport_rejects_outsiders(check: GuardCheck, seed: int) -> None:
     """Each check of `tests.conformance.ports.transport_guards` holds on the simulated network."""
     world = SimWorld(seed, guarded=True)
 

@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 from tests.hosts.cluster import cluster
-from tests.hosts.faults import FAULTS, under
+from tests.hosts.faults import FAULTS, run_with_fault
 from tests.hosts.network import missing
 
 COUNT = 20_000
@@ -22,19 +22,19 @@ def main() -> int:
     args = parser.parse_args()
     if unknown := [name for name in args.fault if name not in known]:
         parser.error(f"no such fault: {', '.join(unknown)}")
-    if why := missing():
-        parser.error(why)
+    if reason := missing():
+        parser.error(reason)
     right = True
     print("| fault | results | longest silence | job took | left behind |", flush=True)
     print("|---|---|---|---|---|", flush=True)
-    with tempfile.TemporaryDirectory(prefix="palm-hosts-") as folder, cluster(Path(folder)) as made:
+    with tempfile.TemporaryDirectory(prefix="palm-hosts-") as folder, cluster(Path(folder)) as deployment:
         for name in args.fault or known:
-            round = under(known[name], made, args.count)
-            outcome, left = round.outcome, ", ".join(round.left) or "nothing"
+            round = run_with_fault(known[name], deployment, args.count)
+            outcome, left = round.outcome, ", ".join(round.leftovers) or "nothing"
             results = "each once, ledger exact" if outcome.exact else str(outcome)
             cells = (str(known[name].__doc__), results, f"{outcome.silence_s} s", f"{outcome.job_s:.0f} s", left)
             print(f"| {' | '.join(cells)} |", flush=True)
-            right = right and outcome.exact and not round.left
+            right = right and outcome.exact and not round.leftovers
     return 0 if right else 1
 
 

@@ -49,7 +49,7 @@ class Job:
             self.process = cluster.hosts["caller"].start(*command, log=log, out=subprocess.PIPE)
         self._log = cluster.folder / "caller.log"
 
-    def wait_until_under_way(self) -> None:
+    def wait_until_started(self) -> None:
         line = self._line()
         assert line == "under way\n", line
 
@@ -62,7 +62,7 @@ class Job:
         hangs.start()
         line = self.process.stdout.readline().decode()
         hangs.cancel()
-        assert line, f"the caller ended, or had nothing for {JOB_S:.0f} s: {self._log.read_text()[-2000:]}"
+        assert line, f"the caller exited or printed nothing for {JOB_S:.0f} s: {self._log.read_text()[-2000:]}"
         return line
 
 
@@ -86,70 +86,74 @@ class Cluster:
         self.leading_member = self._find_leading_member()
 
     def start_member(self, name: str) -> None:
-        self._keep(name, "etcd", lambda log: self.hosts[name].start(*self._etcd(name), log=log))
+        self._ensure_running(name, "etcd", lambda log: self.hosts[name].start(*self._etcd(name), log=log))
 
     def start_servers(self, name: str) -> None:
         for stage, port in PORTS.items():
-            where = f"{HERE / 'stages.py'}:{stage.capitalize()}"
-            words = ("run", where, "--name", stage, "--port", str(port), "--etcd", self.endpoints)
-            self._keep(name, stage, lambda log, words=words: self.hosts[name].start_palm(*words, log=log))
+            target = f"{HERE / 'stages.py'}:{stage.capitalize()}"
+            arguments = ("run", target, "--name", stage, "--port", str(port), "--etcd", self.endpoints)
+            self._ensure_running(
+                name, stage, lambda log, arguments=arguments: self.hosts[name].start_palm(*arguments, log=log)
+            )
 
     def survey(self) -> list[dict[str, Any]]:
         """Return the output of `palm ps`."""
-        said = self.hosts["caller"].palm("ps", "--json", "--etcd", self.endpoints).stdout
-        entries: list[dict[str, Any]] = json.loads(said or "[]")
+        output = self.hosts["caller"].palm("ps", "--json", "--etcd", self.endpoints).stdout
+        entries: list[dict[str, Any]] = json.loads(output or "[]")
         return entries
 
     def _all_serve(self) -> bool:
         if len(self._keys("instances")) < len(SERVING) * len(PORTS) or not self._keys("leaders"):
             return False  # reading the registry is much cheaper than `palm ps`
         entries = self.survey()
-        self.leader = next((str(one["host"]) for one in entries if one["role"] == "leader"), "")
+        self.leader = next((str(entry["host"]) for entry in entries if entry["role"] == "leader"), "")
         return bool(self.leader) and len(entries) == len(SERVING) * len(PORTS)
 
     def _find_leading_member(self) -> str:
         status = json.loads(self._etcdctl("endpoint", "status", "--write-out=json").stdout)
-        leads = next(one for one in status if one["Status"]["leader"] == one["Status"]["header"]["member_id"])
-        return next(name for name in REGISTRY if self.hosts[name].ip in leads["Endpoint"])
+        leader_status = next(one for one in status if one["Status"]["leader"] == one["Status"]["header"]["member_id"])
+        return next(name for name in REGISTRY if self.hosts[name].ip in leader_status["Endpoint"])
 
-    def copies(self, server: str) -> int:
+    def replica_count(self, server: str) -> int:
         """Return the size of the replica set of the server's store."""
-        said = self._etcdctl("get", "--print-value-only", f"/palm/palm/stores/{server}").stdout
-        return len(json.loads(said)["members"]) if said else 0
+        output = self._etcdctl("get", "--print-value-only", f"/palm/palm/stores/{server}").stdout
+        return len(json.loads(output)["members"]) if output else 0
 
-    def left(self) -> list[str]:
+    def leftovers(self) -> list[str]:
         """Return the leftovers that an idle cluster should not have: stale records, work in flight and open clients."""
-        alive = {process.pid: what for (_, what), process in self.running.items() if process.poll() is None}
+        alive = {process.pid: role for (_, role), process in self.running.items() if process.poll() is None}
         clients, instances = self._keys("clients"), self._keys("instances")
-        if clients or len(instances) > sum(what in PORTS for what in alive.values()):
+        if clients or len(instances) > sum(role in PORTS for role in alive.values()):
             return [f"{len(clients)} clients and {len(instances)} instances are registered"]
-        entries = [(f"{one['server']} at {one['host']}", one) for one in self.survey()]
-        wrong = [f"{who} is registered, and dead" for who, one in entries if one["pid"] not in alive]
-        wrong += [f"{who} is {one['state']}" for who, one in entries if one["pid"] in alive and one["state"] != "idle"]
-        wrong += [f"{who} has {one['in_flight']} in flight" for who, one in entries if one["in_flight"]]
+        entries = [(f"{instance['server']} at {instance['host']}", instance) for instance in self.survey()]
+        wrong = [f"{label} is registered but dead" for label, entry in entries if entry["pid"] not in alive]
+        wrong += [
+            f"{label} is {one['state']}" for label, one in entries if one["pid"] in alive and one["state"] != "idle"
+        ]
+        wrong += [f"{label} has {entry['in_flight']} in flight" for label, entry in entries if entry["in_flight"]]
         return wrong
 
     def _keys(self, kind: str) -> list[str]:
         return self._etcdctl("get", "--prefix", f"/palm/palm/{kind}/", "--keys-only").stdout.split()
 
-    def _etcdctl(self, *words: str) -> subprocess.CompletedProcess[str]:
-        return self._ask(wheel_program("etcdctl"), f"--endpoints={self.endpoints}", *words)
+    def _etcdctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
+        return self._run_on_caller(wheel_program("etcdctl"), f"--endpoints={self.endpoints}", *arguments)
 
-    def _ask(self, *command: str) -> subprocess.CompletedProcess[str]:
+    def _run_on_caller(self, *command: str) -> subprocess.CompletedProcess[str]:
         host = self.hosts["caller"]
         return subprocess.run(
             ["ip", "netns", "exec", host.namespace, *command], capture_output=True, text=True, timeout=60, check=False
         )
 
-    def _keep(self, name: str, what: str, start: Callable[[IO[bytes]], Process]) -> None:
-        process = self.running.get((name, what))
+    def _ensure_running(self, name: str, role: str, start: Callable[[IO[bytes]], Process]) -> None:
+        process = self.running.get((name, role))
         if process is None or process.poll() is not None:
-            with open(self.folder / f"{what}-{name}.log", "ab") as log:
-                self.running[name, what] = start(log)
+            with open(self.folder / f"{role}-{name}.log", "ab") as log:
+                self.running[name, role] = start(log)
 
     def _etcd(self, name: str) -> list[str]:
         ip = self.hosts[name].ip
-        members = ",".join(f"{one}=http://{self.hosts[one].ip}:2380" for one in REGISTRY)
+        members = ",".join(f"{member}=http://{self.hosts[member].ip}:2380" for member in REGISTRY)
         return [
             wheel_program("etcd"),
             f"--name={name}",
@@ -163,19 +167,19 @@ class Cluster:
             "--log-level=warn",
         ]
 
-    def _until(self, true: Any, otherwise: str) -> None:
+    def _until(self, condition: Any, failure: str) -> None:
         end = time.monotonic() + START_S
-        while not true():
-            assert time.monotonic() < end, f"{otherwise}: {self._last_words()}"
+        while not condition():
+            assert time.monotonic() < end, f"{failure}: {self._log_tail()}"
             time.sleep(0.2)
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         return "\n".join(f"{log.name}: {log.read_text(errors='replace')[-500:]}" for log in self.folder.glob("*.log"))
 
 
 @contextmanager
 def cluster(folder: Path) -> Iterator[Cluster]:
     with network(*REGISTRY, *SERVING, "caller") as hosts:
-        made = Cluster(hosts, folder)
-        made.complete()
-        yield made
+        deployment = Cluster(hosts, folder)
+        deployment.complete()
+        yield deployment

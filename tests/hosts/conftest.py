@@ -10,7 +10,7 @@ from tests.hosts.network import missing
 
 
 @pytest.fixture(scope="session", autouse=True)
-def hosts_can_be_made() -> None:
-    if why := missing():
+def require_network_namespaces() -> None:
+    if reason := missing():
         in_ci = os.environ.get("CI") == "true" and os.geteuid() == 0
-        (pytest.fail if in_ci else pytest.skip)(why)
+        (pytest.fail if in_ci else pytest.skip)(reason)

@@ -14,26 +14,26 @@ from dataclasses import dataclass
 from tests.hosts.cluster import REGISTRY, Cluster, Job, Outcome
 
 CUT_S = 8.0
-AWAY_S = 10.0
-LEFT_S = 20.0  # a lease lasts 5 s, so anything left after this long is a leak
+OUTAGE_S = 10.0
+CLEANUP_TIMEOUT_S = 20.0  # a lease lasts 5 s, so anything left after this long is a leak
 
 
 @dataclass(frozen=True, slots=True)
 class Round:
     outcome: Outcome
-    left: list[str]  # the leftovers after leases have had time to expire
+    leftovers: list[str]  # the leftovers after leases have had time to expire
 
 
-def under(fault: Callable[[Cluster], None], cluster: Cluster, count: int) -> Round:
+def run_with_fault(fault: Callable[[Cluster], None], cluster: Cluster, count: int) -> Round:
     """Run a job of `count` messages, and inject `fault` once a tenth of the results have arrived."""
     cluster.complete()
     job = Job(cluster, count, 1)
-    job.wait_until_under_way()
+    job.wait_until_started()
     fault(cluster)
     outcome = job.outcome()
     job.process.wait()
-    end = time.monotonic() + LEFT_S
-    while (left := cluster.left()) and time.monotonic() < end:
+    end = time.monotonic() + CLEANUP_TIMEOUT_S
+    while (left := cluster.leftovers()) and time.monotonic() < end:
         time.sleep(0.5)
     return Round(outcome, left)
 
@@ -65,12 +65,12 @@ def host_cut_off(cluster: Cluster) -> None:
     _cut(cluster, cluster.leader, "in", "out")
 
 
-def caller_unheard(cluster: Cluster) -> None:
+def caller_packets_dropped(cluster: Cluster) -> None:
     """packets from the caller to the leader's host are dropped for 8 s, in that direction only"""
     _cut(cluster, cluster.leader, f"in ip saddr {cluster.hosts['caller'].ip}")
 
 
-def leader_unheard(cluster: Cluster) -> None:
+def leader_packets_dropped(cluster: Cluster) -> None:
     """packets from the leader's host to anything but etcd are dropped for 8 s"""
     registry = ", ".join(cluster.hosts[name].ip for name in REGISTRY)
     _cut(cluster, cluster.leader, f"out ip daddr != {{ {registry} }}")
@@ -89,11 +89,11 @@ def member_killed(cluster: Cluster) -> None:
     cluster.running[cluster.leading_member, "etcd"].kill()
 
 
-def registry_away(cluster: Cluster) -> None:
+def registry_outage(cluster: Cluster) -> None:
     """`kill -9` of all members of etcd, which are back after 10 s"""
     for name in REGISTRY:
         cluster.running[name, "etcd"].kill()
-    time.sleep(AWAY_S)
+    time.sleep(OUTAGE_S)
     for name in REGISTRY:
         cluster.start_member(name)
 
@@ -102,7 +102,7 @@ def host_lost_and_back(cluster: Cluster) -> None:
     """the leader's host loses power, and is back after 8 s with new processes at its old addresses"""
     name = cluster.leader
     host = cluster.hosts[name]
-    host.lose("in", "out")  # a host without power does not close its connections
+    host.drop_packets("in", "out")  # a host without power does not close its connections
     host.end()
     time.sleep(CUT_S)
     host.heal()
@@ -110,7 +110,7 @@ def host_lost_and_back(cluster: Cluster) -> None:
 
 
 def _cut(cluster: Cluster, name: str, *rules: str) -> None:
-    cluster.hosts[name].lose(*rules)
+    cluster.hosts[name].drop_packets(*rules)
     time.sleep(CUT_S)
     cluster.hosts[name].heal()
 
@@ -121,10 +121,10 @@ FAULTS = (
     leader_killed,
     leader_frozen,
     host_cut_off,
-    caller_unheard,
-    leader_unheard,
+    caller_packets_dropped,
+    leader_packets_dropped,
     connections_reset,
     member_killed,
-    registry_away,
+    registry_outage,
     host_lost_and_back,
 )

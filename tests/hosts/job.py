@@ -1,6 +1,6 @@
 """A caller that runs consecutive jobs through both stages: `python -m tests.hosts.job ETCD COUNT TIMES`.
 
-It prints `under way` once a tenth of a job's results have arrived, and one line of JSON when the job ends.
+It prints `run_with_fault way` once a tenth of a job's results have arrived, and one line of JSON when the job ends.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ def run(client: Client, count: int) -> dict[str, object]:
     payloads = [b"message %d" % number for number in range(count)]
     job = client.job(iter(payloads), ["first.stamp", "second.turn"], errors="yield")
     got: Counter[bytes] = Counter()
-    begun = last = time.monotonic()
+    started_at = last = time.monotonic()
     silence_s = 0.0
     for result in client.submit():
         got[result if isinstance(result, bytes) else repr(result).encode()] += 1
@@ -35,7 +35,7 @@ def run(client: Client, count: int) -> dict[str, object]:
         "missing": (wanted - got).total(),
         "more": [str(one) for one in (got - wanted)][:5],
         "silence_s": round(silence_s, 1),
-        "job_s": round(time.monotonic() - begun, 1),
+        "job_s": round(time.monotonic() - started_at, 1),
     }
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import IO
 
 from palm.net.children.fork_server import ForkedProcess
-from tests.support.cluster import Place, palm, start_palm
+from tests.support.cluster import HostNamespace, palm, start_palm
 
 PREFIX = "palm-hosts"
 TOOLS = {"ip": "iproute2", "nft": "nftables", "setpriv": "util-linux"}  # each command, and its Debian package
@@ -66,20 +66,20 @@ class Host:
 
     def start_palm(self, *arguments: str, log: IO[bytes]) -> ForkedProcess:
         """Start `palm ARGUMENTS` through the fork server, which is five times faster than a new interpreter."""
-        process = start_palm(arguments, None, log, log, self.place)
+        process = start_palm(arguments, None, log, log, self.namespace_and_name)
         self._started.append(process)
         return process
 
     def palm(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         """Run the `palm` command to completion."""
-        done = palm(*arguments, host=self.place)
+        done = palm(*arguments, host=self.namespace_and_name)
         return subprocess.CompletedProcess(done.args, done.returncode, done.stdout.decode(), done.stderr.decode())
 
     @property
-    def place(self) -> Place:
+    def namespace_and_name(self) -> HostNamespace:
         return self.namespace, self.name
 
-    def lose(self, *rules: str) -> None:
+    def drop_packets(self, *rules: str) -> None:
         """Drop packets that match any of `rules`, such as `in ip saddr 10.88.0.3`, `out tcp dport 2379`, or just
         `in`.
         """

@@ -22,34 +22,34 @@ from tests.hosts.network import missing
 
 MINUTES = 30.0
 COUNT = 5_000
-KEPT = ("s1", "s2")
+NEVER_RESTARTED = ("s1", "s2")
 PAUSE_S = (1.0, 4.0)
 # The allowed growth between the second and last quarters of the run. Caches, pools and tables fill during the first.
-MORE_MEMORY = 1.1
+MAX_MEMORY_GROWTH = 1.1
 # The allowed growth of the maximum per quarter. A peer uses four descriptors, and none while it is down, so the median
 # depends on the faults chosen. During a sample, two peers may have both old and new links.
-MORE_DESCRIPTORS = 8
+MAX_DESCRIPTOR_GROWTH = 8
 
 Samples = dict[str, list[tuple[float, int]]]  # MiB and descriptor count of each process, over time
 
 
-def strike(made: Cluster, draw: random.Random) -> str:
+def inject_fault(deployment: Cluster, rng: random.Random) -> str:
     """Inject one random fault, undo it, and return its name."""
-    name = draw.choice(KEPT)
-    host = made.hosts[name]
-    kind = draw.choice(("kill", "kill etcd", "freeze", "cut", "cut one way", "reset"))
+    name = rng.choice(NEVER_RESTARTED)
+    host = deployment.hosts[name]
+    kind = rng.choice(("kill", "kill etcd", "freeze", "cut", "cut one way", "reset"))
     match kind:
         case "kill":
-            made.running["s3", draw.choice(("first", "second"))].kill()
+            deployment.running["s3", rng.choice(("first", "second"))].kill()
             time.sleep(1.0)
-            made.start_servers("s3")
+            deployment.start_servers("s3")
         case "kill etcd":
-            name = draw.choice(REGISTRY)
-            made.running[name, "etcd"].kill()
+            name = rng.choice(REGISTRY)
+            deployment.running[name, "etcd"].kill()
             time.sleep(1.0)
-            made.start_member(name)
+            deployment.start_member(name)
         case "freeze":
-            frozen = made.running[name, draw.choice(("first", "second"))]
+            frozen = deployment.running[name, rng.choice(("first", "second"))]
             frozen.send_signal(signal.SIGSTOP)
             time.sleep(3.0)
             frozen.send_signal(signal.SIGCONT)
@@ -58,8 +58,8 @@ def strike(made: Cluster, draw: random.Random) -> str:
             time.sleep(0.3)
             host.heal()
         case _:
-            host.lose(*(("in", "out") if kind == "cut" else (draw.choice(("in", "out")),)))
-            time.sleep(draw.choice((1.0, 7.0)))
+            host.drop_packets(*(("in", "out") if kind == "cut" else (rng.choice(("in", "out")),)))
+            time.sleep(rng.choice((1.0, 7.0)))
             host.heal()
     return kind
 
@@ -71,8 +71,8 @@ def sample(pids: dict[str, int], samples: Samples) -> None:
         samples[name].append((size_mib, len(os.listdir(f"/proc/{pid}/fd"))))
 
 
-def outcomes(said: Path) -> list[Outcome]:
-    return [Outcome(**json.loads(line)) for line in said.read_text().splitlines() if line.startswith("{")]
+def outcomes(output_file: Path) -> list[Outcome]:
+    return [Outcome(**json.loads(line)) for line in output_file.read_text().splitlines() if line.startswith("{")]
 
 
 def flat(samples: Samples) -> bool:
@@ -86,48 +86,52 @@ def flat(samples: Samples) -> bool:
             (median(one[0] for one in part), median(one[1] for one in part)) for part in (early, late)
         )
         print(f"| {name} | {memory:.0f} to {memory_late:.0f} MiB | {descriptors:.0f} to {descriptors_late:.0f} |")
-        most, most_late = (max(one[1] for one in part) for part in (early, late))
-        grew |= memory_late > memory * MORE_MEMORY or most_late > most + MORE_DESCRIPTORS
+        peak, peak_late = (max(one[1] for one in part) for part in (early, late))
+        grew |= memory_late > memory * MAX_MEMORY_GROWTH or peak_late > peak + MAX_DESCRIPTOR_GROWTH
     return not grew
 
 
-def soak(made: Cluster, minutes: float, draw: random.Random) -> bool:
-    said = made.folder / "said"
-    command = (sys.executable, "-m", "tests.hosts.job", made.endpoints, str(COUNT), str(10**9))
-    with open(said, "wb") as out, open(made.folder / "caller.log", "ab") as log:
-        caller = made.hosts["caller"].start(*command, log=log, out=out.fileno())
-    pids = {f"{stage} at {name}": one.pid for (name, stage), one in made.running.items() if name in KEPT}
+def soak(deployment: Cluster, minutes: float, rng: random.Random) -> bool:
+    output_file = deployment.folder / "output"
+    command = (sys.executable, "-m", "tests.hosts.job", deployment.endpoints, str(COUNT), str(10**9))
+    with open(output_file, "wb") as out, open(deployment.folder / "caller.log", "ab") as log:
+        caller = deployment.hosts["caller"].start(*command, log=log, out=out.fileno())
+    pids = {
+        f"{stage} at {name}": one.pid for (name, stage), one in deployment.running.items() if name in NEVER_RESTARTED
+    }
     pids["caller"] = caller.pid
     samples: Samples = defaultdict(list)
     faults: dict[str, int] = defaultdict(int)
-    begun = time.monotonic()
-    while time.monotonic() < begun + minutes * 60:
-        time.sleep(draw.uniform(*PAUSE_S))
-        faults[strike(made, draw)] += 1
+    started_at = time.monotonic()
+    while time.monotonic() < started_at + minutes * 60:
+        time.sleep(rng.uniform(*PAUSE_S))
+        faults[inject_fault(deployment, rng)] += 1
         sample(pids, samples)
-    took_s = time.monotonic() - begun
-    under_way = len(outcomes(said))
-    while len(outcomes(said)) == under_way and time.monotonic() < begun + took_s + JOB_S:
+    took_s = time.monotonic() - started_at
+    under_way = len(outcomes(output_file))
+    while len(outcomes(output_file)) == under_way and time.monotonic() < started_at + took_s + JOB_S:
         time.sleep(0.5)
-    done = outcomes(said)
+    done = outcomes(output_file)
     wrong = [one for one in done if not one.exact]
-    struck = ", ".join(f"{count} x {kind}" for kind, count in sorted(faults.items()))
-    print(f"{took_s / 60:.1f} minutes, {sum(faults.values())} faults ({struck})")
+    injected = ", ".join(f"{count} x {kind}" for kind, count in sorted(faults.items()))
+    print(f"{took_s / 60:.1f} minutes, {sum(faults.values())} faults ({injected})")
     print(f"{len(done)} jobs of {COUNT:,} messages, {len(wrong)} of them not exact", *wrong, sep="\n")
     print(f"longest silence: {max((one.silence_s for one in done), default=0.0)} s")
     if len(done) == under_way:
-        print(f"the last job did not end within {JOB_S:.0f} s: {(made.folder / 'caller.log').read_text()[-2000:]}")
+        print(
+            f"the last job did not end within {JOB_S:.0f} s: {(deployment.folder / 'caller.log').read_text()[-2000:]}"
+        )
     return flat(samples) and not wrong and len(done) > under_way
 
 
 def main() -> int:
-    if why := missing():
-        sys.exit(why)
+    if reason := missing():
+        sys.exit(reason)
     minutes = float(sys.argv[1]) if len(sys.argv) > 1 else MINUTES
     seed = random.randrange(10**6)
     print(f"soak of {minutes:g} minutes, seed {seed}", flush=True)
-    with tempfile.TemporaryDirectory(prefix="palm-hosts-") as folder, cluster(Path(folder)) as made:
-        return 0 if soak(made, minutes, random.Random(seed)) else 1
+    with tempfile.TemporaryDirectory(prefix="palm-hosts-") as folder, cluster(Path(folder)) as deployment:
+        return 0 if soak(deployment, minutes, random.Random(seed)) else 1
 
 
 if __name__ == "__main__":

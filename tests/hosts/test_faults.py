@@ -23,48 +23,54 @@ with Client(sys.argv[1]) as client:
 
 
 @pytest.fixture(scope="module")
-def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     with cluster(tmp_path_factory.mktemp("hosts")) as running:
         yield running
 
 
-def test_job_under_a_fault_is_exact_and_leaves_nothing(made: Cluster) -> None:
+def test_job_under_a_fault_is_exact_and_leaves_nothing(deployment: Cluster) -> None:
     """The ledger adds up, each result arrives once, and no stale record or work remains after leases expire."""
-    round = faults.under(faults.leader_killed, made, COUNT)
+    round = faults.run_with_fault(faults.leader_killed, deployment, COUNT)
     assert round.outcome.exact, round.outcome
-    assert round.left == []
+    assert round.leftovers == []
 
 
 @pytest.mark.parametrize(
     "fault",
-    [faults.leader_unheard, pytest.param(faults.caller_unheard, marks=pytest.mark.long)],
+    [faults.leader_packets_dropped, pytest.param(faults.caller_packets_dropped, marks=pytest.mark.long)],
     ids=lambda fault: fault.__name__,
 )
-def test_partly_unreachable_leader_is_replaced(fault: Callable[[Cluster], None], made: Cluster) -> None:
+def test_partly_unreachable_leader_is_replaced(fault: Callable[[Cluster], None], deployment: Cluster) -> None:
     """The leader keeps its lease, so callers would wait out the partition if workers did not report it in etcd."""
-    round = faults.under(fault, made, COUNT)
+    round = faults.run_with_fault(fault, deployment, COUNT)
     assert round.outcome.exact, round.outcome
     assert round.outcome.silence_s < faults.CUT_S - 2
-    assert round.left == []
+    assert round.leftovers == []
 
 
-def test_store_fails_over_if_its_primary_can_reach_only_etcd(made: Cluster, tmp_path: Path) -> None:
+def test_store_fails_over_if_its_primary_can_reach_only_etcd(deployment: Cluster, tmp_path: Path) -> None:
     """The partition lasts until another instance serves, and earlier writes survive."""
-    made.complete()
+    deployment.complete()
     log = tmp_path / "log"
 
     def append(letter: str) -> int:
         with open(log, "wb") as file:
-            writer = made.hosts["caller"].start(sys.executable, "-c", APPEND, made.endpoints, letter, log=file)
+            writer = deployment.hosts["caller"].start(
+                sys.executable, "-c", APPEND, deployment.endpoints, letter, log=file
+            )
             return writer.wait(START_S)
 
     assert append("a") == 0, log.read_text()
-    wait_until(lambda: made.copies("first") == len(SERVING), START_S, lambda: f"{made.copies('first')} copies")
-    (primary,) = [str(one["host"]) for one in made.survey() if one["role"] == "keeper"]
-    registry = ", ".join(made.hosts[name].ip for name in REGISTRY)
-    made.hosts[primary].lose(f"in ip saddr != {{ {registry} }}", f"out ip daddr != {{ {registry} }}")
+    wait_until(
+        lambda: deployment.replica_count("first") == len(SERVING),
+        START_S,
+        lambda: f"{deployment.replica_count('first')} copies",
+    )
+    (primary,) = [str(instance["host"]) for instance in deployment.survey() if instance["role"] == "keeper"]
+    registry = ", ".join(deployment.hosts[name].ip for name in REGISTRY)
+    deployment.hosts[primary].drop_packets(f"in ip saddr != {{ {registry} }}", f"out ip daddr != {{ {registry} }}")
     try:
         assert append("b") == 0, log.read_text()
     finally:
-        made.hosts[primary].heal()
+        deployment.hosts[primary].heal()
     assert log.read_text() == "ab\n"

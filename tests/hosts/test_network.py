@@ -86,10 +86,10 @@ def test_link_can_be_cut_in_one_direction(hosts: dict[str, Host], tmp_path: Path
     """With inbound loss the request never arrives. With outbound loss it arrives, but the reply does not."""
     far = hosts["far"]
     begin(far, ECHO, tmp_path / "far")
-    far.lose(f"in ip saddr {hosts['near'].ip}")
+    far.drop_packets(f"in ip saddr {hosts['near'].ip}")
     assert "TimeoutError" in ask(hosts, "never", tmp_path / "never", 0.2)
     far.heal()
-    far.lose("out")
+    far.drop_packets("out")
     assert "TimeoutError" in ask(hosts, "unheard", tmp_path / "unheard", 0.2)
     far.heal()
     assert ask(hosts, "both", tmp_path / "both", 20.0) == "both\n"

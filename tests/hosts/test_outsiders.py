@@ -28,7 +28,7 @@ with socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.ntohs(3)) as link, 
 
 
 class Network:
-    """An etcd with authentication on `registry`, the letters server on `server`, a member and a stranger."""
+    """An etcd with authentication on `registry`, the letters server on `server`, a member and an outsider."""
 
     def __init__(self, hosts: dict[str, Host], folder: Path) -> None:
         self.hosts = hosts
@@ -50,7 +50,7 @@ class Network:
         return subprocess.run(inside, capture_output=True, text=True, timeout=60, check=False)
 
     def palm(self, host: str, *words: str) -> subprocess.CompletedProcess[str]:
-        """Run `palm` as the member, with the cluster's registry, or as the stranger, with its own."""
+        """Run `palm` as the member, with the cluster's registry, or as the outsider, with its own."""
         if host == "member":
             return self.hosts[host].palm(*words, "--etcd", self.etcd)
         with pytest.MonkeyPatch.context() as patch:
@@ -67,18 +67,18 @@ class Network:
         words = ("palm", "run", LETTERS, "--user", "letters", "--etcd", self.etcd)
         return self.start("server", "letters", *words, ready="serves at")
 
-    def tell_stranger(self) -> None:
-        """Copy the server's address, ids and public key into the stranger's registry."""
+    def copy_records_to_outsider(self) -> None:
+        """Copy the server's address, ids and public key into the outsider's registry."""
         key, value, *_ = self.etcdctl("get", "--prefix", "/palm/palm/instances/").splitlines()
         put = [wheel_program("etcdctl"), "--endpoints=127.0.0.1:2379"]
-        assert self.run("stranger", *put, "del", "--prefix", "/palm/").returncode == 0
-        assert self.run("stranger", *put, "put", key, value).returncode == 0
+        assert self.run("outsider", *put, "del", "--prefix", "/palm/").returncode == 0
+        assert self.run("outsider", *put, "put", key, value).returncode == 0
 
 
 def until(condition: Callable[[], bool]) -> None:
     end = time.monotonic() + START_S
     while not condition():
-        assert time.monotonic() < end, "it did not come to that"
+        assert time.monotonic() < end, "the condition did not become true in time"
         time.sleep(0.05)
 
 
@@ -86,7 +86,7 @@ def until(condition: Callable[[], bool]) -> None:
 def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
     monkeypatch.setenv("PATH", f"{Path(wheel_program('etcdctl')).parent}:{os.environ['PATH']}")
     monkeypatch.setenv("PALM_ETCD_PASSWORD", ROOT_PASSWORD)  # all users share this password
-    with network("registry", "server", "member", "stranger") as hosts:
+    with network("registry", "server", "member", "outsider") as hosts:
         made = Network(hosts, tmp_path)
         url = f"http://{made.etcd}"
         listen = (f"--listen-client-urls={url}", f"--advertise-client-urls={url}", "--logger=zap", QUICK_LOGIN)
@@ -94,7 +94,7 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
             "registry", "etcd", wheel_program("etcd"), f"--data-dir={tmp_path / 'etcd'}", *listen, ready="ready to"
         )
         open_registry = ("palm", "registry", "--port", "2379", "--host", "0.0.0.0")
-        made.start("stranger", "other", *open_registry, ready="the registry has no authentication")
+        made.start("outsider", "other", *open_registry, ready="the registry has no authentication")
         plain = (wheel_program("etcdctl"), f"--endpoints={made.etcd}")
         for words in (
             ("user", "add", f"root:{ROOT_PASSWORD}"),
@@ -110,8 +110,8 @@ def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
         yield made
 
 
-def test_stranger_has_no_access_to_a_secure_cluster(net: Network) -> None:
-    """In an open cluster, the stranger can call, read the store, drain the server and see others' traffic."""
+def test_outsider_has_no_access_to_a_secure_cluster(net: Network) -> None:
+    """In an open cluster, the outsider can call, read the store, drain the server and see others' traffic."""
     seen = net.folder / "seen"
     net.start("server", "capture", sys.executable, "-c", CAPTURE, str(seen), ready="ready")
     server = net.serve()
@@ -119,19 +119,19 @@ def test_stranger_has_no_access_to_a_secure_cluster(net: Network) -> None:
     wait_until(lambda: warning in log.read_text(), START_S, log.read_text)
     words = [token_hex(16) for _ in range(2)]
 
-    net.tell_stranger()
+    net.copy_records_to_outsider()
     assert net.palm("member", "call", "letters.echo", words[0], "--user", "web").stdout == words[0]
     until(lambda: words[0].encode() in seen.read_bytes())
-    assert net.palm("stranger", "call", "letters.echo", "hello").stdout == "hello"
-    assert net.palm("stranger", "store", "letters", "put", "key", "mine").returncode == 0
-    assert net.palm("stranger", "store", "letters", "get", "key").stdout.strip() == "mine"
-    net.palm("stranger", "drain", "letters", "--wait", "5")
+    assert net.palm("outsider", "call", "letters.echo", "hello").stdout == "hello"
+    assert net.palm("outsider", "store", "letters", "put", "key", "mine").returncode == 0
+    assert net.palm("outsider", "store", "letters", "get", "key").stdout.strip() == "mine"
+    net.palm("outsider", "drain", "letters", "--wait", "5")
     assert server.wait(START_S) == 0
 
     server = net.serve()
     done = net.palm("member", "secure", "on", "--user", "root")
     assert done.returncode == 0, done.stderr
-    net.tell_stranger()
+    net.copy_records_to_outsider()
     assert json.loads(net.palm("member", "secure", "status", "--json", "--user", "root").stdout)["state"] == "on"
     assert net.palm("member", "call", "letters.echo", words[1], "--user", "web").stdout == words[1]
     for asked in (
@@ -139,6 +139,6 @@ def test_stranger_has_no_access_to_a_secure_cluster(net: Network) -> None:
         ("store", "letters", "get", "key", "--timeout", "4"),
         ("drain", "letters", "--wait", "4"),
     ):
-        assert net.palm("stranger", *asked).returncode == 1, asked
+        assert net.palm("outsider", *asked).returncode == 1, asked
     assert net.palm("member", "call", "letters.echo", "still here", "--user", "web").stdout == "still here"
     assert server.poll() is None and words[1].encode() not in seen.read_bytes()

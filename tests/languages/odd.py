@@ -35,7 +35,7 @@ class Odd(RegisteredServer):
     def many(self, messages):
         """Give each message of the batch its own outcome: several results, an error or none."""
         ways = {b"twice": [b"1", b"2"], b"fails": ValueError("not many"), b"none": None}
-        return [ways.get(one, b"%d" % len({at.sequence for at in self.messages})) for one in messages]
+        return [ways.get(payload, b"%d" % len({at.sequence for at in self.messages})) for payload in messages]
 
     @palm.function(process=True)
     def says(self, message):
@@ -83,13 +83,13 @@ class Odd(RegisteredServer):
             self.call("odd.throws", message)
         except palm.HandlerFailed as error:
             kind = type(error).__name__
-        said = [self.call("other.echo", message), kind.encode()]
+        results = [self.call("other.echo", message), kind.encode()]
         self.store.set(message, "a")
-        said += [self.store.get("a"), b"%d" % self.store.append(b"!", "a"), ",".join(self.store.list("a")).encode()]
+        results += [self.store.get("a"), b"%d" % self.store.append(b"!", "a"), ",".join(self.store.list("a")).encode()]
         own = self.store.session("mine")
         key = own.set(b"x")
-        said += [own.get(key), b"%d" % own.drop(), b"%r" % own.get(key), b"%d" % self.store.delete("a")]
-        return b" ".join(said)
+        results += [own.get(key), b"%d" % own.drop(), b"%r" % own.get(key), b"%d" % self.store.delete("a")]
+        return b" ".join(results)
 
     @palm.function(process=True)
     def watches(self, message):
@@ -102,12 +102,12 @@ class Odd(RegisteredServer):
         own.delete("a")
         own.drop()
         changes = own.watch(after=before, timeout=0.1)
-        said = [f"{one.kind} {one.key}={one.value.decode()}" for one in islice(changes, 5)]
+        results = [f"{change.kind} {change.key}={change.value.decode()}" for change in islice(changes, 5)]
         try:
             next(changes)
         except palm.WaitTimeout:
-            said += [str(changes.version == own.now()), next(own.watch("a", after=before)).key]
-        return ", ".join(said).encode()
+            results += [str(changes.version == own.now()), next(own.watch("a", after=before)).key]
+        return ", ".join(results).encode()
 
     @palm.function(process=True)
     def atomic(self, key: str) -> list[bool | int]:

@@ -9,7 +9,7 @@ from palm.wire import worker_pb2 as pb
 path = os.environ["PALM_WORKER"]
 instance = socket.socket(socket.AF_UNIX)
 instance.connect(path)
-heard = instance.makefile("rb")
+reader = instance.makefile("rb")
 
 
 def framed(word):
@@ -17,16 +17,16 @@ def framed(word):
     return len(body).to_bytes(4, "big") + body
 
 
-def next_word():
-    return pb.ToWorker.FromString(heard.read(int.from_bytes(heard.read(4), "big")))
+def next_message():
+    return pb.ToWorker.FromString(reader.read(int.from_bytes(reader.read(4), "big")))
 
 
 functions = [pb.Function(name="echo")]
 instance.sendall(framed(pb.FromWorker(offers=pb.Offers(version=1, name="slow", function=functions))))
-if next_word().HasField("birth"):
+if next_message().HasField("birth"):
     turns, ended = os.open(f"{path}.turns", os.O_RDONLY), os.open(f"{path}.ended", os.O_WRONLY)
     instance.sendall(framed(pb.FromWorker(ready=pb.Ready())))
-    while (word := next_word()).HasField("work"):
+    while (word := next_message()).HasField("work"):
         time.sleep(0.3)
         calls = iter(word.work.payload)
         while os.read(turns, 1) == b"\1":

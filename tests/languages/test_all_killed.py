@@ -17,11 +17,11 @@ MESSAGES = 200_000
 @pytest.mark.long
 def test_each_result_arrives_once_whichever_process_is_killed(classes: str) -> None:
     """The victims are a server's JVM, its instance, a gateway and another client."""
-    with cluster() as made:
-        instances = [made.start("run", f"exec: java -cp {classes} Odd") for _ in range(2)]
+    with cluster() as deployment:
+        instances = [deployment.start("run", f"exec: java -cp {classes} Odd") for _ in range(2)]
         for instance in instances:
             instance.wait_for("serves at")
-        first, second = gateway(made), gateway(made)
+        first, second = gateway(deployment), gateway(deployment)
         command = ["java", "-cp", classes, "Caller"]
         words = f"{first.url},{second.url}", "job", "odd.echo"
         messages = [str(number) for number in range(MESSAGES)]
@@ -39,7 +39,7 @@ def test_each_result_arrives_once_whichever_process_is_killed(classes: str) -> N
 
             giving = threading.Thread(target=give)
             giving.start()
-            [jvm] = [one for one in psutil.Process(instances[0].pid).children() if one.name().startswith("java")]
+            [jvm] = [child for child in psutil.Process(instances[0].pid).children() if child.name().startswith("java")]
             kills = {20_000: jvm.kill, 60_000: instances[0].kill, 100_000: first.gateway.kill}
             kills[140_000] = victim.kill
             results = []
@@ -49,5 +49,5 @@ def test_each_result_arrives_once_whichever_process_is_killed(classes: str) -> N
                     kills[len(results)]()
             giving.join()
     ledger = results.pop()
-    assert sorted(results) == sorted(f"{place} {message}" for place, message in enumerate(messages))
+    assert sorted(results) == sorted(f"{index} {message}" for index, message in enumerate(messages))
     assert ledger == (f"Ledger[sent={MESSAGES}, delivered={MESSAGES}, failed=0, expired=0, deadLettered=0, inFlight=0]")

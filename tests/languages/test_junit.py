@@ -40,9 +40,9 @@ def test_failed_test_reports_its_seed_history_and_replay_command(classes: str, t
         text=True,
     )
     assert "2 tests successful" in ended.stdout and "1 tests failed" in ended.stdout, ended.stdout + ended.stderr
-    told = ended.stdout[ended.stdout.index("expected: <[y, y]> but was: <[y, n]>") :]
-    assert "\nseed 6\n  The cluster has 1 instance of parity." in told and "2 delivered" in told
-    assert "mvn test -Dtest=Wrong#expectsSomethingElse -Dpalm.seed=6\n" in told
-    again = next(line.split() for line in told.splitlines() if line.startswith("  palm simulate"))
+    report = ended.stdout[ended.stdout.index("expected: <[y, y]> but was: <[y, n]>") :]
+    assert "\nseed 6\n  The cluster has 1 instance of parity." in report and "2 delivered" in report
+    assert "mvn test -Dtest=Wrong#expectsSomethingElse -Dpalm.seed=6\n" in report
+    again = next(line.split() for line in report.splitlines() if line.startswith("  palm simulate"))
     file = tmp_path / "target/palm/Wrong-expectsSomethingElse-6.yaml"
     assert again[2:] == [str(file), "--seed", "6", "--html", "run.html"] and file.exists()

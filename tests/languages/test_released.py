@@ -42,12 +42,12 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
     server, caller = [*java, "Odd"], [*java, "Caller"]
     if "node" in library:
         server, caller = (["node", f"{released}/tests/languages/{name}.mjs"] for name in ("odd", "caller"))
-    with cluster() as made, Client(made.endpoint, timeout=60) as client:
+    with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
         for name in ("odd", "other"):
-            made.serve("--name", name, script=f"exec: {' '.join(server)}")
+            deployment.serve("--name", name, script=f"exec: {' '.join(server)}")
         assert client.call("odd.asks", b"tar") == b"tar HandlerFailed tar 4 a x 1 None 1"
         assert list(client.stream("odd.words", b"two boats", headers={"user": "ann"})) == [b"two", b"boats"]
-        url = gateway(made).url
+        url = gateway(deployment).url
         for mode in ("job", "calls"):
             called = subprocess.run([*caller, url, "", mode, "odd.echo"], input=b"x\n", capture_output=True, timeout=60)
             assert called.stdout.startswith(b"0 x\n"), called.stderr
@@ -57,8 +57,10 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
 def test_released_instance_runs_current_programs_but_refuses_a_ttl(released: Path, classes: str, language: str) -> None:
     """That release would otherwise ignore the ttl."""
     command = [*JAVA_COMMAND, "-cp", classes, "Odd"] if language == "java" else ["node", str(HERE / "odd.mjs")]
-    with cluster() as made, Client(made.endpoint, timeout=60) as client:
-        made.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py")).wait_for("serves at")
+    with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
+        deployment.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py")).wait_for(
+            "serves at"
+        )
         assert int(client.call("odd.naps", b"0")) > 0
         assert json.loads(client.call("odd.identity", b""))["id"].endswith("/0")
         with pytest.raises(HandlerFailed, match="newer than release 0.2.0"):

@@ -28,7 +28,7 @@ from palm.net.children.python import PythonAdapter
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 from palm.wire.worker_messages import FunctionRequest, OutcomesReady, WorkerReady
-from tests.conformance.test_stores_real import copies
+from tests.conformance.test_stores_real import replica_set
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wait_gone, wait_until
@@ -64,7 +64,7 @@ def language(request: pytest.FixtureRequest) -> Language:
     )
 
 
-IN_TWO = pytest.mark.parametrize("language", ["python", "node"], indirect=True, scope="module")
+PYTHON_AND_NODE = pytest.mark.parametrize("language", ["python", "node"], indirect=True, scope="module")
 """Each Java server takes two processes, so test_simulated.py covers Java's server kinds in the simulator."""
 
 
@@ -106,7 +106,7 @@ def client(served: Served) -> Iterator[Client]:
 
 
 def workers(running: Running, language: Language) -> list[psutil.Process]:
-    return [one for one in psutil.Process(running.pid).children() if one.name().startswith(language.process)]
+    return [child for child in psutil.Process(running.pid).children() if child.name().startswith(language.process)]
 
 
 def test_function_can_return_one_several_or_no_results(client: Client) -> None:
@@ -194,7 +194,7 @@ def test_hooks_run_at_startup_and_on_the_leader(client: Client) -> None:
     wait_until(lambda: client.store("odd").get("led") == b"1", 60, lambda: "on_term has not run")
 
 
-@IN_TWO
+@PYTHON_AND_NODE
 @pytest.mark.usefixtures("kinds")
 def test_function_can_inspect_its_message_and_environment(client: Client) -> None:
     """It sees the stage, part, attempt, session and data folder, and that its hook has run."""
@@ -202,7 +202,7 @@ def test_function_can_inspect_its_message_and_environment(client: Client) -> Non
     assert sorted(client.submit(job)) == [b"(1, [0], 1, 'mine', 'kept', True)", b"x"]
 
 
-@IN_TWO
+@PYTHON_AND_NODE
 @pytest.mark.usefixtures("kinds")
 def test_message_is_scattered_and_gathered(client: Client, language: Language) -> None:
     """Empty, failed and timed-out parts all keep their positions."""
@@ -210,7 +210,7 @@ def test_message_is_scattered_and_gathered(client: Client, language: Language) -
     assert client.call("parts.letters", b"a!b~").decode() == f"a(1 {language.raised})b(3 PartTimedOut)"
 
 
-@IN_TWO
+@PYTHON_AND_NODE
 @pytest.mark.usefixtures("kinds")
 def test_route_can_branch_join_and_reduce(client: Client, language: Language) -> None:
     """Order is kept, and a message that cannot be added fails alone."""
@@ -239,9 +239,9 @@ def test_only_the_message_that_kills_its_process_is_dead_lettered(client: Client
     messages = [b"%d" % number for number in range(200)]
     job = client.job([*messages[:100], b"die", *messages[100:]], "odd.poison", errors="yield")
     results = list(client.submit(job))
-    errors = [one for one in results if isinstance(one, Exception)]
-    assert sorted(one for one in results if isinstance(one, bytes)) == sorted(messages)
-    assert [type(one) for one in errors] == [DeadLettered] and "exited with code 7" in str(errors[0])
+    errors = [result for result in results if isinstance(result, Exception)]
+    assert sorted(result for result in results if isinstance(result, bytes)) == sorted(messages)
+    assert [type(failure) for failure in errors] == [DeadLettered] and "exited with code 7" in str(errors[0])
 
 
 def test_at_most_once_message_has_unknown_fate_if_its_process_dies(client: Client) -> None:
@@ -310,7 +310,7 @@ def test_frozen_ordered_sink_does_not_roll_the_store_back(language: Language) ->
         instances = [made.serve(script=language.kinds.format("totals")) for _ in range(2)]
         store = client.store("totals")
         store.put("ready", b"")
-        wait_until(lambda: len(copies(client, "totals")) == 2, 60, lambda: "the store is not replicated")
+        wait_until(lambda: len(replica_set(client, "totals")) == 2, 60, lambda: "the store is not replicated")
         changes = store.watch("paused", after=store.now(), timeout=120)
         results = client.map(range(1, 31), "totals.add", returns=int)
         [frozen] = [one for one in instances if one.pid == int(store.get("paused") or next(changes).value)]
@@ -370,12 +370,12 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
         )
     else:
         command = language.odd.removeprefix("exec: ").split()
-        there = start_worker(command if len(command) > 1 else ["node", *command], os.environ)
-        adapter, process = ExternalAdapter(duty, _answers_nothing, "", there), there.process
+        child_process = start_worker(command if len(command) > 1 else ["node", *command], os.environ)
+        adapter, process = ExternalAdapter(duty, _answers_nothing, "", child_process), child_process.process
         connection = adapter.connect()
     payloads = [*[b"x" * 20_000] * 60, b"x" * 40_000, *[b"x" * 20_000] * 60]
     header = Header(JobId(Peer("client"), 1, 1), (Stage("odd", "echo"),), 0)
-    given = ChildMessages(1, Batch(header, 0, list(range(len(payloads))), payloads))
+    work = ChildMessages(1, Batch(header, 0, list(range(len(payloads))), payloads))
     with connection.resources, connection.startup_resources:
         assert connection.control_socket is not None
         connection.control_socket.setblocking(True)
@@ -396,7 +396,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
                         os.write(connection.permits_writer, worker.GO * len(payloads) + worker.NO_MORE)
                     else:
                         memory.allow(len(payloads))
-                    connection.control_socket.sendall(adapter.encode_work("echo", [given], None, 1))
+                    connection.control_socket.sendall(adapter.encode_work("echo", [work], None, 1))
                 if isinstance(word, OutcomesReady):
                     notifications.append(word)
             if notifications:
@@ -415,7 +415,7 @@ async def _answers_nothing(_: FunctionRequest) -> bytes:
 
 
 @pytest.mark.parametrize(
-    ("command", "says"),
+    ("command", "reason"),
     [
         ("exec:no-such-program", "no-such-program cannot be started: No such file or directory"),
         ("exec:true", "true exited with code 0 before it listed its functions"),
@@ -423,9 +423,9 @@ async def _answers_nothing(_: FunctionRequest) -> bytes:
         ("no-such-file.js", "there is no file 'no-such-file.js'"),
     ],
 )
-def test_program_that_serves_nothing_is_rejected_with_the_reason(command: str, says: str) -> None:
+def test_program_that_serves_nothing_is_rejected_with_the_reason(command: str, reason: str) -> None:
     begin = time.monotonic()
     ended = palm("run", command, "--etcd", "127.0.0.1:1")
     took_s = time.monotonic() - begin
-    assert ended.returncode == 2 and says in ended.stderr.decode()
+    assert ended.returncode == 2 and reason in ended.stderr.decode()
     assert took_s < START_TIMEOUT_S, "the exit of the program went unnoticed"

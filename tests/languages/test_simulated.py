@@ -78,8 +78,8 @@ def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[s
         for name in KINDS:
             sim.serve(simulated(programs[name]), name=name)
         client = sim.client(timeout=60)
-        shown = client.call("parts.letters", b"a b!").decode()
-        assert shown.startswith("a-b(3 ") and shown.endswith(("IllegalArgumentException)", "RangeError)"))
+        gathered = client.call("parts.letters", b"a b!").decode()
+        assert gathered.startswith("a-b(3 ") and gathered.endswith(("IllegalArgumentException)", "RangeError)"))
         route = ["fork.sides", {"left": ["odd.echo"], "right": ["odd.words"]}, "meet.show", "total.add"]
         job = client.job([b"two boats", b"tar", b" ", b"t!"], route, errors="yield")
         error, *results = sorted(client.submit(job), key=lambda one: isinstance(one, bytes))
@@ -156,7 +156,7 @@ def test_same_seed_gives_the_same_trace(scenario_file: Path) -> None:
     first, second = (run(load(scenario_file), 1) for _ in range(2))
     assert first.verdict is Verdict.HOLDS, first.checks
     assert first.trace_hash == second.trace_hash
-    assert not [one for one in psutil.Process().children(recursive=True) if one.name().startswith("node")]
+    assert not [child for child in psutil.Process().children(recursive=True) if child.name().startswith("node")]
 
 
 @pytest.mark.parametrize(

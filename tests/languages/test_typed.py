@@ -86,7 +86,7 @@ def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> No
     with simulated_client(program, "concat") as client:
         results = list(client.map([[3], [1, 4], b"x", [2]], "concat.merge", errors="yield"))
         results.remove(b"[1,2,3,4]")
-        assert [(type(one), one.sequence) for one in results] == [(MessageFailed, 2)]
+        assert [(type(result), result.sequence) for result in results] == [(MessageFailed, 2)]
     with simulated_client(program, "squares") as client:
         assert client.call("squares.square", [1, 2, 3]) == b"[1,4,9]"
 

@@ -29,7 +29,7 @@ def connected(listener: socket.socket) -> Iterator[tuple[socket.socket, socket.s
         yield far, near
 
 
-def pass_on(far: socket.socket, near: socket.socket) -> None:
+def transfer_chunk(far: socket.socket, near: socket.socket) -> None:
     """Send as much of one chunk as the connection accepts, and drain `near` as ZeroMQ would."""
     for call in (lambda: far.send(CHUNK), lambda: near.recv(len(CHUNK))):
         try:
@@ -38,49 +38,49 @@ def pass_on(far: socket.socket, near: socket.socket) -> None:
             pass
 
 
-def room(connection: socket.socket) -> int:
+def receive_buffer_size(connection: socket.socket) -> int:
     return connection.getsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF)
 
 
-on_linux = pytest.mark.skipif(sys.platform != "linux", reason="others do not tell how much came over a connection")
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports the bytes received on a connection")
 
 
 @on_linux
 def test_only_the_fast_sender_is_throttled_until_reader_catches_up() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener:
         port = listener.getsockname()[1]
-        with connected(listener) as (hasty, near), connected(listener) as (calm, beside):
-            counters, usual = TransportCounters(), room(beside)
-            pressure = Backpressure(port, {near.fileno(), beside.fileno()}, counters)
+        with connected(listener) as (fast, near), connected(listener) as (slow, slow_near):
+            counters, usual = TransportCounters(), receive_buffer_size(slow_near)
+            pressure = Backpressure(port, {near.fileno(), slow_near.fileno()}, counters)
             pressure.after_read(was_emptied=False)
-            calm.send(b"hello")
+            slow.send(b"hello")
             while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
-                assert room(near) >= usual
-                pass_on(hasty, near)
-            while room(near) >= usual:  # the check runs periodically
+                assert receive_buffer_size(near) >= usual
+                transfer_chunk(fast, near)
+            while receive_buffer_size(near) >= usual:  # the check runs periodically
                 pressure.after_read(was_emptied=False)
-            assert room(beside) == usual and counters.slowed_connections == 1
+            assert receive_buffer_size(slow_near) == usual and counters.slowed_connections == 1
 
             counters.bytes_received += THROTTLE_ABOVE_BYTES
-            while room(near) < usual:
+            while receive_buffer_size(near) < usual:
                 pressure.after_read(was_emptied=False)
-            came = tcp.received(near.fileno(), port)
-            while tcp.received(near.fileno(), port) < came + 2 * len(CHUNK):
-                pass_on(hasty, near)
+            received = tcp.received(near.fileno(), port)
+            while tcp.received(near.fileno(), port) < received + 2 * len(CHUNK):
+                transfer_chunk(fast, near)
 
 
 @on_linux
 def test_throttling_ends_when_nothing_is_left_to_read() -> None:
     """Dropped bytes do not count as read, so they can look like a large backlog."""
-    with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
-        port, usual = listener.getsockname()[1], room(near)
+    with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (fast, near):
+        port, usual = listener.getsockname()[1], receive_buffer_size(near)
         pressure = Backpressure(port, {near.fileno()}, TransportCounters())
         pressure.after_read(was_emptied=False)
-        while room(near) >= usual:
-            pass_on(hasty, near)
+        while receive_buffer_size(near) >= usual:
+            transfer_chunk(fast, near)
             pressure.after_read(was_emptied=False)
         pressure.after_read(was_emptied=True)
-        assert room(near) >= usual
+        assert receive_buffer_size(near) >= usual
 
 
 @on_linux
@@ -88,16 +88,16 @@ def test_throttling_ends_when_nothing_is_left_to_read() -> None:
 def test_burst_after_a_pause_is_counted_from_its_first_byte(monkeypatch: pytest.MonkeyPatch, dropped: int) -> None:
     """The exception is a frame dropped in the meantime, which could account for the bytes."""
     monkeypatch.setattr(backpressure, "COUNT_VALID_S", 3600)
-    with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (hasty, near):
-        port, usual, counters = listener.getsockname()[1], room(near), TransportCounters()
+    with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (fast, near):
+        port, usual, counters = listener.getsockname()[1], receive_buffer_size(near), TransportCounters()
         pressure = Backpressure(port, {near.fileno()}, counters)
         pressure.after_read(was_emptied=False)
         pressure.after_read(was_emptied=True)
         while tcp.received(near.fileno(), port) <= THROTTLE_ABOVE_BYTES:
-            pass_on(hasty, near)
+            transfer_chunk(fast, near)
         counters.bad_frames += dropped
         pressure._check(0.0)
-        assert (room(near) < usual) == (not dropped)
+        assert (receive_buffer_size(near) < usual) == (not dropped)
 
 
 def test_descriptors_of_other_connections_are_left_alone() -> None:
@@ -115,18 +115,18 @@ def test_descriptors_of_other_connections_are_left_alone() -> None:
 
 def test_new_connections_are_throttled_after_a_huge_part_until_they_send_a_palm_frame() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listener, connected(listener) as (_, near):
-        throttle, usual, one = ReceiveThrottle(listener.getsockname()[1]), room(near), near.fileno()
+        throttle, usual, one = ReceiveThrottle(listener.getsockname()[1]), receive_buffer_size(near), near.fileno()
         throttle.on_connected(one)
-        assert room(near) == usual
+        assert receive_buffer_size(near) == usual
         throttle.on_oversized_part(one)
         throttle.on_disconnected(one)
         with connected(listener) as (_, near):
             one = near.fileno()
             throttle.on_connected(one)
             throttle.on_first_frame(one, b"hello")
-            assert room(near) < usual
+            assert receive_buffer_size(near) < usual
             throttle.on_first_frame(one, pack(Body.CONTROL, b"hello"))
-            assert room(near) >= usual and not throttle.throttled
+            assert receive_buffer_size(near) >= usual and not throttle.throttled
 
 
 def test_sender_of_an_oversized_part_is_throttled_until_it_sends_a_palm_frame() -> None:

@@ -26,7 +26,7 @@ class Process:
     def write(self, counter: int, number: int) -> None:
         self._write(counter * 8, number.to_bytes(8, sys.byteorder, signed=True))
 
-    def tell(self, at: int, outcome: bytes) -> None:
+    def write_outcome(self, at: int, outcome: bytes) -> None:
         self._write(OUTCOMES + at, outcome)
         self.write(WRITTEN, at + len(outcome))
 
@@ -59,7 +59,7 @@ def test_closed_memory_leaves_only_a_symlink(path: Path) -> None:
 def test_impossible_byte_count_is_rejected(memory: CallMemory, path: Path, written: int) -> None:
     process = Process(path)
     memory.allow(2)
-    process.tell(0, b"one")
+    process.write_outcome(0, b"one")
     assert memory.read_outcomes() == b"one"
     process.write(WRITTEN, written)
     with pytest.raises(BadFrame, match=f"written {written} bytes of outcomes, after 3"):
@@ -91,10 +91,10 @@ def test_late_claim_does_not_change_what_was_taken_back(memory: CallMemory, path
 def test_outcomes_are_read_once_and_reset_for_each_batch(memory: CallMemory, path: Path) -> None:
     process = Process(path)
     memory.allow(2)
-    process.tell(0, b"one")
+    process.write_outcome(0, b"one")
     assert memory.read_outcomes() == b"one"
-    process.tell(3, b"two")
+    process.write_outcome(3, b"two")
     assert (memory.read_outcomes(), memory.read_outcomes()) == (b"two", b"")
     memory.allow(1)
-    process.tell(0, b"three")
+    process.write_outcome(0, b"three")
     assert memory.read_outcomes() == b"three"

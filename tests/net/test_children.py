@@ -52,17 +52,17 @@ class RecordingParent:
         self.events.put_nowait(f"ended {len(outcomes)}{' over' * is_idle}")
 
     def on_logged(self, record: LogRecord) -> None:
-        raise AssertionError("it logs nothing")
+        raise AssertionError("unexpected log record from the child")
 
     def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
-        raise AssertionError("it marks nothing")
+        raise AssertionError("unexpected mark from the child")
 
     def on_died(self, cause: str) -> None:
         self.events.put_nowait(cause)
 
 
 async def _answer(_: FunctionRequest) -> bytes:
-    raise AssertionError("it asks for nothing")
+    raise AssertionError("unexpected request from the child")
 
 
 def start(*command: str) -> tuple[ChildProcess, asyncio.Queue[str]]:
@@ -83,18 +83,18 @@ def test_program_that_connects_but_stays_silent_is_rejected(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(
-    ("behaviour", "how"),
+    ("behaviour", "reason"),
     [("leaves", "was killed because it had closed its socket"), ("fails", "did not start: no model")],
 )
 def test_child_that_disconnects_or_fails_to_start_is_killed(
-    behaviour: str, how: str, monkeypatch: pytest.MonkeyPatch
+    behaviour: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The child would otherwise keep running."""
     monkeypatch.setattr(children, "EXIT_TIMEOUT_S", 0.0)
 
     async def live() -> None:
         _, events = start(*MISBEHAVING, behaviour)
-        assert await events.get() == how
+        assert await events.get() == reason
 
     asyncio.run(asyncio.wait_for(live(), 30))
 

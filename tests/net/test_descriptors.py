@@ -14,7 +14,7 @@ import zmq
 from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import ZmqTransport
 
-RUNS_OUT = """
+EXHAUSTED_SERVER = """
 import asyncio, logging, resource, socket, sys
 from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
@@ -40,7 +40,7 @@ async def main():
 asyncio.run(main())
 """
 
-RESTS = """
+COUNT_IO_THREAD_SLEEPS = """
 def found():
     for thread in os.listdir("/proc/self/task"):
         with open(f"/proc/self/task/{thread}/comm") as name:
@@ -63,7 +63,7 @@ async def until_it_rests(file, times, counters):
 
 FULL = f"""
 import asyncio, logging, os, resource, sys
-{RESTS}
+{COUNT_IO_THREAD_SLEEPS}
 from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 
@@ -92,9 +92,9 @@ asyncio.run(main())
 """
 
 
-USED_UP = f"""
+NO_DESCRIPTORS_LEFT = f"""
 import asyncio, logging, os, resource, sys
-{RESTS}
+{COUNT_IO_THREAD_SLEEPS}
 from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 
@@ -127,7 +127,7 @@ asyncio.run(main())
 """
 
 
-def code_of(server: subprocess.Popen[str], peer: zmq.Socket[bytes]) -> int:
+def exit_code_of(server: subprocess.Popen[str], peer: zmq.Socket[bytes]) -> int:
     """Return the exit code of a server that exits once it receives from `peer`.
 
     The greeting is repeated, because it is lost if the server closes the connection.
@@ -136,7 +136,7 @@ def code_of(server: subprocess.Popen[str], peer: zmq.Socket[bytes]) -> int:
         peer.send(b"hello")
         with suppress(subprocess.TimeoutExpired):
             return server.wait(0.1)
-    raise AssertionError("the server hears nobody new")
+    raise AssertionError("the server accepts no new peer")
 
 
 def test_descriptor_exhaustion_does_not_cause_a_busy_loop() -> None:
@@ -145,7 +145,7 @@ def test_descriptor_exhaustion_does_not_cause_a_busy_loop() -> None:
         zmq.Context() as context,
         context.socket(zmq.DEALER) as first,
         context.socket(zmq.DEALER) as other,
-        subprocess.Popen([sys.executable, "-c", USED_UP], stdout=PIPE, stderr=STDOUT, text=True) as server,
+        subprocess.Popen([sys.executable, "-c", NO_DESCRIPTORS_LEFT], stdout=PIPE, stderr=STDOUT, text=True) as server,
     ):
         assert server.stdout is not None
         address = server.stdout.readline().strip()
@@ -155,9 +155,9 @@ def test_descriptor_exhaustion_does_not_cause_a_busy_loop() -> None:
             peer.send(b"hello")
             if peer is first:
                 assert server.stdout.readline() == "all are in use\n"
-        said, rests = (server.stdout.readline() for _ in range(2))
-        assert code_of(server, other) == 0, server.stdout.read()
-        assert "out of file descriptors" in said and rests == "it rests\n"
+        warning_line, rests = (server.stdout.readline() for _ in range(2))
+        assert exit_code_of(server, other) == 0, server.stdout.read()
+        assert "out of file descriptors" in warning_line and rests == "it rests\n"
 
 
 def test_listener_out_of_descriptors_warns_and_recovers() -> None:
@@ -193,7 +193,7 @@ def test_listener_out_of_descriptors_warns_and_recovers() -> None:
         for peer in others:
             peer.close()
         with dial(100) as last:
-            assert code_of(server, last) == 0
+            assert exit_code_of(server, last) == 0
         first.close()
         assert not was_lost and server.stdout.read() == "101\n", "the first peer's connection, and its messages"
         assert "of 64 file descriptors are in use" in lines[0]
@@ -205,7 +205,7 @@ def test_connect_without_descriptors_fails_after_a_warning() -> None:
     """The soft limit is raised to the hard limit, one warning precedes the first failure, and the process does not
     crash.
     """
-    run = subprocess.run([sys.executable, "-c", RUNS_OUT], capture_output=True, text=True, timeout=60)
+    run = subprocess.run([sys.executable, "-c", EXHAUSTED_SERVER], capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
     limit, warning, refused = run.stdout.splitlines()
     assert (limit, refused) == ("soft limit 128", "refused True")
@@ -225,14 +225,14 @@ def test_client_connects_to_a_thousand_instances() -> None:
             for listener in listeners:
                 listener.linger = 0
                 listener.bind("tcp://127.0.0.1:*")
-            beside = len(os.listdir("/proc/self/fd"))
+            baseline = len(os.listdir("/proc/self/fd"))
             peers = {new_peer(): listener.get_string(zmq.LAST_ENDPOINT) for listener in listeners}
             for peer, address in peers.items():
                 transport.connect(peer, address)
             while not all(transport.link_state(peer) == "up" for peer in peers):
                 await asyncio.sleep(0.02)
             # The far end of each connection is also in this process, and the context uses a few descriptors.
-            assert len(os.listdir("/proc/self/fd")) - beside < 5 * len(peers) + 20
+            assert len(os.listdir("/proc/self/fd")) - baseline < 5 * len(peers) + 20
             await transport.aclose()
             for listener in listeners:
                 listener.close()

@@ -104,13 +104,13 @@ async def test_rule_10_wrong_password_is_tried_only_once(guarded: Cluster) -> No
     before = authentications(guarded)
     async with opened(guarded.settings(user="palm", password="wrong", timeout_s=60)) as registry:
         for call in (registry.get(PREFIX), registry.put(PREFIX + "k", b""), anext(registry.watch(PREFIX, Revision(0)))):
-            begun_at = time.monotonic()
+            started_at = time.monotonic()
             with pytest.raises(AuthRefused) as caught:
                 await call
-            assert time.monotonic() - begun_at < 30, "it was tried until its time was up"
+            assert time.monotonic() - started_at < 30, "the call was retried until its timeout"
             text = str(caught.value)
             assert guarded.endpoints[0] in text and "invalid user ID or password" in text and "check the user" in text
-            assert "wrong" not in text, "the password is shown to nobody"
+            assert "wrong" not in text, "the password must not be shown"
     assert authentications(guarded) == before + 1
 
 
@@ -163,15 +163,15 @@ async def test_certificates_in_windows_encodings_are_accepted(secure: Cluster, t
     """The files have a byte order mark or are UTF-16, as `openssl ... > ca.pem` writes them in PowerShell."""
     certificates = secure.certificates
     assert certificates is not None
-    given: dict[str, Any] = {}
+    overrides: dict[str, Any] = {}
     for name, path, encoding in (
         ("ca", certificates.ca, "utf-8-sig"),
         ("cert", certificates.client_cert, "utf-16"),
         ("key", certificates.client_key, "utf-8-sig"),
     ):
-        given[name] = str(tmp_path / name)
-        Path(given[name]).write_text(Path(path).read_text(), encoding=encoding, newline="\r\n")
-    async with opened(secure.settings(**given)) as registry:
+        overrides[name] = str(tmp_path / name)
+        Path(overrides[name]).write_text(Path(path).read_text(), encoding=encoding, newline="\r\n")
+    async with opened(secure.settings(**overrides)) as registry:
         await registry.put(PREFIX + "k", b"")
 
 
@@ -190,7 +190,7 @@ async def main():
             await call
         except AuthRefused as error:
             print(error)
-        assert time.monotonic() - begun_at < 30, "it was tried until its time was up"
+        assert time.monotonic() - begun_at < 30, "the call was retried until its timeout"
     await registry.aclose()
 
 asyncio.run(main())
@@ -219,10 +219,10 @@ async def test_rule_15_missing_client_certificate_fails_before_the_deadline(secu
     1.3).
     """
     async with opened(secure.settings(timeout_s=60)) as registry:
-        begun_at = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(AuthRefused, match=f"{secure.endpoints[0]}.*(?i:certificate).*check the .*cert and key"):
             await registry.get(PREFIX)
-        assert time.monotonic() - begun_at < 30
+        assert time.monotonic() - started_at < 30
 
 
 @in_loop
@@ -230,13 +230,13 @@ async def test_renewed_client_certificate_is_reloaded(secure: Cluster, tmp_path:
     """An open registry starts working once a rejected certificate is replaced on disk."""
     certificates = secure.certificates
     assert certificates is not None
-    stranger = make_certificates(tmp_path)
-    settings = secure.settings(timeout_s=2.0, cert=stranger.client_cert, key=stranger.client_key)
+    unrelated = make_certificates(tmp_path)
+    settings = secure.settings(timeout_s=2.0, cert=unrelated.client_cert, key=unrelated.client_key)
     async with opened(settings) as registry:
         with pytest.raises(AuthRefused, match="(?i)certificate"):
             await registry.get(PREFIX)
-        shutil.copy(certificates.client_cert, stranger.client_cert)
-        shutil.copy(certificates.client_key, stranger.client_key)
+        shutil.copy(certificates.client_cert, unrelated.client_cert)
+        shutil.copy(certificates.client_key, unrelated.client_key)
         await registry.get(PREFIX)
 
 
@@ -268,11 +268,11 @@ async def test_mismatched_key_and_certificate_are_reported(secure: Cluster, tmp_
             await registry.get(PREFIX)
 
 
-@pytest.mark.parametrize(("given", "seen"), [({}, "NONE"), ({"GRPC_VERBOSITY": "ERROR"}, "ERROR")])
-def test_rule_15_grpc_logging_is_off_unless_the_user_enables_it(given: dict[str, str], seen: str) -> None:
+@pytest.mark.parametrize(("overrides", "seen"), [({}, "NONE"), ({"GRPC_VERBOSITY": "ERROR"}, "ERROR")])
+def test_rule_15_grpc_logging_is_off_unless_the_user_enables_it(overrides: dict[str, str], seen: str) -> None:
     """`GRPC_VERBOSITY` is set before grpc is imported, and never overrides the user's value."""
     code = "import palm.net.etcd.registry, os; print(os.environ['GRPC_VERBOSITY'])"
-    environment = {"PYTHONPATH": ".", "PATH": "", **given}
+    environment = {"PYTHONPATH": ".", "PATH": "", **overrides}
     ran = subprocess.run([sys.executable, "-c", code], env=environment, capture_output=True, text=True, timeout=100)
     assert (ran.stdout.strip(), ran.stderr) == (seen, "")
 

@@ -54,14 +54,14 @@ async def opened(settings: EtcdSettings) -> AsyncIterator[EtcdRegistry]:
 @in_loop
 async def test_short_timeout_does_not_close_the_connection(one: Cluster, proxy: Proxy) -> None:
     """Only the call with the 0.1 s timeout fails, because other calls may be using the connection."""
-    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.1)) as hasty:
-        await until(lambda: _answered(hasty), within_s=20)
+    async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=0.1)) as impatient:
+        await until(lambda: _answered(impatient), within_s=20)
         before = proxy.connections
         proxy.stall()
         with pytest.raises(RegistryTimeout):
-            await hasty.get(PREFIX)
+            await impatient.get(PREFIX)
         proxy.resume()
-        await until(lambda: _answered(hasty), within_s=20)
+        await until(lambda: _answered(impatient), within_s=20)
     assert proxy.connections == before
 
 
@@ -73,9 +73,9 @@ async def test_rule_06_discarding_a_channel_does_not_cancel_pending_calls(one: C
         await registry.put(PREFIX + "k", b"")
         await anext(watch)
         proxy.stall(new_too=False)
-        begun_at = time.monotonic()
+        started_at = time.monotonic()
         await registry.put(PREFIX + "k", b"late")
-        assert time.monotonic() - begun_at > 0.3
+        assert time.monotonic() - started_at > 0.3
     assert proxy.connections >= 2
 
 
@@ -84,10 +84,10 @@ async def test_rule_06_task_cancellation_propagates(one: Cluster, proxy: Proxy) 
     """A cancelled task ends as cancelled at once, and can still use the registry to clean up."""
     async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=8)) as registry:
         lease = await registry.grant(60)
-        begun, cleaned = asyncio.Event(), asyncio.Event()
+        started, cleaned = asyncio.Event(), asyncio.Event()
 
         async def work() -> None:
-            begun.set()
+            started.set()
             try:
                 await registry.get(PREFIX)
             finally:
@@ -96,7 +96,7 @@ async def test_rule_06_task_cancellation_propagates(one: Cluster, proxy: Proxy) 
 
         proxy.stall()
         task = asyncio.create_task(work())
-        await begun.wait()
+        await started.wait()
         await until(lambda: _true(proxy.held_bytes > 0), within_s=20)
         task.cancel()
         proxy.resume()
@@ -116,10 +116,10 @@ async def test_rule_06_cleanup_in_a_cancelled_task_survives_a_dead_connection(on
         watch = registry.watch(PREFIX, Revision(0))
         await registry.put(PREFIX + "k", b"")
         await anext(watch)
-        begun, cleaned = asyncio.Event(), asyncio.Event()
+        started, cleaned = asyncio.Event(), asyncio.Event()
 
         async def work() -> None:
-            begun.set()
+            started.set()
             try:
                 await asyncio.Event().wait()
             finally:
@@ -128,7 +128,7 @@ async def test_rule_06_cleanup_in_a_cancelled_task_survives_a_dead_connection(on
                 cleaned.set()
 
         task = asyncio.create_task(work())
-        await begun.wait()
+        await started.wait()
         task.cancel()
         with pytest.raises(asyncio.CancelledError):
             await task
@@ -152,10 +152,10 @@ async def test_rule_07_every_call_has_a_deadline(one: Cluster, proxy: Proxy) -> 
         }
         proxy.stall()
         for name, call in calls.items():
-            begun_at = time.monotonic()
+            started_at = time.monotonic()
             with pytest.raises(RegistryError) as caught:
                 await call()
-            assert 0.5 < time.monotonic() - begun_at < GRPC_NOTICES_S - 2, name
+            assert 0.5 < time.monotonic() - started_at < GRPC_NOTICES_S - 2, name
             assert not caught.value.definite, name
 
 
@@ -169,7 +169,7 @@ async def test_rule_07_transaction_with_a_lost_response_is_indefinite(one: Clust
             await registry.transact([], [Put(key=PREFIX + "t", value=b"mine")])
         (record,) = (await registry.get(PREFIX + "t")).records
         assert (record.value, record.version) == (b"mine", 1)
-    assert proxy.held_bytes > 0, "the fault did not bite"
+    assert proxy.held_bytes > 0, "the fault had no effect"
 
 
 @in_loop
@@ -246,10 +246,10 @@ async def test_rule_09_renewal_times_out_after_a_quarter_of_the_ttl(one: Cluster
         lease = await registry.grant(4)
         assert await registry.keep_alive(lease.id) == 4
         proxy.stall()
-        begun_at = time.monotonic()
+        started_at = time.monotonic()
         with pytest.raises(RegistryError):
             await registry.keep_alive(lease.id)
-        assert 0.9 < time.monotonic() - begun_at < GRPC_NOTICES_S - 2
+        assert 0.9 < time.monotonic() - started_at < GRPC_NOTICES_S - 2
 
 
 @in_loop
@@ -266,7 +266,7 @@ async def test_rule_09_renewal_does_not_hang_when_its_channel_is_closed(one: Clu
                 await asyncio.sleep(0)
             await links.discard(link)
             done, _ = await asyncio.wait({renewal}, timeout=10)
-            assert done, f"the renewal hangs, as its channel was closed {moment} turns after its begin"
+            assert done, f"the renewal hangs, as its channel was closed {moment} loop iterations after it began"
             assert renewal.exception() is None or isinstance(renewal.exception(), RegistryError)
 
     await asyncio.gather(*map(close_after, range(40)))
@@ -322,9 +322,9 @@ async def test_rule_09_renewals_rotate_through_the_endpoints(one: Cluster, proxy
         lease = await registry.grant(16)
         proxy.stall()
         for _ in range(2):
-            begun_at = time.monotonic()
+            started_at = time.monotonic()
             assert await registry.keep_alive(lease.id) == 16
-        assert time.monotonic() - begun_at < 2, "the dead line was asked first again"
+        assert time.monotonic() - started_at < 2, "the dead endpoint was tried first again"
 
 
 @in_loop

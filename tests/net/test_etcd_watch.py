@@ -84,7 +84,7 @@ async def test_rule_02_watch_cut_during_catch_up_delivers_each_event_once(one: C
         async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
             watch = registry.watch(PREFIX, after)
             assert seen(await changes(watch, 6_000, within_s=60)) == written
-        assert proxy.cuts_by_limit >= 5, "the fault did not bite"
+        assert proxy.cuts_by_limit >= 5, "the fault had no effect"
 
 
 @in_loop
@@ -143,7 +143,7 @@ async def test_rule_04_watch_leaves_a_frozen_member() -> None:
                 watch = registry.watch(PREFIX, after)
                 await writer.put(PREFIX + "a", b"")
                 await changes(watch, 1)
-                (served,) = [place for place, proxy in enumerate(proxies) if proxy.connections]
+                (served,) = [index for index, proxy in enumerate(proxies) if proxy.connections]
                 cluster.members[served].freeze()
                 try:
                     revision = await writer.put(PREFIX + "b", b"")
@@ -237,10 +237,10 @@ async def test_rule_04_watch_leaves_an_unresponsive_server() -> None:
     async with MuteServer(reads=False) as server:
         async with opened(EtcdSettings(endpoints=(server.endpoint,), probe_s=0.2)) as registry:
             watch = registry.watch(PREFIX, Revision(10))
-            begun_at = time.monotonic()
+            started_at = time.monotonic()
             got = await changes(watch, 2)
             assert seen(got) == [(PREFIX + "1", 11), (PREFIX + "2", 12)]
-            assert time.monotonic() - begun_at >= 0.4
+            assert time.monotonic() - started_at >= 0.4
         assert server.streams >= 2
 
 
@@ -261,7 +261,7 @@ async def test_rule_05_watch_replaces_a_dead_connection(one: Cluster) -> None:
             revision = await writer.put(PREFIX + "b", b"")
             assert seen(await changes(watch, 1)) == [(PREFIX + "b", revision)]
             assert PROBE_S < time.monotonic() - dead_at < GRPC_NOTICES_S - 2
-        assert proxy.held_bytes > 0, "the fault did not bite"
+        assert proxy.held_bytes > 0, "the fault had no effect"
         assert proxy.connections >= 2
 
 
@@ -325,7 +325,7 @@ async def test_watch_raises_compacted_when_etcd_lost_its_data() -> None:
             await changes(watch, 500)
             (member,) = cluster.members
             member.kill()
-            member.forget()
+            member.delete_data()
             await asyncio.to_thread(member.restart)
             with pytest.raises(Compacted, match="another store"):
                 await changes(watch, 1)

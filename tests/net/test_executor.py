@@ -31,8 +31,8 @@ def test_thread_killed_by_user_code_is_reported_to_the_loop(way: str) -> None:
 
     async def main() -> dict[str, Any]:
         loop = asyncio.get_running_loop()
-        told: asyncio.Future[dict[str, Any]] = loop.create_future()
-        loop.set_exception_handler(lambda loop, context: told.set_result(context))
+        reported: asyncio.Future[dict[str, Any]] = loop.create_future()
+        loop.set_exception_handler(lambda loop, context: reported.set_result(context))
         executor = ThreadExecutor(loop, "letters")
         match way:
             case "execute":
@@ -41,7 +41,7 @@ def test_thread_killed_by_user_code_is_reported_to_the_loop(way: str) -> None:
                 executor.execute_in_threads(_interrupted, [1], lambda index, outcome: None)
             case _:
                 executor.execute_async(_interrupted_later, [1], lambda index, outcome: None)
-        return await asyncio.wait_for(told, 20)
+        return await asyncio.wait_for(reported, 20)
 
     assert "palm-letters" in str(asyncio.run(main())["exception"])
 
@@ -69,13 +69,13 @@ async def _threads_of(executor: ThreadExecutor, run: Callable[[int], object], it
     return [thread for _, thread in ended], turns
 
 
-async def _seen_to_be_quick(executor: ThreadExecutor) -> None:
+async def _run_until_classified_as_quick(executor: ThreadExecutor) -> None:
     """Run work until the executor classifies it as quick. A few hundred items suffice unless the CPU is contended."""
     for _ in range(50):
         threads, _ = await _threads_of(executor, abs, 300)
         if set(threads) == {get_ident()}:
             return
-    raise AssertionError("quick work never came to the loop")
+    raise AssertionError("quick work never ran on the loop")
 
 
 def test_quick_work_runs_on_the_loop_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -86,7 +86,7 @@ def test_quick_work_runs_on_the_loop_in_slices(monkeypatch: pytest.MonkeyPatch) 
 
     async def main() -> tuple[list[int], int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _seen_to_be_quick(executor)
+        await _run_until_classified_as_quick(executor)
         monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: next(clock_ns))
         return await _threads_of(executor, abs, 20_000)
 
@@ -105,7 +105,7 @@ def test_batch_is_not_split_by_preemption_before_its_first_item(monkeypatch: pyt
 
     async def main() -> list[int]:
         executor, pieces = ThreadExecutor(asyncio.get_running_loop(), "letters"), []
-        await _seen_to_be_quick(executor)
+        await _run_until_classified_as_quick(executor)
         monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: clock_ns)
         monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", taken_away)
         executor.execute("f", abs, range(512), lambda outcomes: pieces.append(len(outcomes)))
@@ -119,7 +119,7 @@ def test_preempted_work_is_not_classified_as_slow() -> None:
 
     async def main() -> list[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _seen_to_be_quick(executor)
+        await _run_until_classified_as_quick(executor)
         for _ in range(5):
             await _threads_of(executor, lambda item: sleep(0.021), 1)
         return (await _threads_of(executor, abs, 300))[0]
@@ -132,7 +132,7 @@ def test_slow_work_moves_back_to_the_thread() -> None:
 
     async def main() -> list[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _seen_to_be_quick(executor)
+        await _run_until_classified_as_quick(executor)
         for _ in range(3):
             await _threads_of(executor, lambda item: sum(range(10_000_000)), 1)
         return (await _threads_of(executor, abs, 20_000))[0]
@@ -144,7 +144,7 @@ def test_quick_work_does_not_wait_for_pending_coroutines() -> None:
 
     async def main() -> list[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _seen_to_be_quick(executor)
+        await _run_until_classified_as_quick(executor)
         cancel = executor.execute_async(asyncio.sleep, [60], lambda index, outcome: None)
         threads, _ = await asyncio.wait_for(_threads_of(executor, abs, 300), 20)
         cancel()

@@ -85,5 +85,5 @@ def test_another_thread_may_change_the_environment_while_a_child_starts(monkeypa
             return iter(names)
 
     monkeypatch.setattr(os, "environ", Changing(os.environ, KEPT="1", GONE="1"))
-    given = environment_with_palm()
-    assert given["KEPT"] == "1" and "GONE" not in given
+    variables = environment_with_palm()
+    assert variables["KEPT"] == "1" and "GONE" not in variables

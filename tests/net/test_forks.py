@@ -17,19 +17,19 @@ ENDS = b"[0, 1, 2, 3, -15, -15, -15, -15]"
 
 
 @pytest.fixture(scope="module")
-def made() -> Iterator[Cluster]:
-    with cluster() as made:
-        yield made
+def deployment() -> Iterator[Cluster]:
+    with cluster() as deployment:
+        yield deployment
 
 
 @pytest.fixture(scope="module")
-def server(made: Cluster) -> Running:
-    return made.serve(script=ordinary.__file__)
+def server(deployment: Cluster) -> Running:
+    return deployment.serve(script=ordinary.__file__)
 
 
 @pytest.fixture(scope="module")
-def client(made: Cluster, server: Running) -> Iterator[Client]:
-    with Client(made.endpoint, timeout=60) as client:
+def client(deployment: Cluster, server: Running) -> Iterator[Client]:
+    with Client(deployment.endpoint, timeout=60) as client:
         yield client
 
 
@@ -53,12 +53,12 @@ def test_function_can_start_and_stop_processes(
     assert client.call("ordinary.pid", b"") == b"%d" % server.pid
 
 
-def test_forked_child_can_create_a_client(made: Cluster, client: Client, server: Running) -> None:
+def test_forked_child_can_create_a_client(deployment: Cluster, client: Client, server: Running) -> None:
     """The child calls the server that forked it."""
-    assert client.call("ordinary.asks", made.endpoint.encode()) == b"%d" % server.pid
+    assert client.call("ordinary.asks", deployment.endpoint.encode()) == b"%d" % server.pid
 
 
-@pytest.mark.parametrize("function", ["forks", "forks_async", "forks_apart"])
+@pytest.mark.parametrize("function", ["forks", "forks_async", "forks_in_child"])
 def test_forked_child_exits_when_its_function_ends(client: Client, function: str) -> None:
     """The child exits as a normal program would, and never receives or answers a message."""
     own, zeros, ones = [repr(codes).encode() for codes in ([*range(20)], [0] * 20, [1] * 20)]
@@ -78,9 +78,9 @@ def test_function_can_set_an_alarm(client: Client) -> None:
     assert client.call("ordinary.alarm", b"") == b"rang after 1"
 
 
-def test_child_that_outlives_the_server_does_not_hold_its_port(made: Cluster, client: Client) -> None:
+def test_child_that_outlives_the_server_does_not_hold_its_port(deployment: Cluster, client: Client) -> None:
     """Clients would otherwise connect to a server that no longer exists."""
-    server = made.serve("--name", "parent", script=ordinary.__file__)
+    server = deployment.serve("--name", "parent", script=ordinary.__file__)
     [address] = [instance.address for instance in client.instances() if instance.server == "parent"]
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     child = int(client.call("parent.stays", b""))
@@ -93,10 +93,10 @@ def test_child_that_outlives_the_server_does_not_hold_its_port(made: Cluster, cl
         os.kill(child, signal.SIGKILL)
 
 
-def test_processes_started_in_a_child_end_with_it(made: Cluster, client: Client) -> None:
+def test_processes_started_in_a_child_end_with_it(deployment: Cluster, client: Client) -> None:
     """Processes started by a `process=True` function end even if the server is killed."""
-    server = made.serve("--name", "killed", script=ordinary.__file__)
-    started = [int(pid) for pid in client.call("killed.leaves_behind", b"").split()]
+    server = deployment.serve("--name", "killed", script=ordinary.__file__)
+    started = [int(pid) for pid in client.call("killed.starts_grandchildren", b"").split()]
     assert all(map(is_alive, started))
     server.kill()
     wait_until(lambda: not any(map(is_alive, started)), 20, lambda: f"of {started} some live")

@@ -28,8 +28,8 @@ def test_client_under_green_threads_fails_with_a_working_fix() -> None:
         done = subprocess.run([sys.executable, "-W", "ignore", "-c", program], capture_output=True, timeout=60)
         return (done.stdout or done.stderr).decode().splitlines()[-1]
 
-    with cluster() as made:
-        client = CLIENT.format(made.endpoint)
+    with cluster() as deployment:
+        client = CLIENT.format(deployment.endpoint)
         for library, patch in PATCHES.items():
             assert f"PALM needs real threads, and {library} has replaced them" in last_line(patch.format("") + client)
             assert last_line(patch.format("thread=False, select=False") + client) == "[]"

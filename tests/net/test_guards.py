@@ -12,7 +12,7 @@ from palm.net.zmq.keys import KeyPair, peer_of
 from palm.net.zmq.transport import ZmqTransport
 from palm.ports.transport import Peer
 from tests.conformance.ports.transport import Inbox, Member
-from tests.conformance.ports.transport_world import PATIENCE_S, arrived, linked
+from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S, arrived, linked
 from tests.support.zmq_world import ZmqWorld
 
 
@@ -62,7 +62,7 @@ def test_exception_in_admission_callback_rejects_only_that_peer(caplog: pytest.L
             puzzling.add(later.peer)
             later.transport.send(server.peer, (b"on a link that is up",))
             await arrived(world, server, client.peer, [(b"hello",)])
-            assert await world.run_until(lambda: server.transport.counters.bad_frames == 1, PATIENCE_S)
+            assert await world.run_until(lambda: server.transport.counters.bad_frames == 1, WAIT_TIMEOUT_S)
             assert server.inbox.received(later.peer) == [(b"hello",)] and not server.inbox.received(odd.peer)
 
     asyncio.run(run())
@@ -85,7 +85,7 @@ def test_no_frame_is_lost_when_returning_to_an_advertised_port() -> None:
         async with ZmqWorld() as world:
             server, client = await world.member("server", world.reserve()), await world.member("client")
             listener, sent = server.transport, 0
-            told = listener.bind()
+            advertised = listener.bind()
 
             async def send_for_a_while() -> None:
                 nonlocal sent
@@ -95,20 +95,20 @@ def test_no_frame_is_lost_when_returning_to_an_advertised_port() -> None:
                         sent += 1
                     await asyncio.sleep(0)
 
-            client.transport.connect(server.peer, told)
+            client.transport.connect(server.peer, advertised)
             for _ in range(3):
                 client.transport.connect(server.peer, listener.guard(None))
                 await send_for_a_while()
-                assert await world.run_until(lambda: not listener.previous_links, PATIENCE_S)
+                assert await world.run_until(lambda: not listener.previous_links, WAIT_TIMEOUT_S)
                 client.transport.connect(server.peer, await listener.close_previous_listener())
                 await send_for_a_while()
-                assert await world.run_until(lambda: not listener.previous_links, PATIENCE_S)
-                assert await listener.close_previous_listener() == told
+                assert await world.run_until(lambda: not listener.previous_links, WAIT_TIMEOUT_S)
+                assert await listener.close_previous_listener() == advertised
 
             def has_all() -> bool:
                 given_back = client.transport.counters.undeliverable
                 return len(server.inbox.received(client.peer)) + given_back == sent
 
-            assert await world.run_until(has_all, PATIENCE_S)
+            assert await world.run_until(has_all, WAIT_TIMEOUT_S)
 
     asyncio.run(run())

@@ -12,16 +12,16 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from tests.support.examples import scaled
-from tests.support.zmq_world import Siege
+from tests.support.zmq_world import HostileTarget
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
 """The greeting of a ZMTP 3.1 peer without security."""
 
 
 @pytest.fixture(scope="module")
-def siege() -> Iterator[Siege]:
-    with Siege() as siege:
-        yield siege
+def target() -> Iterator[HostileTarget]:
+    with HostileTarget() as target:
+        yield target
 
 
 def ready(socket_type: bytes, routing_id: bytes) -> bytes:
@@ -38,8 +38,8 @@ def part(flags: int, body: bytes) -> bytes:
     return bytes([flags]) + size + body
 
 
-def throw(siege: Siege, data: bytes) -> None:
-    with socket.create_connection(("127.0.0.1", siege.port), timeout=5) as connection:
+def send_raw(target: HostileTarget, data: bytes) -> None:
+    with socket.create_connection(("127.0.0.1", target.port), timeout=5) as connection:
         try:
             connection.sendall(data)
         except ConnectionError:  # the server may close the connection midway
@@ -48,11 +48,11 @@ def throw(siege: Siege, data: bytes) -> None:
 
 @settings(max_examples=scaled(1500), deadline=None)
 @given(data=st.binary(max_size=3000))
-def test_random_bytes_are_ignored(siege: Siege, data: bytes) -> None:
+def test_random_bytes_are_ignored(target: HostileTarget, data: bytes) -> None:
     """Nothing is delivered, and the good peer's next request is answered."""
-    throw(siege, data)
-    siege.good_is_served()
-    assert siege.heard() == []
+    send_raw(target, data)
+    target.assert_good_peer_is_served()
+    assert target.take_arrivals() == []
 
 
 parts = st.builds(part, st.integers(0, 255), st.binary(max_size=300))
@@ -70,59 +70,59 @@ after_greeting = st.one_of(
 
 @settings(max_examples=scaled(2500), deadline=None)
 @given(rest=after_greeting, greeting=st.sampled_from([GREETING, GREETING[:10], GREETING[:40], GREETING[:63] + b"\1"]))
-def test_malformed_zmtp_does_not_affect_other_peers(siege: Siege, rest: bytes, greeting: bytes) -> None:
+def test_malformed_zmtp_does_not_affect_other_peers(target: HostileTarget, rest: bytes, greeting: bytes) -> None:
     """The bad peer sends a greeting and then violates the protocol at an arbitrary point."""
-    throw(siege, greeting + rest)
-    siege.good_is_served()
+    send_raw(target, greeting + rest)
+    target.assert_good_peer_is_served()
 
 
 @pytest.mark.parametrize("request_line", [b"GET / HTTP/1.1", b"PRI * HTTP/2.0", b"\x16\x03\x01\x02\x00\x01"])
-def test_http_and_tls_greetings_are_dropped(siege: Siege, request_line: bytes) -> None:
+def test_http_and_tls_greetings_are_dropped(target: HostileTarget, request_line: bytes) -> None:
     for _ in range(20):
-        throw(siege, request_line + b"\r\nHost: x\r\nContent-Length: 100000\r\n\r\n" + b"z" * 100_000)
-        siege.good_is_served()
-    assert siege.heard() == []
+        send_raw(target, request_line + b"\r\nHost: x\r\nContent-Length: 100000\r\n\r\n" + b"z" * 100_000)
+        target.assert_good_peer_is_served()
+    assert target.take_arrivals() == []
 
 
-def test_silent_connections_are_closed_and_counted(siege: Siege) -> None:
+def test_silent_connections_are_closed_and_counted(target: HostileTarget) -> None:
     """The good peer is served while 200 connections send nothing."""
-    failed_before = siege.server.transport.counters.failed_handshakes
-    silent = [socket.create_connection(("127.0.0.1", siege.port), timeout=10) for _ in range(200)]
+    failed_before = target.server.transport.counters.failed_handshakes
+    silent = [socket.create_connection(("127.0.0.1", target.port), timeout=10) for _ in range(200)]
     try:
         for _ in range(100):
-            siege.good_is_served()
+            target.assert_good_peer_is_served()
         for connection in silent:
             while connection.recv(1000):  # read the server's greeting, then EOF
                 pass
     finally:
         for connection in silent:
             connection.close()
-    siege.good_is_served()
-    assert siege.server.transport.counters.failed_handshakes - failed_before == 200
+    target.assert_good_peer_is_served()
+    assert target.server.transport.counters.failed_handshakes - failed_before == 200
 
 
-def test_oversized_part_is_rejected_before_memory_is_allocated(siege: Siege) -> None:
+def test_oversized_part_is_rejected_before_memory_is_allocated(target: HostileTarget) -> None:
     """A part that announces more than `max_frame_bytes` closes its connection."""
     process = psutil.Process()
     before = process.memory_info().rss
-    for announced in (siege.world.max_frame_bytes + 1, 1 << 40, (1 << 63) - 1, (1 << 64) - 1):
+    for announced in (target.world.max_frame_bytes + 1, 1 << 40, (1 << 63) - 1, (1 << 64) - 1):
         giant = GREETING + ready(b"DEALER", b"giant-" * 4) + b"\x02" + struct.pack(">Q", announced) + b"x" * 1000
-        with socket.create_connection(("127.0.0.1", siege.port), timeout=10) as connection:
+        with socket.create_connection(("127.0.0.1", target.port), timeout=10) as connection:
             connection.sendall(giant)
             try:
                 while connection.recv(1000):
                     pass
             except ConnectionResetError:
                 pass
-        siege.good_is_served()
-    assert siege.heard() == []
+        target.assert_good_peer_is_served()
+    assert target.take_arrivals() == []
     assert process.memory_info().rss - before < 32 * 1024 * 1024
 
 
 def test_hostile_connections_leak_no_descriptors() -> None:
-    with Siege() as siege:
+    with HostileTarget() as target:
         before = psutil.Process().num_fds()
         for number in range(1000):
-            throw(siege, (GREETING + ready(b"DEALER", b"visitor-%08d" % number))[: number % 150])
-        assert siege.run_until(lambda: psutil.Process().num_fds() <= before), "connections are still open"
-        siege.good_is_served()
+            send_raw(target, (GREETING + ready(b"DEALER", b"visitor-%08d" % number))[: number % 150])
+        assert target.run_until(lambda: psutil.Process().num_fds() <= before), "connections are still open"
+        target.assert_good_peer_is_served()

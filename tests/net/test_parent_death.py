@@ -31,4 +31,4 @@ def test_child_exits_when_its_parent_is_killed(system: str) -> None:
     with parent:
         assert parent.stdout is not None and parent.stdout.readline() == b"tethered\n"
         parent.kill()
-        assert parent.stdout.read() == b"", "who holds the other end has ended"
+        assert parent.stdout.read() == b"", "the child must exit and close the pipe"

@@ -30,7 +30,7 @@ from tests.support.examples import scaled
 
 
 @dataclass
-class Running:
+class RunningServer:
     """A server in a thread of this process, and its registry."""
 
     serving: ServerInstance
@@ -39,9 +39,9 @@ class Running:
 
 
 @contextmanager
-def running_server() -> Iterator[Running]:
+def running_server() -> Iterator[RunningServer]:
     started = threading.Event()
-    found: list[Running] = []
+    found: list[RunningServer] = []
     stop: list[tuple[asyncio.AbstractEventLoop, asyncio.Event]] = []
 
     async def main() -> None:
@@ -51,7 +51,7 @@ def running_server() -> Iterator[Running]:
         host = NetHost("here", ZmqTransport(new_peer()), EtcdRegistry(EtcdSettings(endpoints=(etcd,))))
         serving = ServerInstance(host, "target", {"echo": lambda message: message})
         address = await serving.start()
-        found.append(Running(serving, address, etcd))
+        found.append(RunningServer(serving, address, etcd))
         end = asyncio.Event()
         stop.append((asyncio.get_running_loop(), end))
         started.set()
@@ -61,7 +61,7 @@ def running_server() -> Iterator[Running]:
 
     thread = threading.Thread(target=lambda: asyncio.run(main()))
     thread.start()
-    assert started.wait(20), "the server started"
+    assert started.wait(20), "the server did not start"
     try:
         yield found[0]
     finally:
@@ -71,13 +71,13 @@ def running_server() -> Iterator[Running]:
 
 
 @pytest.fixture(scope="module")
-def running() -> Iterator[Running]:
+def running() -> Iterator[RunningServer]:
     with running_server() as server:
         yield server
 
 
 @pytest.fixture(scope="module")
-def attacker(running: Running) -> Iterator[zmq.Socket[bytes]]:
+def attacker(running: RunningServer) -> Iterator[zmq.Socket[bytes]]:
     context = zmq.Context()
     socket = context.socket(zmq.DEALER)
     socket.set(zmq.ROUTING_ID, b"attacker-0123456789")
@@ -88,21 +88,21 @@ def attacker(running: Running) -> Iterator[zmq.Socket[bytes]]:
 
 
 @pytest.fixture(scope="module")
-def client(running: Running) -> Iterator[Client]:
+def client(running: RunningServer) -> Iterator[Client]:
     with Client(running.etcd, timeout=20) as client:
         yield client
 
 
-def _true_frames(running: Running) -> list[bytes]:
+def _valid_frames(running: RunningServer) -> list[bytes]:
     """Return valid frames for the tests to corrupt."""
-    me = Peer("attacker-0123456789")
-    header = Header(JobId(me, 1, 1), parse_route("target.echo"), 0)
+    attacker_id = Peer("attacker-0123456789")
+    header = Header(JobId(attacker_id, 1, 1), parse_route("target.echo"), 0)
     frames = list(Codec().encode([Batch(header, 0, [0, 1, 2], [b"a", b"b" * 300, b""])]))
     hello = encode_control(Hello(1, running.serving.node.peer, "palm", "attacker"))
     return [frames[0][0], hello]
 
 
-def _bad_frames(running: Running) -> int:
+def _bad_frames(running: RunningServer) -> int:
     return running.serving.node.counters.bad_frames
 
 
@@ -115,9 +115,9 @@ bodies = st.one_of(
 @settings(max_examples=scaled(1500), deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(body=bodies, cut=st.integers(0, 400), flip=st.integers(0, 4000), kind=st.sampled_from(["random", "cut", "flip"]))
 def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
-    running: Running, attacker: zmq.Socket[bytes], body: bytes, cut: int, flip: int, kind: str
+    running: RunningServer, attacker: zmq.Socket[bytes], body: bytes, cut: int, flip: int, kind: str
 ) -> None:
-    true = _true_frames(running)[flip % 2]
+    true = _valid_frames(running)[flip % 2]
     if kind == "cut":
         body = true[: cut % len(true)]
     elif kind == "flip":
@@ -128,7 +128,7 @@ def test_random_truncated_and_flipped_frames_do_not_stop_a_server(
 
 
 def test_server_counts_bad_frames_and_keeps_serving(
-    running: Running, attacker: zmq.Socket[bytes], client: Client
+    running: RunningServer, attacker: zmq.Socket[bytes], client: Client
 ) -> None:
     before = _bad_frames(running)
     for n in range(3000):

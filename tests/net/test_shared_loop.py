@@ -28,7 +28,7 @@ from palm.net.threads.shared_loop import SharedLoop
 LONG_S = 20.0
 """A timeout that is reached only if a wakeup was lost."""
 
-listens = pytest.mark.skipif(not hasattr(select, "epoll"), reason="borrowers read the sockets only on Linux")
+needs_epoll = pytest.mark.skipif(not hasattr(select, "epoll"), reason="borrowers read the sockets only on Linux")
 
 
 @contextmanager
@@ -59,10 +59,10 @@ def running(ends: list[asyncio.Event] | None = None) -> Iterator[SharedLoop]:
         assert not thread.is_alive()
 
 
-def heard(shared: SharedLoop, say: Callable[[Callable[[], None]], object]) -> bool:
-    """Return whether a callback scheduled through `say` is called."""
+def is_called(shared: SharedLoop, schedule: Callable[[Callable[[], None]], object]) -> bool:
+    """Return whether a callback scheduled through `schedule` is called."""
     called = threading.Event()
-    say(called.set)
+    schedule(called.set)
     return called.wait(LONG_S)
 
 
@@ -80,7 +80,7 @@ def watched_socket(shared: SharedLoop, on_read: Callable[[], None]) -> Iterator[
         on_read()
 
     def on_the_loop(change: Callable[[], None]) -> None:
-        assert heard(shared, lambda done: shared.submit(lambda: change() or done()))
+        assert is_called(shared, lambda done: shared.submit(lambda: change() or done()))
 
     with ours, theirs:
         on_the_loop(lambda: shared.add_reader(theirs.fileno(), read))
@@ -106,7 +106,7 @@ def threads_of_a_call(shared: SharedLoop) -> set[int]:
     return seen
 
 
-@listens
+@needs_epoll
 def test_caller_sends_and_reads_on_its_own_thread() -> None:
     with running() as shared:
         assert all(threads_of_a_call(shared) == {threading.get_ident()} for _ in range(50))
@@ -171,7 +171,7 @@ def test_loop_reads_the_sockets_again_after_a_turn() -> None:
         assert read.wait(LONG_S)
 
 
-@listens
+@needs_epoll
 def test_read_that_a_borrower_leaves_is_done_by_the_loop() -> None:
     """ZeroMQ may have messages without signalling its descriptor, so a scheduled read must never be dropped."""
     read = threading.Event()
@@ -181,7 +181,7 @@ def test_read_that_a_borrower_leaves_is_done_by_the_loop() -> None:
         assert read.wait(LONG_S)
 
 
-@listens
+@needs_epoll
 def test_loop_reads_the_sockets_while_the_listener_is_in_a_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(blocking_call, "MAX_LISTEN_S", 0.05)
     read = threading.Event()
@@ -267,7 +267,7 @@ def test_interrupt_ends_a_wait_and_leaves_the_loop_usable() -> None:
         assert time.monotonic() - begin < LONG_S
         assert signal.getsignal(signal.SIGINT) is before
         assert threading.get_ident() in threads_of_a_call(shared)
-        assert heard(shared, shared.loop.call_soon_threadsafe)
+        assert is_called(shared, shared.loop.call_soon_threadsafe)
 
 
 def test_interrupt_is_deferred_until_the_callback_ends() -> None:
@@ -307,7 +307,7 @@ def test_caller_inside_another_event_loop_keeps_its_running_loop() -> None:
         assert asyncio.run(call())
 
 
-@listens
+@needs_epoll
 def test_closing_the_loop_raises_in_the_current_turn() -> None:
     ends: list[asyncio.Event] = []
     with running(ends) as shared:
@@ -320,11 +320,11 @@ def test_closing_the_loop_raises_in_the_current_turn() -> None:
 
 def test_callback_error_goes_to_the_loop_handler_and_not_the_caller() -> None:
     with running() as shared:
-        told: list[object] = []
-        shared.loop.set_exception_handler(lambda loop, context: told.append(context["exception"]))
+        reported: list[object] = []
+        shared.loop.set_exception_handler(lambda loop, context: reported.append(context["exception"]))
         with BlockingCall(shared):
             shared.submit(lambda: print(1 // 0))
-        assert [type(error) for error in told] == [ZeroDivisionError]
+        assert [type(error) for error in reported] == [ZeroDivisionError]
 
 
 def test_concurrent_callers_all_get_their_answers() -> None:

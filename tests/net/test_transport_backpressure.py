@@ -16,7 +16,7 @@ from palm.core.limits import QUEUED_BYTES, STALLED_QUEUE_BYTES
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Peer
 from tests.conformance.ports.transport import Inbox, echo_with, linked
-from tests.conformance.ports.transport_world import PATIENCE_S
+from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 KILOBYTE = bytes(1024)
@@ -34,10 +34,10 @@ def test_frames_for_a_non_reading_listener_are_returned_as_full() -> None:
     """Once ZeroMQ's high-water marks are reached, frames are held for a while and then returned."""
 
     async def test(world: ZmqWorld) -> None:
-        with zmq.Context() as context, context.socket(zmq.ROUTER) as deaf:
-            deaf.linger, deaf.rcvhwm = 0, 1
-            port = deaf.bind_to_random_port("tcp://127.0.0.1")
-            transport, inbox = short_of_room()
+        with zmq.Context() as context, context.socket(zmq.ROUTER) as non_reader:
+            non_reader.linger, non_reader.rcvhwm = 0, 1
+            port = non_reader.bind_to_random_port("tcp://127.0.0.1")
+            transport, inbox = transport_with_small_buffers()
             peer = new_peer("deaf-server")
             transport.connect(peer, f"tcp://127.0.0.1:{port}")
             frames = [(b"%d" % number, bytes(65536)) for number in range(400)]
@@ -45,17 +45,17 @@ def test_frames_for_a_non_reading_listener_are_returned_as_full() -> None:
                 transport.send(peer, frame)
                 await asyncio.sleep(0)
             counters = transport.counters
-            assert await world.run_until(lambda: counters.frames_sent + len(inbox.returned()) == 400, PATIENCE_S)
+            assert await world.run_until(lambda: counters.frames_sent + len(inbox.returned()) == 400, WAIT_TIMEOUT_S)
             sent = counters.frames_sent
             assert len(inbox.returned(peer, "full")) == 400 - sent > 0
             waited = [int(frame[0]) for frame in inbox.arrivals[-1].frames]
-            assert 0 < len(waited) <= 10 and waited == sorted(waited), "what was held came back out of order"
+            assert 0 < len(waited) <= 10 and waited == sorted(waited), "held frames were returned out of order"
             await transport.aclose()
 
     in_a_world(test)
 
 
-def short_of_room() -> tuple[ZmqTransport, Inbox]:
+def transport_with_small_buffers() -> tuple[ZmqTransport, Inbox]:
     inbox = Inbox()
     settings = TransportSettings(connect_timeout_s=0.3, hold_frames=10, high_water_frames=5)
     transport = ZmqTransport(new_peer("short-of-room"), settings)
@@ -69,18 +69,18 @@ def test_frames_for_a_non_reading_dialer_are_returned_as_full() -> None:
     async def test(world: ZmqWorld) -> None:
         server, good = await linked(world)
         server.inbox.react = echo_with(server)
-        with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
-            deaf.linger, deaf.rcvhwm, deaf.routing_id = 0, 1, b"deaf-and-never-reads"
-            deaf.connect(server.transport.bind())
-            deaf.send(b"hello")
+        with zmq.Context() as context, context.socket(zmq.DEALER) as non_reader:
+            non_reader.linger, non_reader.rcvhwm, non_reader.routing_id = 0, 1, b"deaf-and-never-reads"
+            non_reader.connect(server.transport.bind())
+            non_reader.send(b"hello")
             peer = Peer("deaf-and-never-reads")
-            assert await world.run_until(lambda: bool(server.inbox.received(peer)), PATIENCE_S)
+            assert await world.run_until(lambda: bool(server.inbox.received(peer)), WAIT_TIMEOUT_S)
             for _ in range(40_000):
                 server.transport.send(peer, (KILOBYTE,))
-            assert await world.run_until(lambda: bool(server.inbox.returned(peer, "full")), PATIENCE_S)
+            assert await world.run_until(lambda: bool(server.inbox.returned(peer, "full")), WAIT_TIMEOUT_S)
             assert server.inbox.returned() == server.inbox.returned(peer, "full")
             good.transport.send(server.peer, (b"still served?",))
-            assert await world.run_until(lambda: good.inbox.received() == [(b"still served?",)], PATIENCE_S)
+            assert await world.run_until(lambda: good.inbox.received() == [(b"still served?",)], WAIT_TIMEOUT_S)
 
     in_a_world(test)
 
@@ -98,15 +98,15 @@ def test_non_reading_peer_costs_at_most_the_high_water_bytes() -> None:
             dialed, dialing = new_peer("deaf-server"), Peer("deaf-and-never-reads")
             port = listener.bind_to_random_port("tcp://127.0.0.1")
             member.transport.connect(dialed, f"tcp://127.0.0.1:{port}")
-            assert await world.run_until(lambda: bool(member.inbox.received(dialing)), PATIENCE_S)
-            assert await world.run_until(lambda: member.transport.link_state(dialed) == "up", PATIENCE_S)
+            assert await world.run_until(lambda: bool(member.inbox.received(dialing)), WAIT_TIMEOUT_S)
+            assert await world.run_until(lambda: member.transport.link_state(dialed) == "up", WAIT_TIMEOUT_S)
             for peer in (dialed, dialing):
                 before = member.transport.counters.bytes_sent
                 for number in range(200):
                     member.transport.send(peer, (b"%d" % number, bytes(1 << 20)))
                 taken = member.transport.counters.bytes_sent - before
                 assert world.high_water_bytes // 2 < taken < 64 << 20
-                assert await world.run_until(lambda: bool(member.inbox.returned(peer, "full")), PATIENCE_S)  # noqa: B023
+                assert await world.run_until(lambda: bool(member.inbox.returned(peer, "full")), WAIT_TIMEOUT_S)  # noqa: B023
 
     in_a_world(test)
 
@@ -117,12 +117,12 @@ def test_stalled_peer_gets_a_smaller_buffer_than_a_slow_one() -> None:
     async def test(world: ZmqWorld) -> None:
         transport, inbox = ZmqTransport(new_peer("server")), Inbox()
         transport.start(inbox)
-        with zmq.Context() as context, context.socket(zmq.DEALER) as deaf:
-            deaf.linger, deaf.rcvhwm, deaf.routing_id = 0, 1, b"deaf-and-never-reads"
-            deaf.connect(transport.bind())
-            deaf.send(b"hello")
+        with zmq.Context() as context, context.socket(zmq.DEALER) as non_reader:
+            non_reader.linger, non_reader.rcvhwm, non_reader.routing_id = 0, 1, b"deaf-and-never-reads"
+            non_reader.connect(transport.bind())
+            non_reader.send(b"hello")
             peer, payload = Peer("deaf-and-never-reads"), bytes(1 << 20)
-            assert await world.run_until(lambda: bool(inbox.received(peer)), PATIENCE_S)
+            assert await world.run_until(lambda: bool(inbox.received(peer)), WAIT_TIMEOUT_S)
             while not inbox.returned(peer, "full"):
                 transport.send(peer, (b"", payload))
                 await asyncio.sleep(0.001)
@@ -168,7 +168,7 @@ def test_frozen_peer_becomes_unreachable_and_reconnects() -> None:
         )
         client.transport.connect(peer, address)
         client.transport.send(peer, (b"up",))
-        assert await world.run_until(lambda: client.inbox.received() == [(b"up",)], PATIENCE_S)
+        assert await world.run_until(lambda: client.inbox.received() == [(b"up",)], WAIT_TIMEOUT_S)
         os.kill(process.pid, signal.SIGSTOP)
         frozen_at = time.monotonic()
         while not client.inbox.returned(peer, "unreachable"):
@@ -180,7 +180,7 @@ def test_frozen_peer_becomes_unreachable_and_reconnects() -> None:
         while (b"thawed",) not in client.inbox.received():
             client.transport.send(peer, (b"thawed",))
             await asyncio.sleep(0.05)
-            assert time.monotonic() - thawed_at < 60, "not found again"
+            assert time.monotonic() - thawed_at < 60, "the link did not reconnect"
 
     try:
         in_a_world(test)

@@ -14,7 +14,7 @@ from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import Arrived, TransportCounters
 from palm.wire.codec import MAX_TABLE_BYTES
 from tests.conformance.ports.transport import Inbox
-from tests.conformance.ports.transport_world import PATIENCE_S
+from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 Body = Callable[[ZmqChannel, zmq.Socket[bytes], Inbox], Awaitable[None]]
@@ -46,10 +46,10 @@ def test_frame_is_delivered_when_a_send_consumes_the_read_signal() -> None:
         await asyncio.sleep(0)
         far.send_multipart([b"near", b"arrives"])
         readable, _, _ = select.select([channel.socket.fileno()], [], [], 5)
-        assert readable, "it never arrived"
+        assert readable, "the frame never arrived"
         while select.select([channel.socket.fileno()], [], [], 0)[0]:
             channel.try_send((b"eats the signal",), SendBacklog(1 << 20))
-        assert await ZmqWorld().run_until(lambda: bool(inbox.arrivals), PATIENCE_S)
+        assert await ZmqWorld().run_until(lambda: bool(inbox.arrivals), WAIT_TIMEOUT_S)
         assert inbox.arrivals == [Arrived(PEER, [(b"arrives",)])]
 
     with_a_channel(body)
@@ -73,12 +73,12 @@ def test_callbacks_run_between_drains() -> None:
         for number in range(sent):
             far.send_multipart([b"near", b"%d" % number])
         loop.call_soon(send_two_more_and_look)
-        assert await ZmqWorld().run_until(lambda: len(inbox.received()) == 1000, PATIENCE_S)
+        assert await ZmqWorld().run_until(lambda: len(inbox.received()) == 1000, WAIT_TIMEOUT_S)
         assert inbox.received() == [(b"%d" % number,) for number in range(1000)]
         assert max(inbox.batches) <= 4
         between_turns = [after - before for before, after in zip(drains_seen, drains_seen[1:], strict=False)]
         # Two drains happen if the socket is emptied and signals a new arrival in the same loop iteration.
-        assert max(between_turns) <= 2, "drains without a turn for others"
+        assert max(between_turns) <= 2, "no other callback ran between drains"
 
     with_a_channel(body)
 
@@ -89,7 +89,7 @@ def test_callbacks_run_between_full_frames() -> None:
     async def body(channel: ZmqChannel, far: zmq.Socket[bytes], inbox: Inbox) -> None:
         for _ in range(50):
             far.send_multipart([b"near", bytes(MAX_TABLE_BYTES)])
-        assert await ZmqWorld().run_until(lambda: len(inbox.received()) == 50, PATIENCE_S)
+        assert await ZmqWorld().run_until(lambda: len(inbox.received()) == 50, WAIT_TIMEOUT_S)
         assert max(inbox.batches) == 1
 
     with_a_channel(body)
@@ -110,7 +110,7 @@ def test_exception_in_the_sink_does_not_stop_delivery() -> None:
         inbox.react = fail_once
         for number in range(10):
             far.send_multipart([b"near", b"%d" % number])
-        assert await ZmqWorld().run_until(lambda: len(inbox.received()) == 10, PATIENCE_S)
+        assert await ZmqWorld().run_until(lambda: len(inbox.received()) == 10, WAIT_TIMEOUT_S)
         assert reported == ["a bug in the sink"]
 
     with_a_channel(body)

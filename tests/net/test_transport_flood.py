@@ -5,7 +5,7 @@ from __future__ import annotations
 import subprocess
 import sys
 
-DEAF = """
+NON_READING_SERVER = """
 import asyncio, time, zmq
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Peer
@@ -31,5 +31,5 @@ asyncio.run(main())
 
 def test_full_pipe_from_a_disconnected_peer_does_not_abort_the_process() -> None:
     """libzmq aborts at the first heartbeat on a connection that broke while its incoming pipe was full."""
-    ran = subprocess.run([sys.executable, "-c", DEAF], capture_output=True, text=True, timeout=60)
+    ran = subprocess.run([sys.executable, "-c", NON_READING_SERVER], capture_output=True, text=True, timeout=60)
     assert (ran.returncode, ran.stdout) == (0, "True\n"), ran.stderr

@@ -14,7 +14,7 @@ from palm.errors import BadRequest
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Frame, Peer
 from tests.conformance.ports.transport import Inbox, echo_with, linked
-from tests.conformance.ports.transport_world import PATIENCE_S
+from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 
@@ -29,12 +29,12 @@ def test_repeated_open_and_close_leaks_nothing() -> None:
             client.transport.send(server.peer, question)
             client.transport.connect(new_peer("nobody"), world.reserve())
             client.transport.send(new_peer("unknown"), (b"back",))
-            assert await world.run_until(lambda: client.inbox.received() == [question], PATIENCE_S)
+            assert await world.run_until(lambda: client.inbox.received() == [question], WAIT_TIMEOUT_S)
 
     def held() -> tuple[int, int]:
         return psutil.Process().num_fds(), psutil.Process().num_threads()
 
-    async def lives() -> None:
+    async def open_and_close() -> None:
         await live()  # the first large payload starts pyzmq's collector thread, which never exits
         before = held()
         for _ in range(50):
@@ -42,7 +42,7 @@ def test_repeated_open_and_close_leaks_nothing() -> None:
         # An unrelated thread may start meanwhile, but a real leak would appear fifty times.
         assert all(now - then < 25 for now, then in zip(held(), before, strict=True))
 
-    asyncio.run(lives())
+    asyncio.run(open_and_close())
 
 
 def test_close_is_quick_with_unreachable_peers() -> None:
@@ -115,7 +115,7 @@ def test_peers_can_dial_the_advertised_address() -> None:
             client = await world.member("client")
             client.transport.connect(listener.peer, address)
             client.transport.send(listener.peer, (b"hello",))
-            assert await world.run_until(lambda: inbox.received() == [(b"hello",)], PATIENCE_S)
+            assert await world.run_until(lambda: inbox.received() == [(b"hello",)], WAIT_TIMEOUT_S)
             await listener.aclose()
 
     asyncio.run(run())
@@ -176,10 +176,10 @@ def test_bidirectional_burst_strands_no_frame() -> None:
                 if round_ % 5 == 0:
                     server.transport.send(Peer("nobody-of-this-name"), (b"back",))
                 if round_ % 11 == 0:
-                    assert await world.run_until(lambda: len(client.inbox.received()) == len(sent), PATIENCE_S), (
-                        "one is stranded"
+                    assert await world.run_until(lambda: len(client.inbox.received()) == len(sent), WAIT_TIMEOUT_S), (
+                        "a frame is stranded"
                     )
-            assert await world.run_until(lambda: len(client.inbox.received()) == len(sent), PATIENCE_S)
+            assert await world.run_until(lambda: len(client.inbox.received()) == len(sent), WAIT_TIMEOUT_S)
             assert client.inbox.received() == sent
 
     asyncio.run(run())

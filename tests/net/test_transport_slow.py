@@ -11,7 +11,7 @@ from palm.lab.planted import planted
 from palm.ports.transport import Peer
 from palm.real.proxy import Proxy
 from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, can_reassemble
-from tests.conformance.ports.transport_world import PATIENCE_S, arrived
+from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S, arrived
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 RATE = 1_000_000
@@ -19,7 +19,7 @@ LARGE = bytes(range(256)) * (10 * 1024)
 """2.5 MiB takes longer to send than the heartbeat timeout, and is under the tests' frame size limit."""
 
 
-async def crosses(rate: int = RATE, *, was_fast: bool = False) -> bool:
+async def frame_arrives(rate: int = RATE, *, was_fast: bool = False) -> bool:
     """Send a large frame in both directions at once, and return whether both arrive without a reconnection.
 
     With `was_fast`, the link carries other frames at full speed a second earlier.
@@ -40,7 +40,7 @@ async def crosses(rate: int = RATE, *, was_fast: bool = False) -> bool:
                 sent += 1
                 client.transport.send(server.peer, large)
                 server.transport.send(client.peer, large)
-                assert await world.run_until(lambda: both_there() or proxy.connections > 1, PATIENCE_S)
+                assert await world.run_until(lambda: both_there() or proxy.connections > 1, WAIT_TIMEOUT_S)
 
             def both_there() -> bool:
                 return server.inbox.received()[1:] == client.inbox.received() == [large] * sent
@@ -56,18 +56,18 @@ async def crosses(rate: int = RATE, *, was_fast: bool = False) -> bool:
 
 def test_large_frame_crosses_a_slow_link() -> None:
     """The frame has 2.5 MiB, and the link carries 1 MB/s."""
-    assert asyncio.run(crosses())
+    assert asyncio.run(frame_arrives())
 
 
 def test_unsplit_large_frame_breaks_a_slow_link() -> None:
     """libzmq drops the connection while the single part is in transit."""
     with planted("large-frames-in-one-part"):
-        assert not asyncio.run(crosses())
+        assert not asyncio.run(frame_arrives())
 
 
 def test_large_frame_crosses_a_link_that_has_slowed_down() -> None:
     """Parts grow while the link is fast, and one of that size would now take 2 s."""
-    assert asyncio.run(crosses(RATE // 2, was_fast=True))
+    assert asyncio.run(frame_arrives(RATE // 2, was_fast=True))
 
 
 def test_split_payload_has_size_limits() -> None:
@@ -82,11 +82,11 @@ def test_split_payload_has_size_limits() -> None:
                 socket.linger = 0
                 socket.routing_id = peer.encode()
                 socket.connect(server.transport.bind())
-                most = world.max_frame_bytes // MIN_PART_BYTES
-                for parts in ([part] * (most + 1), [part, part[1:], part], [part] * most, [part, b"", b""]):
+                max_parts = world.max_frame_bytes // MIN_PART_BYTES
+                for parts in ([part] * (max_parts + 1), [part, part[1:], part], [part] * max_parts, [part, b"", b""]):
                     socket.send_multipart([b"", *parts])
                 socket.send(b"end")
-                await arrived(world, server, peer, [(b"", part * most), (b"end",)])
+                await arrived(world, server, peer, [(b"", part * max_parts), (b"end",)])
                 assert server.transport.counters.bad_frames == 3
 
     asyncio.run(run())

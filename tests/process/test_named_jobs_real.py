@@ -96,7 +96,8 @@ def test_full_disk_is_named_and_loses_nothing(serving: Cluster, tmp_path: Path) 
         client = job.start(max_file_bytes=(tmp_path / "journal.db-wal").stat().st_size + 200_000)
         assert client.wait() == 1
         assert (
-            f"JournalError: the journal sqlite:///{tmp_path}/journal.db" in client.output and "disk full" in client.output
+            f"JournalError: the journal sqlite:///{tmp_path}/journal.db" in client.output
+            and "disk full" in client.output
         )
         job.finish(job.start())
 

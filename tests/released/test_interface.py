@@ -32,18 +32,18 @@ def broken(before: inspect.Signature, now: inspect.Signature) -> list[str]:
     """List the signature changes that could break a valid call. A default of `...` matches any, and new defaults are
     allowed.
     """
-    said = []
-    positional = [name for name, one in before.parameters.items() if one.kind is not one.KEYWORD_ONLY]
+    problems = []
+    positional = [name for name, parameter in before.parameters.items() if parameter.kind is not parameter.KEYWORD_ONLY]
     if list(now.parameters)[: len(positional)] != positional:
-        said.append(f"its first are {positional} no more")
+        problems.append(f"its first are {positional} no more")
     for name, one in before.parameters.items():
         same = now.parameters.get(name)
         if same is None or same.kind is not one.kind:
-            said.append(f"{name} is gone, or given otherwise")
+            problems.append(f"{name} is gone, or given otherwise")
         elif one.default not in (..., one.empty) and repr(one.default) != repr(same.default):
-            said.append(f"{name} is {same.default!r} by default")
-    new = [one for name, one in now.parameters.items() if name not in before.parameters]
-    return said + [f"{one.name} is wanted" for one in new if one.default is one.empty]
+            problems.append(f"{name} is {same.default!r} by default")
+    new = [parameter for name, parameter in now.parameters.items() if name not in before.parameters]
+    return problems + [f"{one.name} is wanted" for one in new if one.default is one.empty]
 
 
 @pytest.mark.parametrize("line", [line for line in NAMES if "(" in line])
@@ -69,8 +69,8 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, set[s
     words: dict[str, set[str]] = {path: set()}
     for action in parser._actions:
         if isinstance(action, argparse._SubParsersAction):
-            for verb, below in action.choices.items():
-                words |= commands(below, f"{path} {verb}".strip())
+            for subcommand, below in action.choices.items():
+                words |= commands(below, f"{path} {subcommand}".strip())
         else:
             words[path].update(action.option_strings or [action.dest])
     return words
@@ -78,12 +78,14 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, set[s
 
 def test_released_command_options_still_exist() -> None:
     parser = CommandParser(prog="palm")
-    verbs = parser.add_subparsers()
-    for verb in SUBCOMMANDS:
-        import_module(f"palm.cli.{verb}").add_parser(verbs)
+    subparsers = parser.add_subparsers()
+    for subcommand in SUBCOMMANDS:
+        import_module(f"palm.cli.{subcommand}").add_parser(subparsers)
     now = commands(parser)
     assert len(COMMANDS) > 20
-    assert not {verb: gone for verb, words in COMMANDS.items() if (gone := set(words.split()) - now[verb])}
+    assert not {
+        subcommand: gone for subcommand, words in COMMANDS.items() if (gone := set(words.split()) - now[subcommand])
+    }
 
 
 def test_dir_lists_lazily_loaded_names() -> None:

@@ -58,16 +58,16 @@ INSTANCE = (
 
 def test_store_on_disk_is_served_with_all_its_keys(tmp_path: Path) -> None:
     """This includes session keys, and new writes also work."""
-    place = tmp_path / "store" / "guests" / "0"
-    place.mkdir(parents=True)
-    with closing(lmdb.open(str(place))) as disk, disk.begin(write=True) as writing:
+    directory = tmp_path / "store" / "guests" / "0"
+    directory.mkdir(parents=True)
+    with closing(lmdb.open(str(directory))) as disk, disk.begin(write=True) as writing:
         for key, value in STORE.items():
             writing.put(key, value)
-    with cluster() as made:
-        made.serve("--db", str(tmp_path), script=GUESTS)
+    with cluster() as deployment:
+        deployment.serve("--db", str(tmp_path), script=GUESTS)
 
         def store(*words: str) -> str:
-            return made.palm("store", "guests", *words).stdout.decode()
+            return deployment.palm("store", "guests", *words).stdout.decode()
 
         assert store("list").splitlines() == ["desk/k", "guest/97c7a665-1-000000", "hello wörld"]
         assert [store("get", key) for key in ("guest/97c7a665-1-000000", "hello wörld")] == ["Ada", "greeting"]

@@ -38,19 +38,19 @@ def test_long_waiting_message_on_an_older_release_is_answered_once(released: str
     """The older instance mistakes the query for its held messages for a heartbeat, gets duplicates, and recognizes
     them. An older client is also served by a current instance.
     """
-    with cluster() as made:
-        older = made.start("run", LETTERS, "--name", "older", script=released)
-        made.serve("--name", "newer")
+    with cluster() as deployment:
+        older = deployment.start("run", LETTERS, "--name", "older", script=released)
+        deployment.serve("--name", "newer")
         older.wait_for("serves at")
-        with Client(made.endpoint) as client:
+        with Client(deployment.endpoint) as client:
             results = client.map([b"3.1", b"3.2", b"0"], ["newer.echo", "older.nap"])
             assert next(results) == b"3.1"
-            called = made.start("call", "newer.echo", "hello", script=released)
+            called = deployment.start("call", "newer.echo", "hello", script=released)
             assert called.wait() == 0 and called.output == "hello"
             assert sorted(results) == [b"0", b"3.2"]
             assert client.call("older.echo", b"still here") == b"still here"
             assert list(client.stream("older.echo", b"at the end")) == [b"at the end"]
-        seen = json.loads(made.palm("ps", "--json").stdout)
+        seen = json.loads(deployment.palm("ps", "--json").stdout)
         assert {one["server"]: bool(one["duplicates"]) for one in seen} == {"newer": True, "older": True}, seen
 
 
@@ -60,14 +60,14 @@ def test_long_waiting_message_on_an_older_release_is_answered_once(released: str
 def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> None:
     """Each stage has instances of both releases, and a leader of a different one. An old and a new client run jobs at
     once, and a new instance drains meanwhile."""
-    with cluster() as made:
+    with cluster() as deployment:
         instances = []
         for name, scripts in {"one": [released, "", released, ""], "two": ["", released, ""]}.items():
             for script in scripts:
-                instances.append(made.start("run", f"{SLOW}:{kind}", "--name", name, script=script))
+                instances.append(deployment.start("run", f"{SLOW}:{kind}", "--name", name, script=script))
                 instances[-1].wait_for("serves at")
-        old_client = made.start(script=shutil.copy(SLOW.with_name("slow_client.py"), Path(released).parent))
-        with Client(made.endpoint) as client:
+        old_client = deployment.start(script=shutil.copy(SLOW.with_name("slow_client.py"), Path(released).parent))
+        with Client(deployment.endpoint) as client:
             payloads = [b"%d" % number for number in range(400)]
             results = client.submit(client.job(payloads, ["one.work", "two.work"], priority=1))
             first = [next(results) for _ in range(100)]
@@ -78,7 +78,7 @@ def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> No
         assert old_client.wait() == 0, old_client.output
         assert sorted(int(line.split()[0]) for line in old_client.output.splitlines()) == list(range(200))
         workers = instances if kind == "Plain" else [*instances[1:4], *instances[5:]]
-        assert {int(pid) for row in rows for pid in row[1:]} >= {one.pid for one in workers}
+        assert {int(pid) for row in rows for pid in row[1:]} >= {worker.pid for worker in workers}
         assert instances[1].wait() == 0
 
 
@@ -86,7 +86,7 @@ def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> No
 @pytest.mark.parametrize("release", RELEASES)
 def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -> None:
     """The older instance is first the leader, and later a backup that joins a store with counters and expiry times."""
-    with cluster() as made, Client(made.endpoint, timeout=40) as client:
+    with cluster() as deployment, Client(deployment.endpoint, timeout=40) as client:
         store = client.store("kv")
 
         def is_refused() -> bool:
@@ -97,18 +97,18 @@ def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -
                 return True
             return False
 
-        older = made.start("run", LETTERS, "--name", "kv", script=released)
+        older = deployment.start("run", LETTERS, "--name", "kv", script=released)
         store.put("n", b"5")
         assert is_refused()
         with pytest.raises(StoreRefused, match="runs an older one"):
             store.put("n", b"0", ttl=3600)
-        newer = made.serve("--name", "kv")
+        newer = deployment.serve("--name", "kv")
         older.interrupt()
         assert older.wait() == 0
         wait_until(lambda: not is_refused(), 20, lambda: "still refused")
         assert store.increment("n") == 6
         store.put("code", b"1", ttl=3600)
-        made.start("run", LETTERS, "--name", "kv", script=released)
+        deployment.start("run", LETTERS, "--name", "kv", script=released)
         wait_until(is_refused, 30, lambda: "not refused")
         store.append(b"0", "n")
         newer.interrupt()
@@ -119,11 +119,11 @@ def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -
 @pytest.mark.parametrize("release", [pytest.param(RELEASES[0], marks=pytest.mark.long), RELEASES[1]])
 def test_older_release_sees_the_trace_id_and_drops_the_headers(released: str) -> None:
     trace = bytes(range(16))
-    with cluster() as made:
-        older = made.start("run", f"{STAMP}:Stamp", "--name", "older", script=released)
-        made.serve("--name", "newer", script=f"{STAMP}:Stamp")
+    with cluster() as deployment:
+        older = deployment.start("run", f"{STAMP}:Stamp", "--name", "older", script=released)
+        deployment.serve("--name", "newer", script=f"{STAMP}:Stamp")
         older.wait_for("serves at")
-        with Client(made.endpoint) as client:
+        with Client(deployment.endpoint) as client:
             route = ["newer.stamp", "older.stamp", "newer.stamp"]
             expected = f"{trace.hex()} ann,{trace.hex()} -,{trace.hex()} -,".encode()
             assert client.call(route, b"", trace=trace, headers={"user": "ann"}) == expected
@@ -137,10 +137,10 @@ def test_idle_client_reconnects_to_many_instances_of_an_older_release(released: 
     where they forward its messages. One instance of each server is replaced while the client has no connections.
     """
     route = ["one.work", "two.work"]
-    with cluster() as made, Client(made.endpoint, timeout=60) as client:
+    with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
 
         def start(name: str) -> Running:
-            instance = made.start("run", f"{SLOW}:Plain", "--name", name, script=released)
+            instance = deployment.start("run", f"{SLOW}:Plain", "--name", name, script=released)
             instance.wait_for("serves at")
             return instance
 

@@ -70,7 +70,7 @@ async def live(host: Host, address: str, servers: list[Host]) -> None:
                 host.kernel.trace.record(host.name, "registry", str(error))
 
 
-async def look(host: Host, seen: list[str]) -> None:
+async def observe(host: Host, seen: list[str]) -> None:
     async for changes in host.registry.watch("/n/", Revision(0)):
         seen += [f"{change.kind} {change.record.key} {host.now()}" for change in changes]
 
@@ -86,7 +86,7 @@ def run(seed: int) -> str:
     for client in clients:
         client.transport.start(lambda arrivals: seen.append(str(len(arrivals))))
         client.spawn(live(client, client.transport.bind(), servers), "live")
-    clients[0].spawn(look(clients[0], seen), "look")
+    clients[0].spawn(observe(clients[0], seen), "look")
     kernel, network = world.kernel, world.network
     kernel.call_at(1 * S, lambda: network.add_rule(Ends("client-1", "*", both=True), Lose(0.2), "lose"))
     kernel.call_at(1 * S, lambda: network.add_rule(Ends("*", "server-2"), Twice(0.2), "twice"))

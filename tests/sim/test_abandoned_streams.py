@@ -54,7 +54,7 @@ class Counter(RegisteredServer):
         yield from count()
 
     @palm.function(process=True)
-    def apart(self, message):
+    def in_child(self, message):
         try:
             yield from count()
         finally:
@@ -100,7 +100,7 @@ def test_generator_is_closed_when_its_caller_leaves(kind: type, route: RouteText
 def test_child_process_survives_an_abandoned_stream() -> None:
     """Killing it would make the next caller wait until a new child has loaded its model."""
     with simulate(Counter, name="counter") as sim:
-        results = sim.client().stream("counter.apart", b"")
+        results = sim.client().stream("counter.in_child", b"")
         assert len([next(results) for _ in range(40)]) == 40
         results.close()
         assert sim.client().call("counter.is_same_child", b"") == b"1"

@@ -66,7 +66,7 @@ PROGRAMS = 'programs: [{id: batch, host: edge, run: "marked.py:batch", start: LA
 SERVICES = """  services: {bank: {url: "http://bank", run: "marked.py:bank"}}
   env: {BANK: "http://bank"}"""
 
-BITES: dict[str, list[tuple[str, str]]] = {
+EFFECTIVE_STEPS: dict[str, list[tuple[str, str]]] = {
     "cut": [('link: "edge <-> one", for: 400ms', "")],
     "heal": [("", 'at: 1s, do: cut, link: "edge -> one"')],
     "crash": [
@@ -131,12 +131,13 @@ BITES: dict[str, list[tuple[str, str]]] = {
     "open": [("", "at: 100ms, do: secure")],
     "revoke": [("job: main", "at: 100ms, do: secure")],
 }
-"""The keys of each action, and an extra script step. All run at 1.1 s, during the job, except those in `LATER`."""
+"""The keys of each action, and an extra script step. All run at 1.1 s, during the job, except those in
+`LATER_START_TIMES`."""
 
-LATER = {"open": "at: 5s"}
+LATER_START_TIMES = {"open": "at: 5s"}
 """Actions that must wait for a slow earlier step."""
 
-MISSES: dict[str, str] = {
+INEFFECTIVE_STEPS: dict[str, str] = {
     "restart": "do: restart, who: idle",
     "upgrade": 'do: upgrade, who: idle, to: "marked.py:Marked"',
     "scale": "do: scale, server: marked, to: 2",
@@ -147,7 +148,7 @@ MISSES: dict[str, str] = {
 """Steps that affect nothing although targets exist. All other actions are run before any target exists."""
 
 
-def under(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
+def run_with_step(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
     (folder / "marked.py").write_text(SERVER)
     text = WORLD.replace("PROGRAMS", PROGRAMS if "do: client." in step or "do: journal." in step else "")
     text = text.replace("LATE", late).replace("STEP", step)
@@ -157,41 +158,43 @@ def under(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
     return run(parse(text, str(folder / "small.yaml")), 7)
 
 
-def why_not(result: Result) -> list[str]:
+def failed_checks(result: Result) -> list[str]:
     return [f"{check.check}: {check.why}" for check in result.checks if check.verdict is not Verdict.HOLDS]
 
 
 def test_every_action_is_in_the_table() -> None:
     """A new action must be added here, so everything that chaos can choose is covered too."""
-    assert set(BITES) == set(ACTIONS) >= set(FAULT_GENERATORS)
+    assert set(EFFECTIVE_STEPS) == set(ACTIONS) >= set(FAULT_GENERATORS)
 
 
 @pytest.mark.parametrize(
     ("action", "keys", "more"),
-    [(action, keys, more) for action, rows in BITES.items() for keys, more in rows],
-    ids=[f"{action} {keys}"[:50] for action, rows in BITES.items() for keys, _ in rows],
+    [(action, keys, more) for action, rows in EFFECTIVE_STEPS.items() for keys, more in rows],
+    ids=[f"{action} {keys}"[:50] for action, rows in EFFECTIVE_STEPS.items() for keys, _ in rows],
 )
 def test_action_with_an_effect_is_counted(action: str, keys: str, more: str, tmp_path: Path) -> None:
     """The ledger adds up, and the run holds."""
-    when = "when: {event: handling, nth: 15}" if "that" in keys else LATER.get(action, "at: 1100ms")
-    result = under(f"{when}, do: {action}" + (f", {keys}" if keys else ""), more, tmp_path)
+    when = "when: {event: handling, nth: 15}" if "that" in keys else LATER_START_TIMES.get(action, "at: 1100ms")
+    result = run_with_step(f"{when}, do: {action}" + (f", {keys}" if keys else ""), more, tmp_path)
     assert result.history.touched["it"] > 0
-    assert why_not(result) == [] and result.ledger.adds_up and result.ledger.in_flight == 0
+    assert failed_checks(result) == [] and result.ledger.adds_up and result.ledger.in_flight == 0
 
 
 @pytest.mark.parametrize("action", ACTIONS)
 def test_action_without_an_effect_makes_the_run_inconclusive(action: str, tmp_path: Path) -> None:
     """The action ran, but had no target yet or nothing left to change."""
-    keys = BITES[action][0][0].replace("that", "marked")
-    at = "12s" if action in MISSES else "1s"
-    step = MISSES.get(action) or f"do: {action}" + (f", {keys}" if keys else "")
+    keys = EFFECTIVE_STEPS[action][0][0].replace("that", "marked")
+    at = "12s" if action in INEFFECTIVE_STEPS else "1s"
+    step = INEFFECTIVE_STEPS.get(action) or f"do: {action}" + (f", {keys}" if keys else "")
     more = {"registry.compact": f"at: {at}, do: registry.compact", "revoke": f"at: {at}, do: secure"}.get(action, "")
-    result = under(f"at: {at}, {step}", more, tmp_path, late="0s" if action in MISSES else "5s")
+    result = run_with_step(f"at: {at}, {step}", more, tmp_path, late="0s" if action in INEFFECTIVE_STEPS else "5s")
     assert result.verdict is Verdict.INCONCLUSIVE
     assert "it" in result.history.active
-    assert any("it had no effect" in why or "also had no effect" in why for why in why_not(result)), why_not(result)
+    assert any("it had no effect" in reason or "also had no effect" in reason for reason in failed_checks(result)), (
+        failed_checks(result)
+    )
 
 
 def test_step_that_never_triggers_makes_the_run_inconclusive(tmp_path: Path) -> None:
-    result = under("when: {event: handling, nth: 5000}, do: crash, who: that", "", tmp_path)
-    assert why_not(result) == ["faults must-bite: it never ran"]
+    result = run_with_step("when: {event: handling, nth: 5000}, do: crash, who: that", "", tmp_path)
+    assert failed_checks(result) == ["faults must-bite: it never ran"]

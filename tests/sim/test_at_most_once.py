@@ -40,11 +40,11 @@ def executions(seed: int, *servers: type[RegisteredServer]) -> tuple[Counter[tup
         route = []
         for number, server in enumerate(servers):
             name = f"s{number}"
-            places = [f"{name}-{index}" for index in range(3)]
-            for place in places:
-                network.add_host(place)
+            host_names = [f"{name}-{index}" for index in range(3)]
+            for host_name in host_names:
+                network.add_host(host_name)
             spec = ServerSpec(
-                name=name, make=server, machines=places, service=Fixed(5 * MS), options={"max_in_flight": 16}
+                name=name, make=server, machines=host_names, service=Fixed(5 * MS), options={"max_in_flight": 16}
             )
             sim.cluster.add_server(spec)
             route.append(f"{name}.work")

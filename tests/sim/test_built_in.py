@@ -47,9 +47,9 @@ def test_instance_reports_its_uptime() -> None:
         sim.run(5)
         sim.serve(Naps, name="naps")
         sim.run(1.25)
-        for server, least in (("zipped", 6.25), ("naps", 1.25)):
+        for server, min_uptime_s in (("zipped", 6.25), ("naps", 1.25)):
             uptime = json.loads(sim.client().call(f"{server}._stats", b""))["uptime_s"]
-            assert least < uptime < least + 0.5
+            assert min_uptime_s < uptime < min_uptime_s + 0.5
 
 
 def test_cluster_can_use_another_namespace() -> None:

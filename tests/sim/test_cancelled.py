@@ -17,27 +17,27 @@ LOOPS = 200
 
 
 class Long(RegisteredServer):
-    left: list[int] = []
+    poll_counts: list[int] = []
     """The number of polls that each cancelled function made."""
 
     def plain(self, message):
-        for looks in range(LOOPS):
+        for polls in range(LOOPS):
             if self.message.cancelled:
-                self.left.append(looks)
+                self.poll_counts.append(polls)
                 return None
             time.sleep(0.1)
         return b"whole"
 
     async def awaits(self, message):
-        for looks in range(LOOPS):
+        for polls in range(LOOPS):
             if self.message.cancelled:
-                self.left.append(looks)
+                self.poll_counts.append(polls)
                 return None
             await asyncio.sleep(0.1)
         return b"whole"
 
     @palm.function(concurrency=2)
-    def beside(self, message):
+    def threaded(self, message):
         return self.plain(message)
 
     @palm.function(batch=2)
@@ -50,16 +50,16 @@ class Long(RegisteredServer):
 
 
 class Many(ButterflyServer):
-    plain, left = Long.plain, Long.left
+    plain, poll_counts = Long.plain, Long.poll_counts
 
 
 def test_function_sees_that_its_job_was_cancelled() -> None:
     """This takes one or two polls, wherever the function runs."""
-    Long.left.clear()
+    Long.poll_counts.clear()
     routes: list[RouteText] = [
         "long.plain",
         "long.awaits",
-        "long.beside",
+        "long.threaded",
         "long.batch",
         "many.plain",
         ["long.plain"] * 2,
@@ -73,12 +73,12 @@ def test_function_sees_that_its_job_was_cancelled() -> None:
             sim.run(2)
             job.cancel()
             sim.run(1)
-            assert len(Long.left) == count and 10 < Long.left[-1] < 25, route
+            assert len(Long.poll_counts) == count and 10 < Long.poll_counts[-1] < 25, route
 
 
 def test_function_sees_that_its_time_is_up() -> None:
     """The limit can be its own timeout, its message's deadline or its caller's timeout."""
-    Long.left.clear()
+    Long.poll_counts.clear()
     with simulate(Long, name="long") as sim:
         client = sim.client()
         with pytest.raises(HandlerFailed, match="longer than its timeout"):
@@ -88,4 +88,4 @@ def test_function_sees_that_its_time_is_up() -> None:
         with pytest.raises(WaitTimeout):
             client.call("long.plain", b"", timeout=2)
         sim.run(1)
-    assert len(Long.left) == 3 and all(10 < looks < 25 for looks in Long.left)
+    assert len(Long.poll_counts) == 3 and all(10 < polls < 25 for polls in Long.poll_counts)

@@ -13,7 +13,7 @@ from palm import ButterflyServer, Client, RegisteredServer, WaitTimeout
 from palm.testing.simulate import simulate
 
 
-class Lame(RegisteredServer):
+class Breakable(RegisteredServer):
     broken: ClassVar[set[str]] = set()
     """The hosts on which children fail to start."""
 
@@ -30,13 +30,13 @@ class Lame(RegisteredServer):
         return socket.gethostname().encode()
 
 
-class LameWorkers(ButterflyServer):
-    broken, on_start, where = Lame.broken, Lame.on_start, Lame.where
+class BreakableWorkers(ButterflyServer):
+    broken, on_start, where = Breakable.broken, Breakable.on_start, Breakable.where
 
 
-class LameSink(palm.SinkServer):
+class BreakableSink(palm.SinkServer):
     join = "order"
-    broken, on_start, where = Lame.broken, Lame.on_start, Lame.where
+    broken, on_start, where = Breakable.broken, Breakable.on_start, Breakable.where
 
 
 class Stage(RegisteredServer):
@@ -46,7 +46,7 @@ class Stage(RegisteredServer):
 
 def hosts(client: Client, route: list[str], *, once: bool = False) -> set[str]:
     """Run 40 messages, and return the hosts that ran them."""
-    ran = [one.decode() for one in client.submit(client.job([b""] * 40, route, at_most_once=once))]
+    ran = [result.decode() for result in client.submit(client.job([b""] * 40, route, at_most_once=once))]
     assert len(ran) == 40
     return set(ran)
 
@@ -54,39 +54,43 @@ def hosts(client: Client, route: list[str], *, once: bool = False) -> set[str]:
 @pytest.mark.parametrize("once", [False, True])
 @pytest.mark.parametrize(
     "kind, route",
-    [(Lame, ["lame.where"]), (Lame, ["stage.passes", "lame.where"]), (LameWorkers, ["lame.where"])],
+    [
+        (Breakable, ["breakable.where"]),
+        (Breakable, ["stage.passes", "breakable.where"]),
+        (BreakableWorkers, ["breakable.where"]),
+    ],
     ids=["instance", "later-stage", "worker"],
 )
-def test_messages_move_to_another_instance(kind: type[Lame], route: list[str], once: bool) -> None:
-    Lame.broken.clear()
-    with simulate(kind, name="lame", seed=5, instances=2) as sim:
+def test_messages_move_to_another_instance(kind: type[Breakable], route: list[str], once: bool) -> None:
+    Breakable.broken.clear()
+    with simulate(kind, name="breakable", seed=5, instances=2) as sim:
         sim.serve(Stage, name="stage")
         client = sim.client(timeout=100)
         begin = sim.now
         list(client.map([b"break"] * 20, route))
-        assert hosts(client, route, once=once).isdisjoint(Lame.broken)
+        assert hosts(client, route, once=once).isdisjoint(Breakable.broken)
         assert sim.now - begin < 5, "others waited for a child that does not start"
 
 
 def test_messages_that_cannot_move_wait_for_a_child() -> None:
     """In an ordered sink, the messages have already taken their turn."""
-    Lame.broken.clear()
+    Breakable.broken.clear()
 
     def repair() -> None:
-        Lame.broken.clear()
-        Lame.broken.add("elsewhere")
+        Breakable.broken.clear()
+        Breakable.broken.add("elsewhere")
 
-    with simulate(LameSink, name="lame", seed=5) as sim:
+    with simulate(BreakableSink, name="breakable", seed=5) as sim:
         sim.at(3, repair)
-        assert list(sim.client(timeout=60).map([b"break", b"", b""], "lame.where")) == [b"lame[0]"] * 3
+        assert list(sim.client(timeout=60).map([b"break", b"", b""], "breakable.where")) == [b"breakable[0]"] * 3
         assert sim.now > 3
 
 
 def test_instance_gets_work_again_once_a_child_starts() -> None:
-    Lame.broken.clear()
-    with simulate(Lame, name="lame", seed=5) as sim:
+    Breakable.broken.clear()
+    with simulate(Breakable, name="breakable", seed=5) as sim:
         client = sim.client(timeout=4)
         with pytest.raises(WaitTimeout, match="starting a child process"):
-            client.call("lame.where", b"break")
-        Lame.broken.clear()
-        assert hosts(sim.client(timeout=60), ["lame.where"]) == {"lame[0]"}
+            client.call("breakable.where", b"break")
+        Breakable.broken.clear()
+        assert hosts(sim.client(timeout=60), ["breakable.where"]) == {"breakable[0]"}

@@ -69,14 +69,14 @@ def test_only_the_message_that_crashes_the_process_is_dead_lettered() -> None:
     with simulate(Shared, name="shared", seed=1) as sim:
         job = [*[2.0] * 5, -1.0, *[2.0] * 20]
         results = list(sim.client(timeout=600).map(job, Shared.work, ordered=True, errors="yield"))
-        assert [type(one) for one in results] == [*[tuple] * 5, DeadLettered, *[tuple] * 20]
-        assert len({one[0] for one in results if isinstance(one, tuple)}) <= 5
+        assert [type(result) for result in results] == [*[tuple] * 5, DeadLettered, *[tuple] * 20]
+        assert len({result[0] for result in results if isinstance(result, tuple)}) <= 5
 
 
 def test_crash_leaves_the_fate_of_every_running_at_most_once_message_unknown() -> None:
     with simulate(Shared, name="shared", seed=1) as sim:
         results = list(sim.client(timeout=600).map([0.5, -1.0, 2.0], Shared.once, ordered=True, errors="yield"))
-        assert [type(one) for one in results] == [tuple, FateUnknown, FateUnknown]
+        assert [type(result) for result in results] == [tuple, FateUnknown, FateUnknown]
 
 
 def test_process_with_a_hung_call_is_replaced_after_its_other_calls_have_finished() -> None:

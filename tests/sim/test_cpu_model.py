@@ -17,7 +17,7 @@ from palm.sim.processor import FREE, Cpu, Processor
 MS = 1_000_000
 
 
-class Desk:
+class CpuHarness:
     """A machine, and the completion time of each piece of work on it."""
 
     def __init__(self, cores: int | None) -> None:
@@ -38,55 +38,55 @@ class Desk:
 
 def test_processes_share_one_core_equally() -> None:
     """Each takes twice as long, and the second runs at full speed once the first has finished."""
-    desk = Desk(cores=1)
-    desk.compute(desk.lane(), "short", 10 * MS)
-    desk.compute(desk.lane(), "long", 30 * MS)
-    assert desk.run() == {"short": 20 * MS, "long": 40 * MS}
+    harness = CpuHarness(cores=1)
+    harness.compute(harness.lane(), "short", 10 * MS)
+    harness.compute(harness.lane(), "long", 30 * MS)
+    assert harness.run() == {"short": 20 * MS, "long": 40 * MS}
 
 
 def test_processes_do_not_wait_if_there_are_enough_cores() -> None:
     """`None` means unlimited cores."""
     for cores in (2, None):
-        desk = Desk(cores)
-        desk.compute(desk.lane(), "a", 10 * MS)
-        desk.compute(desk.lane(), "b", 15 * MS)
-        assert desk.run() == {"a": 10 * MS, "b": 15 * MS}
+        harness = CpuHarness(cores)
+        harness.compute(harness.lane(), "a", 10 * MS)
+        harness.compute(harness.lane(), "b", 15 * MS)
+        assert harness.run() == {"a": 10 * MS, "b": 15 * MS}
 
 
 def test_three_processes_on_two_cores_get_two_thirds_each() -> None:
-    desk = Desk(cores=2)
+    harness = CpuHarness(cores=2)
     for name in "abc":
-        desk.compute(desk.lane(), name, 10 * MS)
-    assert desk.run() == dict.fromkeys("abc", 15 * MS)
+        harness.compute(harness.lane(), name, 10 * MS)
+    assert harness.run() == dict.fromkeys("abc", 15 * MS)
 
 
 def test_palm_step_preempts_user_code() -> None:
     """The user code continues afterwards."""
-    desk = Desk(cores=1)
-    lane = desk.lane()
-    desk.compute(lane, "handling", 10 * MS)
-    desk.kernel.call_at(4 * MS, lambda: desk.compute(lane, "step", MS, is_internal=True))
-    assert desk.run() == {"step": 5 * MS, "handling": 11 * MS}
+    harness = CpuHarness(cores=1)
+    lane = harness.lane()
+    harness.compute(lane, "handling", 10 * MS)
+    harness.kernel.call_at(4 * MS, lambda: harness.compute(lane, "step", MS, is_internal=True))
+    assert harness.run() == {"step": 5 * MS, "handling": 11 * MS}
 
 
 def test_frozen_process_uses_no_cpu() -> None:
     """Others get its share, and its remaining work is unchanged when it resumes."""
-    desk = Desk(cores=1)
-    frozen, other = desk.lane(), desk.lane()
-    desk.compute(frozen, "frozen", 10 * MS)
-    desk.compute(other, "other", 20 * MS)
-    desk.kernel.call_at(4 * MS, frozen.stop)
-    desk.kernel.call_at(100 * MS, frozen.resume)
-    assert desk.run() == {"other": 22 * MS, "frozen": 108 * MS}
+    harness = CpuHarness(cores=1)
+    frozen, other = harness.lane(), harness.lane()
+    harness.compute(frozen, "frozen", 10 * MS)
+    harness.compute(other, "other", 20 * MS)
+    harness.kernel.call_at(4 * MS, frozen.stop)
+    harness.kernel.call_at(100 * MS, frozen.resume)
+    assert harness.run() == {"other": 22 * MS, "frozen": 108 * MS}
 
 
 def test_work_of_a_crashed_process_never_finishes() -> None:
-    desk = Desk(cores=1)
-    dead, other = desk.lane(), desk.lane()
-    desk.compute(dead, "dead", 10 * MS)
-    desk.compute(other, "other", 10 * MS)
-    desk.kernel.call_at(4 * MS, dead.crash)
-    assert desk.run() == {"other": 12 * MS}
+    harness = CpuHarness(cores=1)
+    dead, other = harness.lane(), harness.lane()
+    harness.compute(dead, "dead", 10 * MS)
+    harness.compute(other, "other", 10 * MS)
+    harness.kernel.call_at(4 * MS, dead.crash)
+    assert harness.run() == {"other": 12 * MS}
 
 
 @given(
@@ -98,12 +98,12 @@ def test_cores_are_never_idle_while_there_is_work(lanes: list[list[int]], cores:
     """Work that starts together takes at least its total divided by the cores, and at least its longest lane. On one
     core it takes exactly the total, within a nanosecond per change.
     """
-    desk = Desk(cores)
+    harness = CpuHarness(cores)
     for index, works in enumerate(lanes):
-        lane = desk.lane()
+        lane = harness.lane()
         for number, duration in enumerate(works):
-            desk.compute(lane, f"{index}.{number}", duration)
-    end = max(desk.run(10**15).values())
+            harness.compute(lane, f"{index}.{number}", duration)
+    end = max(harness.run(10**15).values())
     total, longest = sum(map(sum, lanes)), max(map(sum, lanes))
     changes = 2 * sum(map(len, lanes))
     assert end >= max(total / cores, longest) - changes
@@ -182,7 +182,7 @@ def test_cpu_costs_are_deterministic(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("right", "wrong", "said"),
+    ("right", "wrong", "error_text"),
     [
         ("cores: 1", "cores: 0", "cores.yaml:7: world.hosts.here.cores: expected a whole number from 1 to 4096"),
         ("cores: 1", "core: 1", "host has no key 'core' (did you mean 'cores'?)"),
@@ -191,13 +191,13 @@ def test_cpu_costs_are_deterministic(tmp_path: Path) -> None:
         ("cpu: {frame: 0s}}", "cpu: {handling: 1ms}}", "load[0].cpu.handling: cpu has no key 'handling'"),
     ],
 )
-def test_invalid_costs_are_rejected(tmp_path: Path, right: str, wrong: str, said: str) -> None:
+def test_invalid_costs_are_rejected(tmp_path: Path, right: str, wrong: str, error_text: str) -> None:
     """The error names the file, key and expected value."""
     text = written(tmp_path, cores=1, instances=2).read_text()
     assert right in text
     with pytest.raises(ScenarioError) as refused:
         parse(text.replace(right, wrong), str(tmp_path / "cores.yaml"))
-    assert said in str(refused.value)
+    assert error_text in str(refused.value)
 
 
 def test_local_link_accepts_only_a_delay(tmp_path: Path) -> None:

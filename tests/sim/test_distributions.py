@@ -43,9 +43,9 @@ def test_samples_are_uniform() -> None:
 
 
 def test_lognormal_has_the_given_median_and_p99() -> None:
-    drawn = samples(LogNormal(400_000, 3_000_000))
-    assert drawn[10_000] == pytest.approx(400_000, rel=0.03)
-    assert drawn[19_800] == pytest.approx(3_000_000, rel=0.1)
+    values = samples(LogNormal(400_000, 3_000_000))
+    assert values[10_000] == pytest.approx(400_000, rel=0.03)
+    assert values[19_800] == pytest.approx(3_000_000, rel=0.1)
 
 
 def test_lognormal_with_p99_equal_to_p50_is_fixed() -> None:
@@ -63,16 +63,16 @@ def test_uniform_and_normal_match_their_parameters() -> None:
 
 def test_mix_samples_its_parts_by_weight() -> None:
     """One random number both chooses the part and, rescaled, samples it."""
-    drawn = samples(Mix(((9.0, Fixed(1)), (1.0, Uniform(1000, 2000)))))
-    rare = [value for value in drawn if value > 1]
+    values = samples(Mix(((9.0, Fixed(1)), (1.0, Uniform(1000, 2000)))))
+    rare = [value for value in values if value > 1]
     assert len(rare) == pytest.approx(2000, rel=0.1)
     assert sum(rare) / len(rare) == pytest.approx(1500, rel=0.02)
 
 
 def test_empirical_distribution_interpolates_between_its_samples() -> None:
     """A single sample gives a fixed time."""
-    drawn = samples(Empirical.of([300, 100, 200]))
-    assert drawn[0] >= 100 and drawn[-1] <= 300 and drawn[10_000] == pytest.approx(200, abs=3)
+    values = samples(Empirical.of([300, 100, 200]))
+    assert values[0] >= 100 and values[-1] <= 300 and values[10_000] == pytest.approx(200, abs=3)
     assert samples(Empirical((7,)), 10) == [7] * 10
 
 
@@ -87,7 +87,7 @@ def test_every_sample_is_a_nonnegative_integer(a: int, b: int, draw: float) -> N
 
 
 @pytest.mark.parametrize(
-    ("make", "complaint"),
+    ("make", "error_text"),
     [
         (lambda: Fixed(-1), "must not be negative"),
         (lambda: Uniform(5, 4), "high .4 ns. must not be less than low"),
@@ -101,7 +101,7 @@ def test_every_sample_is_a_nonnegative_integer(a: int, b: int, draw: float) -> N
         (lambda: Empirical((2, 1)), "ascending"),
     ],
 )
-def test_invalid_distribution_is_rejected(make, complaint: str) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_distribution_is_rejected(make, error_text: str) -> None:  # type: ignore[no-untyped-def]
     """The `BadRequest` names the contradictory values."""
-    with pytest.raises(BadRequest, match=complaint):
+    with pytest.raises(BadRequest, match=error_text):
         make()

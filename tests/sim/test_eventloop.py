@@ -17,7 +17,7 @@ from palm.sim.world import World
 S = NANOSECONDS
 
 
-def inside(body: Callable[[], Awaitable[Any]]) -> tuple[Any, float]:
+def run_simulated(body: Callable[[], Awaitable[Any]]) -> tuple[Any, float]:
     """Run an async handler in a simulated process, and return its outcome and simulated duration."""
     host = World(7).host("one")
     outcomes: list[tuple[Any, float]] = []
@@ -44,15 +44,15 @@ def test_sleep_takes_exact_simulated_time() -> None:
             await asyncio.sleep(0.1)
 
     began = time.monotonic()
-    assert inside(tenths) == (None, 1.0)
-    assert inside(lambda: asyncio.sleep(3600, "slept")) == ("slept", 3600.0)
+    assert run_simulated(tenths) == (None, 1.0)
+    assert run_simulated(lambda: asyncio.sleep(3600, "slept")) == ("slept", 3600.0)
     assert time.monotonic() - began < 3600
 
 
 def test_gather_waits_for_the_slowest() -> None:
     """Results are in argument order."""
     body = lambda: asyncio.gather(after(3, "a"), after(1, "b"), after(2, "c"))  # noqa: E731
-    assert inside(body) == (["a", "b", "c"], 3.0)
+    assert run_simulated(body) == (["a", "b", "c"], 3.0)
 
 
 def test_wait_for_and_timeout_cancel_exactly_on_time() -> None:
@@ -70,7 +70,7 @@ def test_wait_for_and_timeout_cancel_exactly_on_time() -> None:
             seen.append(f"timeout at {time.monotonic()}")
         return seen
 
-    assert inside(late) == (["wait_for at 1.5", "timeout at 3.5"], 3.5)
+    assert run_simulated(late) == (["wait_for at 1.5", "timeout at 3.5"], 3.5)
 
 
 def test_queues_locks_and_task_groups_work() -> None:
@@ -93,7 +93,7 @@ def test_queues_locks_and_task_groups_work() -> None:
                 await queue.put(item)
         return seen
 
-    assert inside(body) == ([(1, 1.0), (2, 2.0), (3, 3.0)], 3.0)
+    assert run_simulated(body) == ([(1, 1.0), (2, 2.0), (3, 3.0)], 3.0)
 
 
 def test_task_names_are_the_same_in_every_run() -> None:
@@ -104,7 +104,7 @@ def test_task_names_are_the_same_in_every_run() -> None:
         await asyncio.gather(task, named)
         return [task.get_name(), named.get_name()]
 
-    assert inside(names) == inside(names) == (["Task-2", "mine"], 0.0)
+    assert run_simulated(names) == run_simulated(names) == (["Task-2", "mine"], 0.0)
 
 
 def test_task_cancellation_works_as_in_asyncio() -> None:
@@ -129,7 +129,7 @@ def test_task_cancellation_works_as_in_asyncio() -> None:
             seen.append("cancelled")
         return seen
 
-    assert inside(body) == (["cleaned up", "cancelled"], 2.0)
+    assert run_simulated(body) == (["cleaned up", "cancelled"], 2.0)
 
 
 def test_handler_can_iterate_an_async_generator() -> None:
@@ -142,7 +142,7 @@ def test_handler_can_iterate_an_async_generator() -> None:
     async def body() -> list[int]:
         return [number async for number in numbers()]
 
-    assert inside(body) == ([0, 1, 2], 3.0)
+    assert run_simulated(body) == ([0, 1, 2], 3.0)
 
 
 def test_blocking_code_in_a_thread_runs_concurrently_with_the_loop() -> None:
@@ -159,7 +159,7 @@ def test_blocking_code_in_a_thread_runs_concurrently_with_the_loop() -> None:
         calls = (asyncio.to_thread(block, 3), asyncio.to_thread(block, 0), loop.run_in_executor(None, block, 2))
         return await asyncio.gather(*calls, return_exceptions=True)
 
-    (three, zero, two), took = inside(body)
+    (three, zero, two), took = run_simulated(body)
     assert (three, two, took) == ("mine 3 at 3.0", " 5 at 2.0", 3.0) and isinstance(zero, ZeroDivisionError)
 
 
@@ -201,7 +201,7 @@ def test_sockets_and_subprocesses_are_refused_with_advice(attempt: Callable[[], 
             return str(error)
         return "nothing was raised"
 
-    assert advice in inside(body)[0]
+    assert advice in run_simulated(body)[0]
 
 
 def test_blocking_sleep_in_an_async_handler_is_refused() -> None:
@@ -214,7 +214,7 @@ def test_blocking_sleep_in_an_async_handler_is_refused() -> None:
             return str(error)
         return "nothing was raised"
 
-    assert "await asyncio.sleep" in inside(body)[0]
+    assert "await asyncio.sleep" in run_simulated(body)[0]
 
 
 def test_crash_leaves_coroutines_suspended() -> None:
@@ -256,7 +256,7 @@ def test_simulator_can_run_inside_a_real_loop() -> None:
     """The real loop is restored as the running loop after each simulated callback."""
 
     async def real() -> tuple[Any, float]:
-        outcome = inside(lambda: asyncio.sleep(5, "simulated"))
+        outcome = run_simulated(lambda: asyncio.sleep(5, "simulated"))
         await asyncio.sleep(0)
         return outcome
 

@@ -21,7 +21,7 @@ from palm.scenario.scenario import load
 from palm.testing import simulate
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
-ENTRANCES = [
+ENTRY_POINTS = [
     (ClientFastPath, "handle"),
     (ClientFastPath, "start_call"),
     (ClientFastPath, "end_call"),
@@ -117,10 +117,10 @@ def compare(monkeypatch: pytest.MonkeyPatch, play) -> Counter[str]:
 
         return wrapper
 
-    for owner, name in [*ENTRANCES, (ServerFastPath, "record_running"), (ServerFastPath, "_finish_unrecorded")]:
+    for owner, name in [*ENTRY_POINTS, (ServerFastPath, "record_running"), (ServerFastPath, "_finish_unrecorded")]:
         monkeypatch.setattr(owner, name, counted(owner, name))
     with_it = play()
-    for owner, name in ENTRANCES:
+    for owner, name in ENTRY_POINTS:
         monkeypatch.setattr(owner, name, lambda *arguments: None)
     assert play() == with_it
     return used

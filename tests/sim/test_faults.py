@@ -34,7 +34,7 @@ expect:
 """
 
 
-def under(step: str, **changes: str) -> Result:
+def run_with_step(step: str, **changes: str) -> Result:
     text = SMALL.replace("STEP", step)
     for old, new in changes.items():
         text = text.replace(old, new)
@@ -65,27 +65,29 @@ def under(step: str, **changes: str) -> Result:
 )
 def test_single_fault_loses_nothing_and_counts_its_effect(step: str) -> None:
     may_miss = "faults: may-miss\n  finally:" if step.startswith("do: disk-full") else "finally:"
-    result = under(step, **{"finally:": may_miss})
+    result = run_with_step(step, **{"finally:": may_miss})
     assert result.verdict is Verdict.HOLDS, result.checks
     assert result.history.touched["it"] > 0 or step.startswith("do: disk-full")
 
 
 def test_fault_without_an_effect_makes_the_run_inconclusive() -> None:
     """Examples are a lagging watch with no events, and lost responses with no writes."""
-    assert under("do: registry.lag-watch, by: 1s, for: 1ms").verdict is Verdict.INCONCLUSIVE
-    assert under("do: registry.unsure, writes: 3").verdict is Verdict.INCONCLUSIVE
+    assert run_with_step("do: registry.lag-watch, by: 1s, for: 1ms").verdict is Verdict.INCONCLUSIVE
+    assert run_with_step("do: registry.unsure, writes: 3").verdict is Verdict.INCONCLUSIVE
 
 
 def test_busy_fault_delays_answers() -> None:
     """The delay is added to each call while the fault lasts."""
     begin = "do: busy, who: count, by: 100ms, for: 3s"
-    slow = under(begin, **{"finally: [": "finally: [{check: latency, job: main, p50: 20ms}, "})
+    slow = run_with_step(begin, **{"finally: [": "finally: [{check: latency, job: main, p50: 20ms}, "})
     [latency] = [check for check in slow.checks if check.check == "latency"]
     assert latency.verdict is Verdict.BROKEN
 
 
 def test_crashed_registry_stays_down_until_restarted() -> None:
-    result = under("do: crash, who: registry}\n  - {id: back, after: {step: it, plus: 3s}, do: restart, who: registry")
+    result = run_with_step(
+        "do: crash, who: registry}\n  - {id: back, after: {step: it, plus: 3s}, do: restart, who: registry"
+    )
     assert (
         result.verdict is Verdict.HOLDS and result.history.active["it"][0].end == result.history.active["back"][0].end
     )
@@ -93,7 +95,9 @@ def test_crashed_registry_stays_down_until_restarted() -> None:
 
 def test_load_with_several_clients_is_checked_for_each() -> None:
     """Messages are named by client, and a check of the job covers all clients."""
-    result = under("do: registry.compact", **{"client: edge": "client: edge, clients: 3, takes: 2ms, start: 500ms"})
+    result = run_with_step(
+        "do: registry.compact", **{"client: edge": "client: edge, clients: 3, takes: 2ms, start: 500ms"}
+    )
     assert result.verdict is Verdict.HOLDS and result.ledger.delivered == 600
     assert {entry.job for entry in result.history.entries if entry.job} == {"main[0]", "main[1]", "main[2]"}
     [check] = [check for check in result.checks if check.check == "exactly-once"]
@@ -114,7 +118,7 @@ def test_link_queue_drops_frames_that_overflow() -> None:
 
 
 @pytest.mark.parametrize(
-    ("step", "said"),
+    ("step", "error_text"),
     [
         ("do: restart, who: registry.leader", "step:ID or registry[INDEX]"),
         ('do: crash, who: "registry[3]"', "an index from 0 to 2"),
@@ -135,11 +139,11 @@ def test_link_queue_drops_frames_that_overflow() -> None:
         ("do: crash, who: step:it", "a step with its own target, found 'step:it'"),
     ],
 )
-def test_invalid_action_is_rejected_with_its_location(step: str, said: str) -> None:
+def test_invalid_action_is_rejected_with_its_location(step: str, error_text: str) -> None:
     """The error gives the file, line, key and valid choices."""
     with pytest.raises(ScenarioError) as refused:
         parse(SMALL.replace("STEP", step), str(ROOT / "scenarios" / "small.yaml"))
-    assert said in str(refused.value) and "small.yaml:14: script[0]" in str(refused.value)
+    assert error_text in str(refused.value) and "small.yaml:14: script[0]" in str(refused.value)
 
 
 MARKED = """

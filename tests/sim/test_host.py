@@ -72,10 +72,10 @@ def test_suspended_host_resumes_with_its_memory_but_new_links() -> None:
     """Frames sent to it meanwhile are lost, and its timers fire late. Frames arrive again once the links reconnect."""
     world = World(7)
     one, two = world.host("one"), world.host("two")
-    heard: list[bytes] = []
+    received: list[bytes] = []
     timers: list[int] = []
     one.transport.start(lambda arrivals: None)
-    two.transport.start(lambda arrivals: heard.extend(frame[0] for one in arrivals for frame in one.frames))
+    two.transport.start(lambda arrivals: received.extend(frame[0] for arrival in arrivals for frame in arrival.frames))
     one.transport.connect(two.transport.peer, two.transport.bind())
     kernel = world.kernel
     kernel.call_at(S, lambda: one.transport.send(two.transport.peer, (b"before",)))
@@ -85,7 +85,7 @@ def test_suspended_host_resumes_with_its_memory_but_new_links() -> None:
     kernel.call_at(12 * S, two.resume)
     kernel.call_at(14 * S, lambda: one.transport.send(two.transport.peer, (b"after",)))
     kernel.run(16 * S)
-    assert heard == [b"before", b"after"] and timers == [12 * S]
+    assert received == [b"before", b"after"] and timers == [12 * S]
     assert one.transport.link_state(two.transport.peer) == "up" and two.alive and not two.frozen
 
 

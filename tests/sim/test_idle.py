@@ -106,12 +106,12 @@ def test_client_of_a_parallel_server_connects_to_few_workers():
 def test_sequential_calls_give_every_instance_its_share_over_few_connections(route):
     with Simulation(seed=1) as sim:
         serve(sim, 12)
-        client, counts, most = sim.client(), Counter(), 0
+        client, counts, peak = sim.client(), Counter(), 0
         for _ in range(192):
             counts[client.call(route, b"0.2")] += 1
-            most = max(most, connections(sim))
+            peak = max(peak, connections(sim))
         assert len(counts) == 12 and min(counts.values()) >= 8 and max(counts.values()) <= 24
-        assert most <= (2 * MIN_SUBSET if len(route) == 1 else 18)
+        assert peak <= (2 * MIN_SUBSET if len(route) == 1 else 18)
 
 
 def test_new_instance_gets_its_share_of_sequential_calls():

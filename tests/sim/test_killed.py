@@ -9,7 +9,7 @@ import pytest
 from palm import ButterflyServer, RegisteredServer
 from palm.testing import simulate
 
-AT_ONCE_S = 0.5
+MAX_DELAY_S = 0.5
 
 
 class Plain(RegisteredServer):
@@ -54,7 +54,7 @@ def test_work_of_a_killed_process_is_redelivered_at_once(kind: type, route: list
 
         sim.at(began + 0.05, kill)
         assert client.call(route, b"second") == b"second"
-        assert 0.15 <= sim.now - began <= 0.15 + AT_ONCE_S
+        assert 0.15 <= sim.now - began <= 0.15 + MAX_DELAY_S
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -70,4 +70,4 @@ def test_killed_leader_is_replaced_at_once(seed: int) -> None:
         began = sim.now
         sim.at(began + 0.05, lambda: sim.crash(leader.name))
         assert client.call("killed.work", b"second") == b"second"
-        assert 0.1 <= sim.now - began <= 0.1 + AT_ONCE_S and not leader.is_up
+        assert 0.1 <= sim.now - began <= 0.1 + MAX_DELAY_S and not leader.is_up

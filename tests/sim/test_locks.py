@@ -15,10 +15,10 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 from palm.testing import simulate
-from tests.sim.test_sandbox import inside, raised
+from tests.sim.test_sandbox import raised, run_simulated
 
 S = NANOSECONDS
-LOCK, AGAIN = threading.Lock(), threading.RLock()
+LOCK, REENTRANT_LOCK = threading.Lock(), threading.RLock()
 
 
 class Register(RegisteredServer):
@@ -31,7 +31,7 @@ class Register(RegisteredServer):
     @function(concurrency=4)
     def add(self, payload: bytes) -> bytes:
         which = int(payload)
-        with (self.lock, self.again, LOCK, AGAIN)[which], self.again if which == 1 else threading.Lock():
+        with (self.lock, self.again, LOCK, REENTRANT_LOCK)[which], self.again if which == 1 else threading.Lock():
             count = self.counts[which]
             time.sleep(0.1)
             self.counts[which] = count + 1
@@ -46,7 +46,7 @@ def test_concurrent_handlers_take_turns_at_a_lock(which: bytes) -> None:
         assert sim.now > 0.8
 
 
-def beside(*bodies: Callable[[], Any]) -> list[Any]:
+def run_concurrently(*bodies: Callable[[], Any]) -> list[Any]:
     """Run the bodies concurrently from t = 3 s. Return each result with its time, in order of completion."""
     world = World(7)
     host = world.host("one")
@@ -72,7 +72,7 @@ def test_notified_waiter_continues_at_once() -> None:
         time.sleep(2)
         made[0].set()
 
-    assert beside(wait, notify) == [(None, 5.0), (True, 5.0)]
+    assert run_concurrently(wait, notify) == [(None, 5.0), (True, 5.0)]
 
 
 def test_lock_acquire_times_out_in_simulated_time() -> None:
@@ -84,7 +84,7 @@ def test_lock_acquire_times_out_in_simulated_time() -> None:
         with made[0]:
             time.sleep(9)
 
-    ends = beside(hold, lambda: made[0].acquire(timeout=4), lambda: made[0].acquire(blocking=False))
+    ends = run_concurrently(hold, lambda: made[0].acquire(timeout=4), lambda: made[0].acquire(blocking=False))
     assert ends == [(False, 3.0), (False, 7.0), (None, 12.0)]
 
 
@@ -92,16 +92,16 @@ def test_queue_get_times_out_in_simulated_time() -> None:
     """Standard library modules that imported the clock by name also see simulated time."""
 
     def waits() -> float:
-        for one in (queue.Queue[int](), queue.SimpleQueue[int]()):
+        for channel in (queue.Queue[int](), queue.SimpleQueue[int]()):
             with pytest.raises(queue.Empty):
-                one.get(timeout=0.2)
+                channel.get(timeout=0.2)
         condition = threading.Condition()
         with condition:
             condition.wait_for(lambda: False, timeout=0.3)
         threading.Semaphore(0).acquire(timeout=0.3)
         return time.monotonic()
 
-    assert inside(waits) == pytest.approx(4.0)
+    assert run_simulated(waits) == pytest.approx(4.0)
 
 
 def test_wait_that_nothing_can_end_is_refused_with_advice() -> None:
@@ -111,5 +111,5 @@ def test_wait_that_nothing_can_end_is_refused_with_advice() -> None:
 @pytest.mark.skipif(sys.version_info < (3, 13), reason="`threading.Lock` is no class there")
 def test_threading_lock_is_usable_as_a_class() -> None:
     """Users put it in evaluated annotations and `isinstance` checks."""
-    assert inside(lambda: isinstance(threading.Lock(), threading.Lock | None))
-    assert inside(lambda: isinstance(LOCK, threading.Lock))
+    assert run_simulated(lambda: isinstance(threading.Lock(), threading.Lock | None))
+    assert run_simulated(lambda: isinstance(LOCK, threading.Lock))

@@ -21,12 +21,12 @@ class Wire:
         for name, zone in (("a", "left"), ("b", "right"), ("c", "right")):
             self.network.add_host(name, zone)
         self.network.link(Ends("*", "*"), link)
-        self.came: list[tuple[int, int]] = []
-        self.pipe: Pipe[int] = self.network.pipe(("a", "a"), ("b", "b"), "pipe", self.take)
+        self.arrived: list[tuple[int, int]] = []
+        self.pipe: Pipe[int] = self.network.pipe(("a", "a"), ("b", "b"), "pipe", self.on_items)
 
-    def take(self, items: list[int]) -> None:
+    def on_items(self, items: list[int]) -> None:
         self.pipe.mark_read(len(items))
-        self.came += [(self.kernel.now, item) for item in items]
+        self.arrived += [(self.kernel.now, item) for item in items]
 
     def send(self, count: int, gap: int = 0, size: int = 1) -> None:
         for item in range(count):
@@ -36,7 +36,7 @@ class Wire:
 
     @property
     def items(self) -> list[int]:
-        return [item for _, item in self.came]
+        return [item for _, item in self.arrived]
 
 
 def test_delay_is_per_frame_and_order_is_kept() -> None:
@@ -44,7 +44,7 @@ def test_delay_is_per_frame_and_order_is_kept() -> None:
     wire = Wire(Link(LogNormal(1_000_000, 50_000_000)))
     wire.send(500, gap=10_000)
     wire.kernel.run()
-    moments = [moment for moment, _ in wire.came]
+    moments = [moment for moment, _ in wire.arrived]
     assert wire.items == list(range(500))
     assert moments == sorted(moments) and moments[-1] < 500 * 1_000_000
 
@@ -62,7 +62,7 @@ def test_losing_a_frame_does_not_affect_other_frames() -> None:
         holed.kernel.run(holed.kernel.now + 10_000)
     whole.kernel.run()
     holed.kernel.run()
-    assert holed.came == [(moment, item) for moment, item in whole.came if item != 50]
+    assert holed.arrived == [(moment, item) for moment, item in whole.arrived if item != 50]
 
 
 def test_loss_follows_its_probability_and_burst_length() -> None:
@@ -70,7 +70,7 @@ def test_loss_follows_its_probability_and_burst_length() -> None:
     single = Wire(Link(Fixed(1000), loss=0.1))
     single.send(10_000)
     single.kernel.run()
-    assert len(single.came) == pytest.approx(9_000, rel=0.02)
+    assert len(single.arrived) == pytest.approx(9_000, rel=0.02)
     burst = Wire(Link(Fixed(1000), loss=0.01, burst=5))
     burst.send(10_000)
     burst.kernel.run()
@@ -95,7 +95,7 @@ def test_rate_limit_queues_frames() -> None:
     wire = Wire(Link(Fixed(0), rate=1_000_000))
     wire.send(10, size=1000)
     wire.kernel.run()
-    assert [moment for moment, _ in wire.came] == [1_000_000 * n for n in range(1, 11)]
+    assert [moment for moment, _ in wire.arrived] == [1_000_000 * n for n in range(1, 11)]
 
 
 def test_last_matching_link_wins_and_zones_match_their_hosts() -> None:
@@ -129,7 +129,7 @@ def test_one_way_cut_leaves_the_other_direction_open() -> None:
     wire.send(1)
     pipe.send(1, (b"",))
     wire.kernel.run()
-    assert not wire.came and back == [1]
+    assert not wire.arrived and back == [1]
     assert (
         not wire.network.is_connected("a", "b")
         and not wire.network.is_connected("b", "a")
@@ -143,16 +143,16 @@ def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
     rule = wire.network.add_rule(Ends("a", "b"), Hold())
     wire.send(5)
     wire.kernel.run(1_000_000)
-    assert not wire.came and wire.pipe.in_flight == 5
+    assert not wire.arrived and wire.pipe.in_flight == 5
     wire.network.remove_rule(rule)
     wire.network.remove_rule(rule)
     wire.pipe.send(5, (b"",))
     wire.kernel.run()
-    assert wire.items == [0, 1, 2, 3, 4, 5] and rule.hits == 5 and wire.came[0][0] == 1_001_000
+    assert wire.items == [0, 1, 2, 3, 4, 5] and rule.hits == 5 and wire.arrived[0][0] == 1_001_000
 
 
 @pytest.mark.parametrize(
-    ("action", "came", "bitten"),
+    ("action", "arrived", "affected"),
     [
         (Slow(Fixed(5000)), 1000, 1000),
         (Lose(0.5), 500, 500),
@@ -164,12 +164,12 @@ def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
         (Cut(), 0, 1000),
     ],
 )
-def test_each_rule_counts_the_frames_that_it_changed(action: Action, came: int, bitten: int) -> None:
+def test_each_rule_counts_the_frames_that_it_changed(action: Action, arrived: int, affected: int) -> None:
     wire = Wire()
     rule = wire.network.add_rule(Ends("a", "b"), action)
     wire.send(1000)
     wire.kernel.run()
-    assert len(wire.came) == pytest.approx(came, abs=60) and rule.hits == pytest.approx(bitten, abs=60)
+    assert len(wire.arrived) == pytest.approx(arrived, abs=60) and rule.hits == pytest.approx(affected, abs=60)
 
 
 def test_two_rules_are_independent() -> None:
@@ -190,7 +190,7 @@ def test_closed_pipe_delivers_nothing() -> None:
     wire.send(3)
     wire.pipe.closed = True
     wire.kernel.run()
-    assert not wire.came
+    assert not wire.arrived
 
 
 def test_heal_lifts_all_rules() -> None:
@@ -204,7 +204,7 @@ def test_heal_lifts_all_rules() -> None:
 
 
 @pytest.mark.parametrize(
-    ("make", "complaint"),
+    ("make", "error_text"),
     [
         (lambda network: network.cut("a", "bb"), r"no host is named 'bb'"),
         (lambda network: network.cut("zone:rigth", "a"), r"no host is in zone:rigth \(did you mean 'right'"),
@@ -218,9 +218,9 @@ def test_heal_lifts_all_rules() -> None:
         (lambda network: Ends.parse("a - b"), "a link is written `a -> b`"),
     ],
 )
-def test_invalid_network_settings_are_rejected(make, complaint: str) -> None:  # type: ignore[no-untyped-def]
+def test_invalid_network_settings_are_rejected(make, error_text: str) -> None:  # type: ignore[no-untyped-def]
     """The `BadRequest` names the problem, such as an unknown host or a probability above 1."""
-    with pytest.raises(BadRequest, match=complaint):
+    with pytest.raises(BadRequest, match=error_text):
         make(Wire().network)
 
 

@@ -14,12 +14,12 @@ PUT = v.PutRequest(key=KEY, value=b"1")
 @pytest.mark.parametrize("in_a_transaction", [False, True])
 def test_record_is_reported_at_once_however_it_was_written(in_a_transaction: bool) -> None:
     """Checks compare times, so a report that waited for the next change would be late."""
-    told: list[tuple[str, str]] = []
-    etcd = ObservedEtcd("/palm/", lambda what, key: told.append((what, key)))
+    reported: list[tuple[str, str]] = []
+    etcd = ObservedEtcd("/palm/", lambda event, key: reported.append((event, key)))
     if in_a_transaction:
         etcd.txn(v.TxnRequest(compare=(), success=(PUT,), failure=()), 0)
     else:
         etcd.put(PUT, 0)
-    assert told == [("registered", KEY.decode())]
+    assert reported == [("registered", KEY.decode())]
     etcd.delete_range(v.DeleteRequest(key=KEY), 1)
-    assert told[1:] == [("deregistered", KEY.decode())]
+    assert reported[1:] == [("deregistered", KEY.decode())]

@@ -23,8 +23,8 @@ class Halves(ScatterGatherServer):
         yield message[:1]
         yield message[1:]
 
-    def run(self, part):
-        return part.upper()
+    def run(self, partition):
+        return partition.upper()
 
     def gather(self, results):
         return b"".join(results)
@@ -44,23 +44,23 @@ def leader(sim: Simulation) -> str:
     return sim.cluster.leader("server")[0].name
 
 
-def part(sim: Simulation) -> None:
+def partition(sim: Simulation) -> None:
     """Partition the leader and one worker from the registry and the other workers, which elect a new leader.
 
     The client reaches both sides.
     """
-    here = [leader(sim), next(f"server[{n}]" for n in range(4) if f"server[{n}]" != leader(sim))]
-    for place in here:
-        sim.cut(f"{place} <-> registry", 15)
-        for other in {f"server[{n}]" for n in range(4)} - set(here):
-            sim.cut(f"{place} <-> {other}", 15)
+    minority = [leader(sim), next(f"server[{n}]" for n in range(4) if f"server[{n}]" != leader(sim))]
+    for name in minority:
+        sim.cut(f"{name} <-> registry", 15)
+        for other in {f"server[{n}]" for n in range(4)} - set(minority):
+            sim.cut(f"{name} <-> {other}", 15)
 
 
 def upper_lines() -> list[bytes]:
     return [b",".join(MESSAGES[n : n + 10]) for n in range(0, len(MESSAGES), 10)]
 
 
-def acts_of_old_leaders(sim: Simulation) -> int:
+def count_stale_leader_actions(sim: Simulation) -> int:
     """Count the actions of a leader after a later leader had acted."""
     latest = count = 0
     for entry in sim.cluster.recorder.entries:
@@ -78,23 +78,23 @@ def acts_of_old_leaders(sim: Simulation) -> int:
 def test_leaders_on_both_sides_of_a_partition_lose_no_message(server: type[object], results: list[bytes]) -> None:
     """Each message gets one result, whichever leader dispatched it."""
     with simulate(server, name="server", instances=4, seed=1, functions=["run"], service_s=0.1) as sim:
-        sim.at(4, lambda: part(sim))
+        sim.at(4, lambda: partition(sim))
         sim.run(2)
         client = sim.client(window=16)
         job = client.job(MESSAGES, "server.run")
         assert sorted(client.submit(job)) == sorted(results) and job.ledger.adds_up
-        assert acts_of_old_leaders(sim), "only one led at a time"
+        assert count_stale_leader_actions(sim), "there were never two leaders at once"
 
 
 def test_leaders_on_both_sides_of_a_partition_respect_at_most_once() -> None:
     """Each message goes to one leader, and ends as `FateUnknown` if the client cannot know its outcome."""
     with simulate(Plain, name="server", instances=4, seed=1, service_s=0.1) as sim:
-        sim.at(4, lambda: part(sim))
+        sim.at(4, lambda: partition(sim))
         sim.run(2)
         client = sim.client(window=16)
         ends = list(client.submit(client.job(MESSAGES, "server.run", at_most_once=True, errors="yield")))
         ran = Counter(entry.sequence for entry in sim.cluster.recorder.entries if entry.kind is EntryKind.HANDLING)
-        assert acts_of_old_leaders(sim), "only one led at a time"
+        assert count_stale_leader_actions(sim), "there were never two leaders at once"
     assert max(ran.values()) == 1
     assert len(ends) == len(MESSAGES) and all(isinstance(end, bytes | FateUnknown) for end in ends)
 
@@ -106,7 +106,7 @@ def test_job_on_a_known_route_runs_without_a_registry() -> None:
         assert client.call("server.run", b"a") == b"A"
         sim.registry_down(seconds=60)
         sim.run(30)
-        assert sorted(client.map(MESSAGES, "server.run")) == sorted(one.upper() for one in MESSAGES)
+        assert sorted(client.map(MESSAGES, "server.run")) == sorted(payload.upper() for payload in MESSAGES)
         assert sim.now < 40
 
 

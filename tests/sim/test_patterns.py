@@ -40,14 +40,14 @@ class Zipped(SinkServer):
 def supervise(sim: Simulation, *servers: str) -> None:
     """Restart dead instances within a second, as a supervisor would."""
 
-    def look() -> None:
+    def restart_dead() -> None:
         for server in servers:
             for instance in sim.cluster.instances[server]:
                 if not instance.is_up:
                     sim.restart(instance.name)
-        sim.at(sim.now + 1.0, look)
+        sim.at(sim.now + 1.0, restart_dead)
 
-    sim.at(1.0, look)
+    sim.at(1.0, restart_dead)
 
 
 @pytest.mark.parametrize(

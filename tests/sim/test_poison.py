@@ -53,13 +53,13 @@ class Frail(RegisteredServer):
 def supervised(sim: Simulation, name: str, instances: int) -> None:
     """Restart dead instances after a second, as a supervisor would."""
 
-    def look() -> None:
+    def restart_dead() -> None:
         for index in range(instances):
             if not sim.instance(f"{name}[{index}]").is_up:
                 sim.restart(f"{name}[{index}]")
-        sim.at(sim.now + 1.0, look)
+        sim.at(sim.now + 1.0, restart_dead)
 
-    sim.at(1.0, look)
+    sim.at(1.0, restart_dead)
 
 
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
@@ -139,6 +139,6 @@ def test_poison_message_kills_only_three_instances_that_start_one_by_one(
         sim.run(1.5)
         ends = list(sim.client(timeout=120).map([b"x"] * 50 + [b"kill"] + [b"x"] * 50, route, errors="yield"))
         sim.run(within)  # let the remaining instances start
-        living = [index for index in range(5) if sim.instance(f"fragile[{index}]").is_up]
+        alive = [index for index in range(5) if sim.instance(f"fragile[{index}]").is_up]
     assert [end.sequence for end in ends if isinstance(end, DeadLettered)] == [50]
-    assert len([end for end in ends if isinstance(end, bytes)]) == 100 and len(living) == 2
+    assert len([end for end in ends if isinstance(end, bytes)]) == 100 and len(alive) == 2

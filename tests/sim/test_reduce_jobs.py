@@ -26,7 +26,7 @@ class Join(ReduceServer):
         return payload[:1]
 
 
-class Apart(Join):
+class JoinInChild(Join):
     @palm.function(process=True)
     def both(self, one, other):
         return super().both(one, other)
@@ -84,7 +84,7 @@ def results_of(sim, payloads, route) -> list[bytes]:
 
 def test_long_job_holds_little_at_its_client() -> None:
     """With 10,000 messages and a window of 64, neither payloads nor tables accumulate."""
-    most = 0
+    peak = 0
     with simulate(Sum, name="sum", instances=2, seed=1) as sim:
         client = sim.client(timeout=60)
         job = client.job([b"%d" % number for number in range(10_000)], ["sum.add"], window=64)
@@ -93,12 +93,12 @@ def test_long_job_holds_little_at_its_client() -> None:
             results.append(result)
             node = client.connect().node
             assert isinstance(node, ClientNode)
-            rows = [one for one in node.jobs.values() if one.phase is not None]
-            most = max(
-                [most, *(len(one.open_messages) + one.phase.reduction.held for one in rows if one.phase is not None)]
+            rows = [job for job in node.jobs.values() if job.phase is not None]
+            peak = max(
+                [peak, *(len(row.open_messages) + row.phase.reduction.held for row in rows if row.phase is not None)]
             )
     assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 10_000, 100)]
-    assert most <= 2 * 64 and job.ledger.delivered == 10_000 and job.emitted == 100
+    assert peak <= 2 * 64 and job.ledger.delivered == 10_000 and job.emitted == 100
 
 
 def test_cancelled_reduction_ends_and_its_ledger_adds_up() -> None:
@@ -150,19 +150,19 @@ def test_group_that_kills_its_reducers_is_dead_lettered() -> None:
 
 def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
     """An instance also dies during the job. The two messages of key "d" reach one worker, so they meet in one fold."""
-    with simulate(Apart, name="join", instances=3, seed=3, service_s=0.001) as sim:
+    with simulate(JoinInChild, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
         messages = [b"a%d;" % number for number in range(600)]
         job = client.job([*messages, b"die", b"d"], ["join.both"], errors="yield")
         sim.at(0.5, lambda: sim.crash("join[1]"))
         results = list(client.submit(job))
-        [error] = [one for one in results if isinstance(one, Exception)]
-        assert sorted(one for one in results if isinstance(one, bytes)) == [b"".join(messages), b"die"]
+        [error] = [result for result in results if isinstance(result, Exception)]
+        assert sorted(result for result in results if isinstance(result, bytes)) == [b"".join(messages), b"die"]
         assert isinstance(error, DeadLettered) and error.sequence == 601
         assert tuple(job.ledger) == (602, 601, 0, 0, 1, 0)
 
 
-@pytest.mark.parametrize("kind", [Join, Apart])
+@pytest.mark.parametrize("kind", [Join, JoinInChild])
 def test_tables_larger_than_a_message_are_merged_by_key(kind: type[Join], monkeypatch: pytest.MonkeyPatch) -> None:
     """One key is larger than a request, some are spread over many tables, and some occur once. A reducer dies."""
     monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", 300)
@@ -238,14 +238,14 @@ def test_reduction_whose_reducer_has_gone_still_times_out() -> None:
 
 def test_invalid_reducer_class_is_rejected() -> None:
     """The error names the problem and the fix."""
-    for make, said in (
+    for make, error_text in (
         (Wrong, "is async: a reduction runs synchronously"),
         (Only, r"def three\(self, a, b\)"),
         (Never, "every = 0"),
         (Once, "'add' of Once has options"),
         (Hinted, "process=True and type hints"),
     ):
-        with pytest.raises(BadRequest, match=said):
+        with pytest.raises(BadRequest, match=error_text):
             with simulate(make, name="wrong"):
                 pass
 
@@ -261,6 +261,6 @@ def test_server_limit_applies_to_each_key() -> None:
 
     with simulate(Keys, name="keys", seed=1) as sim:
         numbers = [b"%d" % number for number in range(300)]
-        assert list(sim.client().map(numbers * 2, "keys.both", ordered=True)) == [one * 2 for one in numbers]
+        assert list(sim.client().map(numbers * 2, "keys.both", ordered=True)) == [number * 2 for number in numbers]
         [error] = sim.client().map([b"1" * 1200] * 2, "keys.both", errors="yield")
         assert isinstance(error, HandlerFailed) and "over the limit of 2000" in str(error)

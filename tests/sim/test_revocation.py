@@ -25,7 +25,7 @@ class Echo(RegisteredServer):
         return payload
 
 
-class Scene:
+class Harness:
     """A secure cluster in which `ann` runs a client and the first instance, and another user runs the rest."""
 
     def __init__(self, sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,40 +52,40 @@ class Scene:
 
 
 @pytest.fixture(params=[3, 41])
-def scene(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Scene]:
+def harness(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[Harness]:
     with Simulation(seed=request.param) as sim:
-        yield Scene(sim, monkeypatch)
+        yield Harness(sim, monkeypatch)
 
 
 def leases_of(client: Client) -> int:
     return client.connect().registration.registrations
 
 
-def test_only_the_revoked_users_processes_are_removed_and_they_stay_out(scene: Scene) -> None:
-    assert scene.ann.call("echo.echo", b"before") == b"before"
-    removed = scene.revoke_ann()
+def test_only_the_revoked_users_processes_are_removed_and_they_stay_out(harness: Harness) -> None:
+    assert harness.ann.call("echo.echo", b"before") == b"before"
+    removed = harness.revoke_ann()
     assert [record.key.split("/")[3] for record in removed] == ["instances", "operators"]
-    scene.sim.run(20)
+    harness.sim.run(20)
     with pytest.raises(WaitTimeout, match="revoked"):
-        scene.ann.call("echo.echo", b"after", timeout=5)
-    assert scene.other.call("echo.echo", b"after") == b"after" and leases_of(scene.other) == 1
-    assert [one.server for one in scene.admin.instances()] == ["echo", "echo"]
+        harness.ann.call("echo.echo", b"after", timeout=5)
+    assert harness.other.call("echo.echo", b"after") == b"after" and leases_of(harness.other) == 1
+    assert [instance.server for instance in harness.admin.instances()] == ["echo", "echo"]
 
 
-def test_a_legitimate_process_that_misses_the_roll_call_returns(scene: Scene) -> None:
+def test_a_legitimate_process_that_misses_the_roll_call_returns(harness: Harness) -> None:
     """It behaves like a client of 0.2.0, which ignores the call."""
-    membership = scene.other.connect().membership
+    membership = harness.other.connect().membership
     assert membership is not None
     membership.on_roll_call = lambda: None
-    assert len(scene.revoke_ann()) == 3
-    assert scene.other.call("echo.echo", b"after", timeout=30) == b"after" and leases_of(scene.other) == 2
+    assert len(harness.revoke_ann()) == 3
+    assert harness.other.call("echo.echo", b"after", timeout=30) == b"after" and leases_of(harness.other) == 2
 
 
-def test_a_record_without_a_lease_is_removed_too(scene: Scene) -> None:
+def test_a_record_without_a_lease_is_removed_too(harness: Harness) -> None:
     key = "/palm/palm/operators/left-behind"
-    scene.ann.operate(lambda engine: engine.host.registry.put(key, b"{}"))
-    assert key in [record.key for record in scene.revoke_ann()]
-    assert not scene.admin.operate(lambda engine: engine.host.registry.get(key)).records
+    harness.ann.operate(lambda engine: engine.host.registry.put(key, b"{}"))
+    assert key in [record.key for record in harness.revoke_ann()]
+    assert not harness.admin.operate(lambda engine: engine.host.registry.get(key)).records
 
 
 def test_an_open_cluster_has_no_members_to_revoke() -> None:

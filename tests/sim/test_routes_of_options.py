@@ -56,7 +56,7 @@ class Back(RegisteredServer):
         return message + b"p"
 
 
-AS_COMPOSED: dict[str, Callable[[bytes], bytes]] = {
+MODELS: dict[str, Callable[[bytes], bytes]] = {
     "again": lambda message: message + b"a",
     "beside": lambda message: message + b"b",
     "bounded": lambda message: message + b"c",
@@ -68,7 +68,7 @@ AS_COMPOSED: dict[str, Callable[[bytes], bytes]] = {
 
 def composed(route: list[str], message: bytes) -> bytes:
     for function in route:
-        message = AS_COMPOSED[function](message)
+        message = MODELS[function](message)
     return message
 
 
@@ -78,7 +78,7 @@ FAULTS = st.tuples(st.sampled_from(["crash", "freeze", "cut"]), st.integers(0, 2
 @settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @example(route=["nested"], faults=[("crash", 0, 1.0, 1.0)], seed=0)
 @given(
-    st.lists(st.sampled_from(sorted(AS_COMPOSED)), min_size=1, max_size=4),
+    st.lists(st.sampled_from(sorted(MODELS)), min_size=1, max_size=4),
     st.lists(FAULTS, max_size=2),
     st.integers(0, 2**32),
 )
@@ -88,12 +88,12 @@ def test_any_route_matches_its_composed_functions(
     """Each message gets one result, in order, and nothing leaks."""
     with simulate(Work, name="work", instances=3, seed=seed, service_s=0.02) as sim:
         sim.serve(Back, name="back", instances=2, service_s=0.005)
-        for what, index, at_s, for_s in faults:
+        for kind, index, at_s, for_s in faults:
             name = f"work[{index}]"
-            if what == "crash":
+            if kind == "crash":
                 sim.at(at_s, lambda name=name: sim.crash(name))  # type: ignore[misc]  # bound for each fault
                 sim.at(at_s + for_s, lambda name=name: sim.restart(name))  # type: ignore[misc]  # as above
-            elif what == "freeze":
+            elif kind == "freeze":
                 sim.at(at_s, lambda name=name, for_s=for_s: sim.freeze(name, for_s))  # type: ignore[misc]  # as above
             else:
                 sim.at(at_s, lambda name=name, for_s=for_s: sim.cut(f"client <-> {name}", for_s))  # type: ignore[misc]  # as above

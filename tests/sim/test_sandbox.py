@@ -1,4 +1,4 @@
-"""What user code gets when it asks for the time, randomness or the outside world."""
+"""User code gets simulated time and randomness, and cannot reach the real machine."""
 
 from __future__ import annotations
 
@@ -46,7 +46,7 @@ S = NANOSECONDS
 ROOT = Path(__file__).parents[2]
 
 
-def inside(body: Callable[[], Any], seed: int = 7, name: str = "one") -> Any:
+def run_simulated(body: Callable[[], Any], seed: int = 7, name: str = "one") -> Any:
     """Run `body` as the handler of a simulated process, three seconds into the run, and return its result."""
     world = World(seed)
     host = world.host(name)
@@ -69,7 +69,7 @@ def raised(body: Callable[[], Any]) -> BaseException:
             return error
         return None
 
-    error = inside(run)
+    error = run_simulated(run)
     assert error is not None, "nothing was raised"
     return error  # type: ignore[no-any-return]  # an exception, as asserted
 
@@ -77,7 +77,7 @@ def raised(body: Callable[[], Any]) -> BaseException:
 def test_every_clock_shows_simulated_time() -> None:
     """Wall clocks show the run's epoch plus three seconds, and the others count from its start."""
     wall = (EPOCH_NS + 3 * S) / S
-    clocks = inside(
+    clocks = run_simulated(
         lambda: [time.time(), time.time_ns() / S, datetime.datetime.now(datetime.UTC).timestamp(),
                  time.monotonic(), time.perf_counter(), time.monotonic_ns() / S, time.perf_counter_ns() / S]
     )  # fmt: skip
@@ -87,7 +87,7 @@ def test_every_clock_shows_simulated_time() -> None:
 def test_dates_are_the_simulated_day_in_utc() -> None:
     """datetime, date, localtime and strftime agree, and return instances of the real classes."""
     moment = datetime.datetime.fromtimestamp(EPOCH_NS // S + 3, datetime.UTC)
-    now, day, local, text, same = inside(
+    now, day, local, text, same = run_simulated(
         lambda: (
             datetime.datetime.now(),
             datetime.date.today(),
@@ -104,19 +104,19 @@ def test_dates_are_the_simulated_day_in_utc() -> None:
 def test_dates_can_be_pickled_and_copied() -> None:
     """The results are the real classes inside the simulator, outside it, and for a pickle that crosses over."""
     moment, day = datetime.datetime(2020, 1, 2, 3, 4, 5, 6, datetime.UTC, fold=1), datetime.date(2020, 1, 2)
-    pickled, copied = inside(lambda: (pickle.dumps([moment, day]), copy.deepcopy([moment, day])))
-    assert pickle.loads(pickled) == copied == [moment, day] == inside(lambda: pickle.loads(pickled))
+    pickled, copied = run_simulated(lambda: (pickle.dumps([moment, day]), copy.deepcopy([moment, day])))
+    assert pickle.loads(pickled) == copied == [moment, day] == run_simulated(lambda: pickle.loads(pickled))
     assert pickle.loads(pickled)[0].fold == 1 and type(copied[0]) is type(moment) and b"palm" not in pickled
     assert pickle.loads(pickle.dumps([moment, day])) == [moment, day]
 
 
 def test_sleep_takes_only_simulated_time() -> None:
     began = time.monotonic()
-    assert inside(lambda: (time.sleep(600), time.monotonic())[1]) == 603.0
+    assert run_simulated(lambda: (time.sleep(600), time.monotonic())[1]) == 603.0
     assert time.monotonic() - began < 600
 
 
-CHANCE: dict[str, Callable[[], Any]] = {
+RANDOM_SOURCES: dict[str, Callable[[], Any]] = {
     "random": lambda: random.random(),
     "choice": lambda: random.choice(range(10**9)),
     "sample": lambda: random.sample(range(10**9), 3),
@@ -134,12 +134,12 @@ CHANCE: dict[str, Callable[[], Any]] = {
 }
 
 
-@pytest.mark.parametrize("draw", CHANCE.values(), ids=CHANCE)
+@pytest.mark.parametrize("draw", RANDOM_SOURCES.values(), ids=RANDOM_SOURCES)
 def test_randomness_depends_on_seed_and_process(draw: Callable[[], Any]) -> None:
     """Consecutive calls give different values."""
-    first, second = inside(lambda: (draw(), draw()))
-    assert inside(draw) == first != second
-    assert first not in (inside(draw, seed=8), inside(draw, name="two"))
+    first, second = run_simulated(lambda: (draw(), draw()))
+    assert run_simulated(draw) == first != second
+    assert first not in (run_simulated(draw, seed=8), run_simulated(draw, name="two"))
 
 
 def test_temporary_file_does_not_consume_the_function_randomness() -> None:
@@ -149,11 +149,11 @@ def test_temporary_file_does_not_consume_the_function_randomness() -> None:
         with tempfile.NamedTemporaryFile() as file:
             return file.name, random.random()
 
-    (one, first), (other, second) = inside(draw), inside(draw)
+    (one, first), (other, second) = run_simulated(draw), run_simulated(draw)
     assert one != other and first == second
 
 
-LATE = """
+LATE_IMPORT_SERVER = """
 import sys
 from palm import RegisteredServer
 from palm.errors import HandlerFailed
@@ -187,13 +187,15 @@ assert run() == run()
 
 def test_module_imported_by_a_function_is_simulated_or_refused() -> None:
     """The run that first loads it gets the same random values as later runs."""
-    done = subprocess.run([sys.executable, "-c", LATE], cwd=ROOT, capture_output=True, text=True, check=False)
+    done = subprocess.run(
+        [sys.executable, "-c", LATE_IMPORT_SERVER], cwd=ROOT, capture_output=True, text=True, check=False
+    )
     assert done.returncode == 0, done.stderr
 
 
 def test_uuids_are_valid() -> None:
     """This covers version 4 and version 1, whose timestamp is simulated."""
-    four, one = inside(lambda: (uuid.uuid4(), uuid.uuid1()))
+    four, one = run_simulated(lambda: (uuid.uuid4(), uuid.uuid1()))
     assert (four.version, one.version) == (4, 1)
     assert (one.time - 0x01B21DD213814000) * 100 == EPOCH_NS + 3 * S
 
@@ -255,13 +257,13 @@ def test_process_ids_and_host_name_are_simulated() -> None:
     def facts() -> Any:
         return os.getpid(), threading.get_native_id(), uuid.getnode(), os.getppid(), socket.gethostname()
 
-    first = inside(facts)
-    assert first == inside(facts) and first[0] == first[1] and first[3:] == (1, "one")
-    assert first[0] != inside(facts, name="two")[0] and first[0] != os.getpid()
+    first = run_simulated(facts)
+    assert first == run_simulated(facts) and first[0] == first[1] and first[3:] == (1, "one")
+    assert first[0] != run_simulated(facts, name="two")[0] and first[0] != os.getpid()
 
 
 def test_clock_gettime_and_os_times_show_simulated_time() -> None:
-    seen = inside(
+    seen = run_simulated(
         lambda: (time.clock_gettime(time.CLOCK_REALTIME), time.clock_gettime_ns(time.CLOCK_MONOTONIC), os.times())
     )
     assert seen[0] == EPOCH_NS / S + 3 and seen[1] == 3 * S
@@ -275,7 +277,7 @@ def test_local_time_is_utc_whatever_the_machine_time_zone() -> None:
     sandbox._uninstall()
     try:
         noon = datetime.datetime(2024, 1, 1, 12)
-        assert inside(lambda: (noon.timestamp(), datetime.datetime.fromtimestamp(1704110400), time.mktime(
+        assert run_simulated(lambda: (noon.timestamp(), datetime.datetime.fromtimestamp(1704110400), time.mktime(
             (2024, 1, 1, 12, 0, 0, 0, 1, 0)))) == (1704110400.0, noon, 1704110400.0)  # fmt: skip
         assert noon.timestamp() != 1704110400.0 and os.environ["TZ"] == "Asia/Kathmandu"
     finally:
@@ -294,7 +296,7 @@ def test_wait_with_a_timeout_takes_simulated_time() -> None:
         return waited, event.wait(600), full.get(timeout=600), time.monotonic()
 
     began = time.monotonic()
-    assert inside(waits) == (False, True, 7, 603.0)
+    assert run_simulated(waits) == (False, True, 7, 603.0)
     assert time.monotonic() - began < 600
 
 
@@ -317,7 +319,7 @@ def test_directory_listing_is_sorted(tmp_path: Path) -> None:
     """File systems do not guarantee an order."""
     for name in ("b", "c", "a"):
         (tmp_path / name).touch()
-    assert inside(lambda: os.listdir(tmp_path)) == ["a", "b", "c"]
+    assert run_simulated(lambda: os.listdir(tmp_path)) == ["a", "b", "c"]
 
 
 class Marked:
@@ -330,7 +332,7 @@ class Marked:
 def test_constructor_runs_in_the_sandbox() -> None:
     """Each incarnation is constructed in its own simulated process, identically for the same seed."""
 
-    def lives() -> list[Any]:
+    def incarnations() -> list[Any]:
         made: list[Any] = []
 
         class Kept(Marked):
@@ -347,8 +349,8 @@ def test_constructor_runs_in_the_sandbox() -> None:
             sim.run(1)
         return made
 
-    first = lives()
-    assert first == lives() and len(set(first)) == len(first) == 4
+    first = incarnations()
+    assert first == incarnations() and len(set(first)) == len(first) == 4
     assert {moment for _, moment, _ in first} == {EPOCH_NS / S, EPOCH_NS / S + 1}
 
 
@@ -400,8 +402,8 @@ def test_names_imported_before_the_run_are_simulated() -> None:
     exec("from time import monotonic, sleep\nfrom random import random\nfrom datetime import datetime", vars(module))
     originals = dict(vars(module))
     with sandbox.installed([module]):
-        seen = inside(lambda: (module.sleep(2), module.monotonic(), module.datetime.now().year, module.random()))
-    assert seen[1:3] == (5.0, 2023) and seen[3] == inside(lambda: random.random())
+        seen = run_simulated(lambda: (module.sleep(2), module.monotonic(), module.datetime.now().year, module.random()))
+    assert seen[1:3] == (5.0, 2023) and seen[3] == run_simulated(lambda: random.random())
     assert all(vars(module)[name] is originals[name] for name in ("monotonic", "sleep", "random", "datetime"))
 
 
@@ -415,7 +417,7 @@ def test_outside_of_user_code_everything_is_real() -> None:
         host.call_soon(lambda: seen.update(callback=time.time()))
         world.kernel.run()
         thread = threading.Thread(target=lambda: seen.update(thread=time.time()))
-        previous = sandbox.enter(UserOfNothing())
+        previous = sandbox.enter(UnusableEnvironment())
         real_start = threading.Thread.start
         sandbox.enter(previous)
         real_start(thread)
@@ -424,8 +426,8 @@ def test_outside_of_user_code_everything_is_real() -> None:
     assert all(abs(moment - real) < 60 for moment in seen.values()) and len(seen) == 3
 
 
-class UserOfNothing:
-    """Surroundings that must never be used."""
+class UnusableEnvironment:
+    """An environment that must never be used."""
 
     process = None
 
@@ -455,7 +457,7 @@ def test_other_threads_see_the_real_world_while_user_code_runs() -> None:
             pass
         simulated.append(time.time())
 
-    inside(handler)
+    run_simulated(handler)
     thread.join()
     assert abs(seen[0] - time.time()) < 60
     assert abs(simulated[0] - EPOCH_NS / NANOSECONDS) < 60
@@ -500,4 +502,4 @@ def test_a_library_may_subclass_a_date_with_a_metaclass_of_its_own(tmp_path: Pat
     source = "import abc\nfrom datetime import date\nclass Day(date, metaclass=abc.ABCMeta): pass"
     (tmp_path / "site-packages" / "constrained_dates.py").write_text(source)
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
-    assert inside(lambda: __import__("constrained_dates").Day(2020, 1, 2).day) == 2
+    assert run_simulated(lambda: __import__("constrained_dates").Day(2020, 1, 2).day) == 2

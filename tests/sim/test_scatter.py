@@ -15,7 +15,7 @@ from tests.support.examples import scaled
 
 FOLDER = Path(__file__).parents[2] / "scenarios" / "scatter"
 
-troubles = st.lists(
+fault_lists = st.lists(
     st.tuples(
         st.integers(0, 400),
         st.sampled_from(["crash", "freeze", "cut"]),
@@ -28,14 +28,14 @@ troubles = st.lists(
 
 
 @settings(max_examples=scaled(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
-@given(trouble=troubles, seed=st.integers(0, 1000))
-def test_each_message_is_gathered_whole_under_faults(trouble: list[tuple[int, str, str, float]], seed: int) -> None:
+@given(faults=fault_lists, seed=st.integers(0, 1000))
+def test_each_message_is_gathered_whole_under_faults(faults: list[tuple[int, str, str, float]], seed: int) -> None:
     """Each part appears once in its position, and nothing leaks."""
     messages = [b" ".join(b"%d" % (number * part) for part in range(number % 7 + 1)) for number in range(40)]
     with simulate(patterns.Parts, name="parts", instances=4, seed=seed, service_s=0.004) as sim:
         client = sim.client(timeout=300)
-        for at_ms, what, who, for_s in trouble:
-            sim.at(2 + at_ms / 1000, lambda what=what, who=who, for_s=for_s: strike(sim, what, who, for_s))  # type: ignore[misc]  # bound now
+        for at_ms, kind, target, for_s in faults:
+            sim.at(2 + at_ms / 1000, lambda kind=kind, target=target, for_s=for_s: inject(sim, kind, target, for_s))  # type: ignore[misc]  # bound now
         sim.run(1.9)
         job = client.job(messages, "parts.tag", ordered=True)
         assert list(client.submit(job)) == [b"t ".join(message.split()) + b"t" for message in messages]
@@ -44,14 +44,14 @@ def test_each_message_is_gathered_whole_under_faults(trouble: list[tuple[int, st
         assert sim.left_open() == []
 
 
-def strike(sim: Simulation, what: str, who: str, for_s: float) -> None:
-    if what == "crash":
-        sim.crash(who)
-        sim.at(sim.now + for_s, lambda: sim.restart(who))
-    elif what == "freeze":
-        sim.freeze(who, for_s)
+def inject(sim: Simulation, kind: str, target: str, for_s: float) -> None:
+    if kind == "crash":
+        sim.crash(target)
+        sim.at(sim.now + for_s, lambda: sim.restart(target))
+    elif kind == "freeze":
+        sim.freeze(target, for_s)
     else:
-        sim.cut(f"{who} <-> *", for_s)
+        sim.cut(f"{target} <-> *", for_s)
 
 
 class Lengths(ScatterGatherServer):

@@ -330,7 +330,8 @@ def test_sequential_calls_rotate_over_the_workers(layout):
         client = work.sim.client()
         for _ in range(60):
             client.call(work.route(), b"0.002")
-        # A stage hears that its messages have finished a little later than the client, and may skip a worker meanwhile.
+        # A stage learns that its messages have finished a little later than the client, and may skip a worker
+        # meanwhile.
         tolerance = 4 if layout == "later" else 1
         assert list(Counter(number for _, number, _ in work.runs).values()) == pytest.approx([20] * 3, abs=tolerance)
 
@@ -488,16 +489,16 @@ def test_slow_start_of_a_function_rejects_no_call():
 
 @everywhere_if_long
 @pytest.mark.parametrize(
-    ("function", "payload", "count", "most"),
+    ("function", "payload", "count", "max_failed"),
     [("nap", b"0.02", 600, 20), ("nap", b"20", 30, 8), ("wait", b"0.02", 3000, 100), ("retried", b"0.02", 600, 0)],
 )
-def test_broken_worker_fails_few_messages(layout, function, payload, count, most):
+def test_broken_worker_fails_few_messages(layout, function, payload, count, max_failed):
     with cluster(layout, workers=3) as work:
         work.broken.add(1)
         job, results = work.start_job(work.sim.client(), [payload] * count, function, errors="skip")
         failed = count - len(list(results))
-        assert failed == job.ledger.failed <= most
-        assert len(work.runs) == count if most else len(work.runs) > count
+        assert failed == job.ledger.failed <= max_failed
+        assert len(work.runs) == count if max_failed else len(work.runs) > count
 
 
 @everywhere_if_long

@@ -23,7 +23,7 @@ from palm.wire.record import client_key, kind_key
 from palm.wire.secure_record import MemberRecord, secure_key
 
 SEEDS = [3, 41]
-PATIENCE = 30_000_000_000
+TIMEOUT_NS = 30_000_000_000
 
 
 class Echo(RegisteredServer):
@@ -51,20 +51,20 @@ async def forget(engine: ClientEngine) -> int:
     return await engine.host.registry.delete(secure_key("palm"))
 
 
-async def shown_kind(engine: ClientEngine) -> list[bytes]:
+async def registered_kind(engine: ClientEngine) -> list[bytes]:
     return [record.value for record in (await engine.host.registry.get(kind_key("palm", "echo"))).records]
 
 
-async def stand_with_clients(engine: ClientEngine) -> bool:
+async def move_record_to_clients(engine: ClientEngine) -> bool:
     return await engine.registration.move(client_key("palm", engine.host.transport.peer))
 
 
 def test_restricted_function_runs_only_for_named_callers_and_operators(sim: Simulation) -> None:
     """Other callers are told why."""
     operator, client = sim.client(), sim.client()
-    operator.operate(partial(secure, timeout_ns=PATIENCE))
+    operator.operate(partial(secure, timeout_ns=TIMEOUT_NS))
     assert operator.call("echo.pay", b"x") == client.call("echo.pay", b"x") == b"x", "all are operators here"
-    assert client.operate(stand_with_clients)
+    assert client.operate(move_record_to_clients)
     sim.run(1)
     assert client.call("echo.echo", b"x") == b"x"
     with pytest.raises(Forbidden, match="may not call echo.pay: it is restricted to operators and shop, echo"):
@@ -77,18 +77,20 @@ def test_restricted_function_runs_only_for_named_callers_and_operators(sim: Simu
     errors = {
         one: {counts.error for each in one.survey() for counts in each.functions or ()} for one in (operator, client)
     }
-    assert any("a secret" in error for error in errors[operator]) and errors[client] == {""}, "it is of the log"
+    assert any("a secret" in error for error in errors[operator]) and errors[client] == {""}, (
+        "only operators may read errors"
+    )
 
 
 def test_only_operators_cancel_jobs_and_read_tracebacks(sim: Simulation) -> None:
     """The instance enforces it, whatever the requesting client checks."""
     operator, client, owner = sim.client(), sim.client(), sim.client()
-    operator.operate(partial(secure, timeout_ns=PATIENCE))
-    assert client.operate(stand_with_clients)
+    operator.operate(partial(secure, timeout_ns=TIMEOUT_NS))
+    assert client.operate(move_record_to_clients)
     assert list(owner.map([b"x"] * 50, "echo.fail", errors="skip")) == []  # enough for both instances to log an error
     waiting = owner.submit(owner.job([b""], "nobody.f"))
     sim.run(8)
-    seen = {one: one.operate(observe) for one in (operator, client)}
+    seen = {member: member.operate(observe) for member in (operator, client)}
     tracebacks = {
         one: str([status.report.functions for status in seen[one].instances if status.report]) for one in seen
     }
@@ -111,11 +113,11 @@ def test_only_operators_cancel_jobs_and_read_tracebacks(sim: Simulation) -> None
 def test_jobs_of_all_members_are_listed(sim: Simulation) -> None:
     """This includes operators, whose records have their own prefix."""
     operator = sim.client()
-    operator.operate(partial(secure, timeout_ns=PATIENCE))
+    operator.operate(partial(secure, timeout_ns=TIMEOUT_NS))
     waiting = operator.submit(operator.job([b""], "nobody.f"))
     sim.run(8)
     assert operator.connect().operates
-    assert [one.job.waits for one in sim.client().running_jobs()] == ["no live instance of nobody"]
+    assert [job.job.waits for job in sim.client().running_jobs()] == ["no live instance of nobody"]
     waiting.close()
 
 
@@ -136,16 +138,16 @@ def test_losing_the_secure_record_opens_nothing(sim: Simulation) -> None:
     for _ in range(2):
         sim.client().call("echo.echo", b"before")
     began = sim.now
-    made = admin.operate(partial(secure, timeout_ns=PATIENCE))
+    made = admin.operate(partial(secure, timeout_ns=TIMEOUT_NS))
     assert made.members == {MemberRecord("operators"): 2} and not made.open and sim.now - began < 10
-    assert admin.operate(shown_kind) == [b"secure RegisteredServer"], "no release that knows no keys serves beside them"
+    assert admin.operate(registered_kind) == [b"secure RegisteredServer"], "older releases must not be able to join"
     sim.run(3)
     assert [one.host and one.host.transport.listening.previous for one in sim.cluster.instances["echo"]] == [None, None]
     assert admin.operate(forget) == 1
     sim.run(5)
     assert len(admin.operate(security).guarded) == 2
     assert sim.client().call("echo.echo", b"member") == b"member"
-    assert len(admin.operate(partial(disable_security, timeout_ns=PATIENCE)).open) == 2
+    assert len(admin.operate(partial(disable_security, timeout_ns=TIMEOUT_NS)).open) == 2
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -165,7 +167,7 @@ def test_user_that_cannot_write_its_record_is_not_a_member(seed: int, monkeypatc
         as_user(USER, PASSWORD)
         sim.serve(Echo, name="echo", instances=2, service_s=0.002)
         operator = sim.client()
-        operator.operate(partial(secure, timeout_ns=PATIENCE))
+        operator.operate(partial(secure, timeout_ns=TIMEOUT_NS))
         as_user("caller", "c")
         caller = sim.client()
         assert caller.call("echo.echo", b"member") == b"member"
@@ -175,4 +177,4 @@ def test_user_that_cannot_write_its_record_is_not_a_member(seed: int, monkeypatc
         with pytest.raises(AuthRefused, match="permission denied"):
             sim.client().call("echo.echo", b"stranger")
         assert caller.call("echo.echo", b"still") == b"still"
-        assert [one.left for one in operator.drain("echo")] == [True, True]
+        assert [departure.left for departure in operator.drain("echo")] == [True, True]

@@ -110,12 +110,12 @@ def test_library_is_loaded_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 def test_already_imported_module_of_the_same_name_is_untouched(tmp_path: Path) -> None:
     (tmp_path / "spoken_elsewhere.py").write_text("word = 'mine'\n")
     (tmp_path / "server.py").write_text("import spoken_elsewhere\nclass Server:\n    word = spoken_elsewhere.word\n")
-    theirs = type(sys)("spoken_elsewhere")
-    theirs.__file__ = "/elsewhere/spoken_elsewhere.py"
-    sys.modules["spoken_elsewhere"] = theirs
+    existing = type(sys)("spoken_elsewhere")
+    existing.__file__ = "/elsewhere/spoken_elsewhere.py"
+    sys.modules["spoken_elsewhere"] = existing
     try:
         assert make(tmp_path / "server.py", "Server").word == "mine"
-        assert sys.modules["spoken_elsewhere"] is theirs
+        assert sys.modules["spoken_elsewhere"] is existing
     finally:
         del sys.modules["spoken_elsewhere"]
 
@@ -170,7 +170,7 @@ def test_payloads_can_hold_dates(tmp_path: Path) -> None:
         assert functions["year"](b'"2026-12-31"') == b"2026"
 
 
-class InC(ExtensionFileLoader):
+class CExtensionLoader(ExtensionFileLoader):
     """Imitates a C library such as pandas, which needs the real class whose size it was compiled for."""
 
     def create_module(self, spec: ModuleSpec) -> ModuleType:
@@ -190,7 +190,7 @@ def test_c_library_can_subclass_datetime(tmp_path: Path, monkeypatch: pytest.Mon
     class Finder:
         @staticmethod
         def find_spec(name: str, *_: object) -> ModuleSpec | None:
-            return ModuleSpec(name, InC(name, "/c.so")) if name == "frames_in_c" else None
+            return ModuleSpec(name, CExtensionLoader(name, "/c.so")) if name == "frames_in_c" else None
 
     monkeypatch.setattr(sys, "meta_path", [Finder, *sys.meta_path])
     monkeypatch.setitem(sys.modules, "frames_in_c", None)

@@ -26,7 +26,7 @@ class Uneven(RegisteredServer):
         return work(message)
 
     @palm.function(process=True)
-    def apart(self, message):  # type: ignore[no-untyped-def]
+    def in_child(self, message):  # type: ignore[no-untyped-def]
         return work(message)
 
     @palm.function(process=True, concurrency=2)
@@ -44,7 +44,7 @@ class Uneven(RegisteredServer):
         return message
 
 
-@pytest.mark.parametrize("function", ["plain", "retried", "apart"])
+@pytest.mark.parametrize("function", ["plain", "retried", "in_child"])
 def test_slow_message_ends_last(function: str) -> None:
     """Messages that were sent to its instance move to the other one."""
     with simulate(Uneven, name="uneven", instances=2) as sim:
@@ -57,7 +57,7 @@ def test_unstarted_messages_move_to_an_idle_child(function: str) -> None:
     with simulate(Uneven, name="uneven", service_s=0.0001) as sim:
         client = sim.client()
         both = client.map([b"short"] * 60 + [b""] * 200, f"uneven.{function}")
-        assert len(list(both)) == 260, "work, and each is given many from now on"
+        assert len(list(both)) == 260, "the warm-up job lost messages"
         results = client.submit(client.job([b"long"] + [b""] * 20, f"uneven.{function}"))
         began = sim.now
         assert [next(results) for _ in range(18)] == [b""] * 18 and sim.now - began < 1
@@ -69,5 +69,5 @@ def test_only_the_message_that_a_child_started_has_unknown_fate() -> None:
         client = sim.client()
         assert len(list(client.map([b""] * 200, "uneven.once"))) == 200
         results = list(client.submit(client.job([b"dies"] + [b""] * 20, "uneven.once", errors="yield")))
-        [lost] = [one for one in results if one != b""]
+        [lost] = [result for result in results if result != b""]
         assert isinstance(lost, FateUnknown) and len(results) == 21

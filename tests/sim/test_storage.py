@@ -8,18 +8,18 @@ from palm.sim.storage import Disk, SimStorage
 from palm.sim.world import World
 
 
-def after_death(seed: int, *, full: bool = False) -> tuple[bytes, ...]:
+def keys_after_crash(seed: int, *, full: bool = False) -> tuple[bytes, ...]:
     """Return the keys on disk after three commits of two keys each, and a crash before any is confirmed."""
     disk, host = Disk(), World(seed).host("one")
     storage = SimStorage(host, disk)
-    told: list[str] = []
+    confirmed: list[str] = []
     for number in b"123":
-        storage.commit([(b"a%d" % number, b"x"), (b"b%d" % number, b"x")], told.append)
+        storage.commit([(b"a%d" % number, b"x"), (b"b%d" % number, b"x")], confirmed.append)
     disk.full = full
     host.crash()
-    there = disk.lose_power(DrawKey(seed, "power"))
+    survived = disk.lose_power(DrawKey(seed, "power"))
     host.kernel.run(NANOSECONDS)
-    assert told == [] and len(disk.data) == 2 * there and not disk.unsynced
+    assert confirmed == [] and len(disk.data) == 2 * survived and not disk.unsynced
     return tuple(sorted(disk.data))
 
 
@@ -27,8 +27,8 @@ def test_crash_keeps_a_prefix_of_unconfirmed_commits() -> None:
     """All four possible outcomes occur, and no others."""
     keys = [[f"{side}{number}".encode() for side in "ab"] for number in b"123"]
     whole = [tuple(sorted(key for commit in keys[:count] for key in commit)) for count in range(4)]
-    assert {after_death(seed) for seed in range(60)} == set(whole)
+    assert {keys_after_crash(seed) for seed in range(60)} == set(whole)
 
 
 def test_full_disk_keeps_no_unconfirmed_commit() -> None:
-    assert {after_death(seed, full=True) for seed in range(20)} == {()}
+    assert {keys_after_crash(seed, full=True) for seed in range(20)} == {()}

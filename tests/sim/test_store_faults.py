@@ -16,14 +16,14 @@ from tests.support.examples import scaled
 
 NS = 1_000_000_000
 INSTANCES = ("kv[0]", "kv[1]", "kv[2]")
-PLACES = (*INSTANCES, "registry", "client")
+HOSTS = (*INSTANCES, "registry", "client")
 
 
 class Fault(NamedTuple):
     kind: Literal["crash", "freeze", "cut", "away", "full"]
     at_s: float
     for_s: float
-    who: str
+    target: str
     other: str = ""
 
 
@@ -31,7 +31,7 @@ moments = st.floats(0.5, 25.0).map(lambda second: round(second, 2))
 spans = st.floats(0.2, 9.0).map(lambda second: round(second, 2))
 harmless = (
     st.builds(Fault, st.just("freeze"), moments, spans, st.sampled_from(INSTANCES))
-    | st.builds(Fault, st.just("cut"), moments, spans, st.sampled_from(PLACES), st.sampled_from(PLACES))
+    | st.builds(Fault, st.just("cut"), moments, spans, st.sampled_from(HOSTS), st.sampled_from(HOSTS))
     | st.builds(Fault, st.just("away"), moments, spans, st.just("registry"))
 )
 on_disks = harmless | (
@@ -40,23 +40,23 @@ on_disks = harmless | (
 )
 
 
-def make_it_happen(sim: Simulation, fault: Fault) -> None:
+def inject(sim: Simulation, fault: Fault) -> None:
     match fault.kind:
         case "freeze":
-            sim.freeze(fault.who, fault.for_s)
+            sim.freeze(fault.target, fault.for_s)
         case "cut":
-            sim.cut(f"{fault.who} -> {fault.other}", fault.for_s)
+            sim.cut(f"{fault.target} -> {fault.other}", fault.for_s)
         case "away":
             sim.registry_down(fault.for_s)
         case "crash":
-            sim.crash(fault.who)
-            sim.at(sim.now + fault.for_s, lambda: sim.restart(fault.who))
+            sim.crash(fault.target)
+            sim.at(sim.now + fault.for_s, lambda: sim.restart(fault.target))
         case "full":
-            sim.fill_disk(fault.who)
-            sim.at(sim.now + fault.for_s, lambda: sim.fill_disk(fault.who, False))
+            sim.fill_disk(fault.target)
+            sim.at(sim.now + fault.for_s, lambda: sim.fill_disk(fault.target, False))
 
 
-def what_clients_see(faults: list[Fault], seed: int, *, durable: bool) -> None:
+def assert_linearizable(faults: list[Fault], seed: int, *, durable: bool) -> None:
     use = StoreWorkload(
         id="kv", server="kv", clients=("client",) * 3, operations=120, keys=2, pause_ns=NS // 8, timeout_ns=12 * NS
     )
@@ -66,25 +66,25 @@ def what_clients_see(faults: list[Fault], seed: int, *, durable: bool) -> None:
         for load in loads:
             sim.cluster.client(load.client, load.machine, load.begin)
         for fault in faults:
-            if fault.who != fault.other:
-                sim.at(fault.at_s, lambda fault=fault: make_it_happen(sim, fault))  # type: ignore[misc]  # bound
+            if fault.target != fault.other:
+                sim.at(fault.at_s, lambda fault=fault: inject(sim, fault))  # type: ignore[misc]  # bound
         sim.run(30)
         kernel.run_until(lambda: all(load.has_ended for load in loads), 400 * NS)
-        assert all(load.has_ended for load in loads), "once all is well again the store serves"
+        assert all(load.has_ended for load in loads), "the store must serve after the faults end"
         seen = [operation for load in loads for operation in load.all_operations()]
         assert sum(operation.returned is not None for operation in seen) >= 60
-        assert linearizable(seen).holds is not False, "None: too many unknown ends to search"
+        assert linearizable(seen).holds is not False, "the history is not linearizable"
 
 
 @settings(max_examples=scaled(12), deadline=None)
 @given(st.lists(harmless, max_size=6), st.integers(0, 2**32))
 def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None:
     """No instance crashes here, because that would lose its data."""
-    what_clients_see(faults, seed, durable=False)
+    assert_linearizable(faults, seed, durable=False)
 
 
 @settings(max_examples=scaled(12), deadline=None)
 @given(st.lists(on_disks, max_size=8), st.integers(0, 2**32))
 def test_store_on_disk_is_linearizable(faults: list[Fault], seed: int) -> None:
     """This holds even if every instance crashes and disks are full."""
-    what_clients_see(faults, seed, durable=True)
+    assert_linearizable(faults, seed, durable=True)

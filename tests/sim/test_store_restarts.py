@@ -12,7 +12,7 @@ from tests.support import store_servers
 KEYS = [f"k{number}" for number in range(20)]
 
 
-def start_anew(sim: Simulation, name: str) -> None:
+def drain_and_restart(sim: Simulation, name: str) -> None:
     """Drain an instance, restart it, and run only until it serves."""
     sim.drain(name)
     while sim.instance(name).is_up:
@@ -31,7 +31,7 @@ def test_rolling_restart_keeps_a_store(kind: type, durable: bool) -> None:
         for key in KEYS:
             store.set(b"x", key)
         for name in ("kv[0]", "kv[1]") * 2:
-            start_anew(sim, name)
+            drain_and_restart(sim, name)
         assert store.list() == sorted(KEYS)
 
 
@@ -54,13 +54,13 @@ def test_store_on_disk_fails_over_as_fast_as_one_in_memory() -> None:
             store.set(b"x", "a")
             sim.run(2)
             begin = sim.now
-            leader = next(f"kv[{n}]" for n in range(3) if leads(sim, f"kv[{n}]"))
+            leader = next(f"kv[{n}]" for n in range(3) if is_leader(sim, f"kv[{n}]"))
             sim.crash(leader)
             store.set(b"y", "a")
             took.append(sim.now - begin)
     assert took[1] < took[0] + 0.5, took
 
 
-def leads(sim: Simulation, name: str) -> bool:
+def is_leader(sim: Simulation, name: str) -> bool:
     serving = sim.instance(name).serving
     return serving is not None and serving.store.primary is not None

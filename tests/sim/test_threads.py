@@ -17,7 +17,7 @@ import pytest
 from palm import RegisteredServer
 from palm.sim.user_code import sandbox
 from palm.testing import simulate
-from tests.sim.test_sandbox import inside
+from tests.sim.test_sandbox import run_simulated
 
 POOL = ThreadPoolExecutor(2)
 LOCAL = threading.local()
@@ -42,7 +42,7 @@ def test_threads_run_concurrently_and_can_be_joined() -> None:
         threads[0].join()
         return was_alive, taken, threads[0].is_alive(), time.monotonic()
 
-    assert inside(body) == (True, [1, True, 2], False, 5.0)
+    assert run_simulated(body) == (True, [1, True, 2], False, 5.0)
 
 
 def test_a_pool_limits_its_threads_and_passes_on_exceptions() -> None:
@@ -50,7 +50,7 @@ def test_a_pool_limits_its_threads_and_passes_on_exceptions() -> None:
         with ThreadPoolExecutor(2) as pool:
             return list(pool.map(nap, [1] * 6)), type(pool.submit(nap, -1).exception()), time.monotonic()
 
-    assert inside(body) == ([1] * 6, ValueError, 6.0)
+    assert run_simulated(body) == ([1] * 6, ValueError, 6.0)
 
 
 def test_the_order_of_finished_futures_is_a_function_of_the_seed() -> None:
@@ -59,13 +59,13 @@ def test_the_order_of_finished_futures_is_a_function_of_the_seed() -> None:
             futures = [pool.submit(lambda: nap(random.random())) for _ in range(30)]
         return [future.result() for future in as_completed(futures)]
 
-    assert inside(body) == inside(body) != inside(body, seed=8)
+    assert run_simulated(body) == run_simulated(body) != run_simulated(body, seed=8)
 
 
 def test_an_exception_in_a_thread_goes_to_the_excepthook(monkeypatch) -> None:
     seen = []
     monkeypatch.setattr(threading, "excepthook", lambda raised: seen.append(raised.exc_type))
-    inside(lambda: threading.Thread(target=nap, args=[-1]).start())
+    run_simulated(lambda: threading.Thread(target=nap, args=[-1]).start())
     assert seen == [ValueError]
 
 
@@ -160,4 +160,4 @@ def test_a_library_that_imported_datetime_sees_the_simulated_date(tmp_path, monk
     monkeypatch.syspath_prepend(tmp_path / "site-packages")
     sandbox._uninstall()  # another test's world may have left the replacements in place
     library = importlib.import_module("dated_library")
-    assert inside(library.year) == 2023 < library.year()
+    assert run_simulated(library.year) == 2023 < library.year()

@@ -152,7 +152,7 @@ class Rates(RegisteredServer):
         return [slow_at_first(self, seconds[0])]
 
     @palm.function(**RETRIED, process=True)
-    def apart(self, seconds: float) -> int:
+    def in_child(self, seconds: float) -> int:
         return slow_at_first(self, seconds)
 
     @palm.function(**RETRIED)
@@ -174,12 +174,12 @@ class Rates(RegisteredServer):
         return slow_at_first(self, seconds)
 
 
-@pytest.mark.parametrize("function", ["plain", "threaded", "batched", "apart", "awaiting"])
+@pytest.mark.parametrize("function", ["plain", "threaded", "batched", "in_child", "awaiting"])
 def test_timeout_is_retried_after_the_earlier_try_has_ended(function: str) -> None:
     """Although a second instance is idle all the time."""
     with simulate(Rates, name="pages", instances=2) as sim:
         assert sim.client().call(f"pages.{function}", 2, returns=int) == 3
-    assert len(TRIES) == (1 if function == "apart" else 3)  # a child is killed before it can note its try
+    assert len(TRIES) == (1 if function == "in_child" else 3)  # a child is killed before it can note its try
     assert all(earlier[1] <= later[0] for earlier, later in pairwise(sorted(TRIES)))
 
 

@@ -27,7 +27,7 @@ def ahead_of_a_slow_caller() -> float:
     each.
     """
     with simulate(Work, name="work", service_s=30e-6) as sim:
-        read = most = 0
+        read = peak = 0
 
         def source() -> Iterator[bytes]:
             nonlocal read
@@ -36,9 +36,9 @@ def ahead_of_a_slow_caller() -> float:
                 yield b""
 
         for taken, _ in enumerate(sim.client(window=FIRST).map(source(), "work.back")):
-            most = max(most, read - taken)
+            peak = max(peak, read - taken)
             sim.run(3.2e-3)
-        return most
+        return peak
 
 
 def test_growing_window_does_not_read_far_ahead_of_a_slow_caller(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -51,7 +51,7 @@ def test_growing_window_does_not_read_far_ahead_of_a_slow_caller(monkeypatch: py
 
 def test_first_large_payloads_respect_the_byte_window() -> None:
     """The default is 64 MiB. Sizes are unknown in advance, so only the last payload may exceed it."""
-    large, read, most = bytes(30_000_000), 0, 0
+    large, read, peak = bytes(30_000_000), 0, 0
 
     def source() -> Iterator[bytes]:
         nonlocal read
@@ -61,8 +61,8 @@ def test_first_large_payloads_respect_the_byte_window() -> None:
 
     with simulate(Work, name="work") as sim:
         for taken, _ in enumerate(sim.client().map(source(), "work.back")):
-            most = max(most, (read - taken) * len(large))
-    assert read == 8 and most < (64 << 20) + len(large)
+            peak = max(peak, (read - taken) * len(large))
+    assert read == 8 and peak < (64 << 20) + len(large)
 
 
 class Large(RegisteredServer):

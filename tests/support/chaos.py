@@ -30,18 +30,18 @@ class Fault:
 
 def script(seed: int, members: int, duration_s: float) -> list[Fault]:
     """Return faults whose durations and pauses fill `duration_s`. Every action occurs once before any repeats."""
-    draw = Random(seed)
+    rng = Random(seed)
     faults: list[Fault] = []
     actions: list[Action] = []
     spent = 0.0
     while spent < duration_s:
-        actions = actions or draw.sample(ACTIONS, len(ACTIONS))
+        actions = actions or rng.sample(ACTIONS, len(ACTIONS))
         count = 2 if len(faults) % OUTAGE_EVERY == OUTAGE_EVERY - 1 else 1
         fault = Fault(
             action=actions.pop(),
-            members=tuple(draw.sample(range(members), count)),
-            for_s=round(draw.uniform(1.0, 6.0), 2),
-            then_rest_s=round(draw.uniform(0.5, 2.0), 2),
+            members=tuple(rng.sample(range(members), count)),
+            for_s=round(rng.uniform(1.0, 6.0), 2),
+            then_rest_s=round(rng.uniform(0.5, 2.0), 2),
         )
         faults.append(fault)
         spent += fault.for_s + fault.then_rest_s
@@ -49,51 +49,51 @@ def script(seed: int, members: int, duration_s: float) -> list[Fault]:
 
 
 @dataclass(slots=True)
-class Played:
+class ScriptResult:
     """The faults that took effect, as confirmed by `state`."""
 
-    bitten: list[tuple[Action, str]] = field(default_factory=list)
+    effective: list[tuple[Action, str]] = field(default_factory=list)
     took_s: float = 0.0
 
 
 async def play(
     faults: Sequence[Fault], members: Sequence[Member], duration_s: float, note: Callable[[str], None] = print
-) -> Played:
+) -> ScriptResult:
     """Play `faults` on `members`, waiting after each until the members are healthy again.
 
     Recovery takes an unknown time, so faults that are left after `duration_s` are skipped. However slow the machine
     is, every action is played at least once.
     """
-    played, began = Played(), time.monotonic()
+    script_result, began = ScriptResult(), time.monotonic()
     for number, fault in enumerate(faults):
         if number >= len(ACTIONS) and time.monotonic() - began >= duration_s:
             break
-        struck = [members[index] for index in fault.members]
-        note(f"{time.monotonic() - began:6.1f} s  {fault.action} {' and '.join(member.name for member in struck)}")
-        await asyncio.gather(*(asyncio.to_thread(_strike, fault.action, member, played) for member in struck))
+        targets = [members[index] for index in fault.members]
+        note(f"{time.monotonic() - began:6.1f} s  {fault.action} {' and '.join(member.name for member in targets)}")
+        await asyncio.gather(*(asyncio.to_thread(_inject, fault.action, member, script_result) for member in targets))
         await asyncio.sleep(fault.for_s)
-        for member in struck:
+        for member in targets:
             await asyncio.to_thread(_heal, fault.action, member)
-        await asyncio.gather(*(asyncio.to_thread(member.wait_healthy, 60.0) for member in struck))
+        await asyncio.gather(*(asyncio.to_thread(member.wait_healthy, 60.0) for member in targets))
         await asyncio.sleep(fault.then_rest_s)
-    played.took_s = time.monotonic() - began
-    return played
+    script_result.took_s = time.monotonic() - began
+    return script_result
 
 
-def _strike(action: Action, member: Member, played: Played) -> None:
+def _inject(action: Action, member: Member, script_result: ScriptResult) -> None:
     before = member.started_at
     match action:
         case "kill":
             member.kill()
-            bitten = member.state == "exited"
+            had_effect = member.state == "exited"
         case "pause":
             member.pause()
-            bitten = member.state == "paused"
+            had_effect = member.state == "paused"
         case "restart":
             member.restart()
-            bitten = member.started_at != before
-    if bitten:
-        played.bitten.append((action, member.name))
+            had_effect = member.started_at != before
+    if had_effect:
+        script_result.effective.append((action, member.name))
 
 
 def _heal(action: Action, member: Member) -> None:

@@ -9,22 +9,22 @@ from palm import RegisteredServer
 
 class Chat(RegisteredServer):
     def answer(self, message: bytes):
-        for place in range(3):
-            said = b"%s %d" % (message, place)
-            yield said
-            while self.store.get(said.decode()) is None:
+        for index in range(3):
+            result = b"%s %d" % (message, index)
+            yield result
+            while self.store.get(result.decode()) is None:
                 if self.message.cancelled:
                     self.store.put("cancelled", message)
                     return
                 time.sleep(0.01)
 
     async def answer_async(self, message: bytes):
-        for place in range(3):
-            said = b"%s %d" % (message, place)
-            yield said
-            while await self.astore.get(said.decode()) is None:
+        for index in range(3):
+            result = b"%s %d" % (message, index)
+            yield result
+            while await self.astore.get(result.decode()) is None:
                 await asyncio.sleep(0.01)
 
     @palm.function(process=True)
-    def answer_apart(self, message: bytes):
+    def answer_in_child(self, message: bytes):
         yield from self.answer(message)

@@ -1,4 +1,5 @@
-"""Servers whose functions run in child processes, for both `palm run child_process_servers.py:Class` and the simulator."""
+"""Servers whose functions run in child processes. They work with `palm run` and in the
+simulator."""
 
 import ctypes
 import os
@@ -9,12 +10,12 @@ import palm
 from palm import ButterflyServer, RegisteredServer
 
 
-def keep_the_gil():
+def hold_gil():
     """Hold the GIL indefinitely without using CPU. A function called through `PyDLL` does not release it."""
     ctypes.PyDLL(None).sleep(10**9)
 
 
-class Apart(RegisteredServer):
+class Offloaded(RegisteredServer):
     def __init__(self):
         self.seen = 0
         self.started = b"not "
@@ -22,18 +23,18 @@ class Apart(RegisteredServer):
     def on_start(self):
         self.started = b""
 
-    def here(self, message):
+    def in_parent(self, message):
         """Run in the instance's own process."""
         self.seen += 1
         return b"%d %d" % (os.getpid(), self.seen)
 
     @palm.function(process=True)
-    def there(self, message):
+    def in_child(self, message):
         self.seen += 1
         return b"%d %d %sstarted" % (os.getpid(), self.seen, self.started)
 
     @palm.function(process=True)
-    def says(self, message):
+    def logs(self, message):
         self.log.warning("it says %s", message.decode())
         self.mark("said")
         return b"%d %d" % (self.message.sequence, self.message.attempt)
@@ -52,24 +53,24 @@ class Apart(RegisteredServer):
             yield bytes([number])
 
     @palm.function(process=True)
-    def asks(self, message):
+    def calls_and_stores(self, message):
         """Call another function and use the store."""
-        self.store.set(self.call("apart.here", message), "last")
+        self.store.set(self.call("offloaded.in_parent", message), "last")
         return self.store.get("last")
 
     @palm.function(process=True, batch=4)
-    def together(self, messages):
+    def batched(self, messages):
         if b"die" in messages:
             os._exit(9)
         return [b"%d" % len(messages)] * len(messages)
 
     @palm.function(process=True, batch=4, retries=1, backoff=0.01)
-    def picky(self, messages):
+    def divide(self, messages):
         time.sleep(0.02)  # let the messages to be retried accumulate
         return [b"%d" % (60 // int(message)) for message in messages]
 
     @palm.function(process=True, retries=2, backoff=0.01, retry_on=ConnectionError)
-    def third_time(self, message):
+    def succeeds_on_third_try(self, message):
         if self.message.tries < 3 or message == b"never":
             raise ConnectionError("not yet")
         return b"at try %d" % self.message.tries
@@ -109,7 +110,7 @@ class Apart(RegisteredServer):
         return message
 
 
-class Crew(ButterflyServer):
+class Parallel(ButterflyServer):
     @palm.function(process=True)
     def dies(self, message):
         if message == b"die":
@@ -117,7 +118,7 @@ class Crew(ButterflyServer):
         return message
 
 
-class Bomb(RegisteredServer):
+class GilInChild(RegisteredServer):
     """Holds the GIL indefinitely in a child process, which must not affect the instance."""
 
     def echo(self, message):
@@ -125,17 +126,17 @@ class Bomb(RegisteredServer):
 
     @palm.function(process=True)
     def search(self, message):
-        keep_the_gil()
+        hold_gil()
         return message
 
 
-class Trap(RegisteredServer):
+class GilInParent(RegisteredServer):
     """Holds the GIL in the instance's own process, on the first message that names a new file."""
 
     def search(self, message):
         if message and not os.path.exists(message):
             with open(message, "w"):
-                keep_the_gil()
+                hold_gil()
         return message
 
 
@@ -152,4 +153,4 @@ class NoModel(RegisteredServer):
 
 
 if __name__ == "__main__":
-    palm.run_server(Bomb, "bomb")
+    palm.run_server(GilInChild, "gil_in_child")

@@ -50,9 +50,9 @@ class Running:
         wait_until(
             lambda: self.output.count(text) >= times or self.process.poll() is not None,
             within_s,
-            lambda: f"{text!r} was not said: {self.output}",
+            lambda: f"{text!r} is not in the output: {self.output}",
         )
-        assert self.output.count(text) >= times, f"it ended with {self.process.returncode}: {self.output}"
+        assert self.output.count(text) >= times, f"the process exited with {self.process.returncode}: {self.output}"
         return self.output
 
     def interrupt(self) -> None:
@@ -86,12 +86,12 @@ class Cluster:
 
     def start(self, *arguments: str, script: str = "") -> Running:
         """Start `palm ARGUMENTS`, or `python SCRIPT ARGUMENTS`, against this cluster's registry."""
-        words = [*arguments, *(["--etcd", self.endpoint] if self.endpoint else [])]
+        argv = [*arguments, *(["--etcd", self.endpoint] if self.endpoint else [])]
 
         def start(log: IO[bytes]) -> ForkedProcess | subprocess.Popen[bytes]:
             if not script:
-                return start_palm(words, None, log, log)
-            program = [sys.executable, script, *words]
+                return start_palm(argv, None, log, log)
+            program = [sys.executable, script, *argv]
             return subprocess.Popen(
                 program, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
@@ -122,18 +122,18 @@ class Cluster:
             wait_gone(workers)
 
 
-Place = tuple[str, str]
+HostNamespace = tuple[str, str]
 """A network namespace and the name of the host that it represents."""
 
 
 def palm(
-    *arguments: str, stdin: bytes = b"", within_s: float = 60.0, host: Place | None = None
+    *arguments: str, stdin: bytes = b"", within_s: float = 60.0, host: HostNamespace | None = None
 ) -> subprocess.CompletedProcess[bytes]:
     """Run the `palm` command to completion."""
-    with tempfile.TemporaryFile() as given, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
-        given.write(stdin)
-        given.seek(0)
-        process = start_palm(arguments, given, out, errors, host)
+    with tempfile.TemporaryFile() as input_file, tempfile.TemporaryFile() as out, tempfile.TemporaryFile() as errors:
+        input_file.write(stdin)
+        input_file.seek(0)
+        process = start_palm(arguments, input_file, out, errors, host)
         try:
             code = process.wait(within_s)
         finally:
@@ -149,14 +149,18 @@ def fork_server() -> ForkServer:
 
 
 def start_palm(
-    arguments: Sequence[str], stdin: IO[bytes] | None, out: IO[bytes], errors: IO[bytes], host: Place | None = None
+    arguments: Sequence[str],
+    stdin: IO[bytes] | None,
+    out: IO[bytes],
+    errors: IO[bytes],
+    host: HostNamespace | None = None,
 ) -> ForkedProcess:
     """Start `palm ARGUMENTS` in the current directory and environment."""
-    with tempfile.TemporaryFile("w+") as asked, open(os.devnull) as nothing:
-        json.dump([arguments, os.getcwd(), environment(), host], asked)
-        asked.seek(0)
-        given = nothing if stdin is None else stdin
-        return fork_server().start([one.fileno() for one in (asked, given, out, errors)])
+    with tempfile.TemporaryFile("w+") as request, open(os.devnull) as nothing:
+        json.dump([arguments, os.getcwd(), environment(), host], request)
+        request.seek(0)
+        input_file = nothing if stdin is None else stdin
+        return fork_server().start([file.fileno() for file in (request, input_file, out, errors)])
 
 
 @contextmanager
@@ -165,20 +169,20 @@ def cluster(registry: Literal["embedded"] | Flavour = "embedded") -> Iterator[Cl
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="palm-cluster-")))
         if registry != "embedded":
-            made = Cluster(folder, stack.enter_context(etcd(registry)).endpoints[0])
-            stack.callback(made.end)
+            new_cluster = Cluster(folder, stack.enter_context(etcd(registry)).endpoints[0])
+            stack.callback(new_cluster.end)
         else:
-            made = Cluster(folder, "")
-            stack.callback(made.end)
-            made.start_registry()
-        yield made
+            new_cluster = Cluster(folder, "")
+            stack.callback(new_cluster.end)
+            new_cluster.start_registry()
+        yield new_cluster
 
 
-def wait_until(condition: Callable[[], bool], within_s: float, otherwise: Callable[[], str]) -> None:
-    """Poll until `condition` holds, and fail with `otherwise()` after `within_s`."""
+def wait_until(condition: Callable[[], bool], within_s: float, describe_failure: Callable[[], str]) -> None:
+    """Poll until `condition` holds, and fail with `describe_failure()` after `within_s`."""
     end = time.monotonic() + within_s
     while not condition():
-        assert time.monotonic() < end, otherwise()
+        assert time.monotonic() < end, describe_failure()
         time.sleep(0.02)
 
 
@@ -193,4 +197,4 @@ def is_alive(pid: int) -> bool:
 def wait_gone(processes: Iterable[psutil.Process]) -> None:
     """Wait until all the processes are dead. They need not be our children."""
     pids = [process.pid for process in processes]
-    wait_until(lambda: not any(map(is_alive, pids)), START_S, lambda: f"of {pids} {list(filter(is_alive, pids))} live")
+    wait_until(lambda: not any(map(is_alive, pids)), START_S, lambda: f"still running: {list(filter(is_alive, pids))}")

@@ -1,7 +1,7 @@
 """Docker helpers: the engine, locally built images, and etcd members that can be killed and frozen.
 
 Members use fixed loopback ports, so their endpoints survive restarts. This module does not use PALM, and `etcdctl`
-inside each member serves as an independent witness.
+inside each member serves as an independent client.
 """
 
 from __future__ import annotations
@@ -98,9 +98,9 @@ def base_image() -> str:
 
 
 def _made_by(script: str) -> str:
-    made = subprocess.run([sys.executable, TOOLS / script], capture_output=True, text=True, check=False)
-    assert made.returncode == 0, f"{script} failed: {made.stderr}"
-    return made.stdout.strip()
+    process = subprocess.run([sys.executable, TOOLS / script], capture_output=True, text=True, check=False)
+    assert process.returncode == 0, f"{script} failed: {process.stderr}"
+    return process.stdout.strip()
 
 
 def free_port() -> int:
@@ -203,7 +203,7 @@ class Member:
         command = self._exec("watch", "--prefix", prefix, "--rev", "1", "--write-out", "json")
         # `timeout` limits a watch that never sees the key. Inside the container, etcdctl exits when its output closes.
         with subprocess.Popen(["timeout", str(within_s), *command], stdout=subprocess.PIPE, text=True) as watching:
-            assert watching.stdout is not None, "asked for as a pipe"
+            assert watching.stdout is not None, "stdout is not a pipe"
             events: list[Event] = []
             try:
                 for line in watching.stdout:

@@ -107,7 +107,7 @@ class Member:
 
     def start(self, *more: str) -> None:
         """Start the process on its data folder, without waiting for it to serve. Flags in `more` take precedence."""
-        assert self._process is None or self._process.poll() is not None, f"{self.name} runs already"
+        assert self._process is None or self._process.poll() is not None, f"{self.name} is already running"
         scheme = "https" if self._certificates else "http"
         command = [
             self._program,
@@ -133,7 +133,7 @@ class Member:
             # Use a new session, so that Ctrl-C reaches only the tests.
             self._process = _starter.submit(
                 subprocess.Popen,
-                _dying_with_us(command),
+                _with_parent_death_signal(command),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
@@ -145,11 +145,11 @@ class Member:
         end = time.monotonic() + within_s
         while time.monotonic() < end:
             ended = self._process is None or self._process.poll() is not None
-            assert not ended, f"{self.name} ended: {self._last_words()}"
+            assert not ended, f"{self.name} ended: {self._log_tail()}"
             if self._healthy():
                 return
             time.sleep(0.05)
-        raise AssertionError(f"{self.name} was not ready within {within_s} s: {self._last_words()}")
+        raise AssertionError(f"{self.name} was not ready within {within_s} s: {self._log_tail()}")
 
     def kill(self) -> None:
         """Send SIGKILL, which also works on a frozen member."""
@@ -169,7 +169,7 @@ class Member:
         self.start(*more)
         self.wait_ready()
 
-    def forget(self) -> None:
+    def delete_data(self) -> None:
         """Delete the data of a stopped member."""
         shutil.rmtree(self._folder / self.name)
 
@@ -206,7 +206,7 @@ class Member:
         except (OSError, urllib.error.URLError):
             return False
 
-    def _last_words(self) -> str:
+    def _log_tail(self) -> str:
         return self._log.read_text(errors="replace")[-2000:]
 
 
@@ -233,7 +233,7 @@ class Cluster:
         call(self.endpoints[0], wire.COMPACT, wire.CompactionRequest(revision=revision, physical=True))
 
     def etcdctl(self, *arguments: str, user: str = "", stdin: str = "") -> str:
-        """Run `etcdctl` as an independent witness, and return its output."""
+        """Run `etcdctl` as an independent client, and return its output."""
         credentials = [f"--user={user}"] if user else []
         done = subprocess.run(
             [wheel_program("etcdctl"), f"--endpoints={','.join(self.endpoints)}", *credentials, *arguments],
@@ -273,19 +273,19 @@ def etcd(
     with tempfile.TemporaryDirectory(prefix="palm-etcd-") as name:
         folder = Path(name)
         certificates = make_certificates(folder) if tls else None
-        made = [Member(f"m{number}", program, folder, certificates) for number in range(members)]
-        initial = ",".join(f"{member.name}={member.peer_url}" for member in made)
-        for member in made:
+        new_members = [Member(f"m{number}", program, folder, certificates) for number in range(members)]
+        initial = ",".join(f"{member.name}={member.peer_url}" for member in new_members)
+        for member in new_members:
             member.flags = [f"--initial-cluster={initial}", f"--initial-cluster-token={folder.name}", *flags]
             member.flags += ["--client-cert-auth"] if client_cert else []
         try:
-            for member in made:
+            for member in new_members:
                 member.start()
-            for member in made:
+            for member in new_members:
                 member.wait_ready()
-            yield Cluster(made, certificates)
+            yield Cluster(new_members, certificates)
         finally:
-            for member in made:
+            for member in new_members:
                 member.kill()
                 member.ports.close()
 
@@ -308,10 +308,10 @@ def etcd_with_auth(flavour: Flavour = "wheel", *, members: int = 1, flags: Seque
 
 def make_certificates(folder: Path) -> Certificates:
     """Create certificates that are valid for a day, using the `openssl` program."""
-    _authority(folder, "ca")
-    _authority(folder, "other-ca")
-    _signed(folder, "server")
-    _signed(folder, "client")
+    _make_ca(folder, "ca")
+    _make_ca(folder, "other-ca")
+    _make_signed_certificate(folder, "server")
+    _make_signed_certificate(folder, "client")
     path = {name: str(folder / name) for name in os.listdir(folder)}
     return Certificates(
         ca=path["ca.pem"],
@@ -325,22 +325,22 @@ def make_certificates(folder: Path) -> Certificates:
 
 def free_ports(count: int) -> list[int]:
     """Reserve ports until the tests end. Nothing listens on them unless the caller does."""
-    _held.append(Ports(count))
-    return _held[-1].numbers
+    _reserved_ports.append(Ports(count))
+    return _reserved_ports[-1].numbers
 
 
-_held: list[Ports] = []
+_reserved_ports: list[Ports] = []
 
 
 _NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
 
 
-def _authority(folder: Path, name: str) -> None:
+def _make_ca(folder: Path, name: str) -> None:
     _openssl(folder, "req", "-x509", *_NEW_KEY, "-keyout", f"{name}.key", "-out", f"{name}.pem", "-subj", f"/CN={name}",
              "-days", "1")  # fmt: skip
 
 
-def _signed(folder: Path, name: str) -> None:
+def _make_signed_certificate(folder: Path, name: str) -> None:
     (folder / f"{name}.ext").write_text(
         "subjectAltName=IP:127.0.0.1,DNS:localhost\nextendedKeyUsage=serverAuth,clientAuth\n"
     )
@@ -354,7 +354,7 @@ def _openssl(folder: Path, *arguments: str) -> None:
     assert done.returncode == 0, done.stderr
 
 
-def _dying_with_us(command: list[str]) -> list[str]:
+def _with_parent_death_signal(command: list[str]) -> list[str]:
     """Wrap `command` in util-linux's `setpriv`, so that the kernel kills it if the tests are killed."""
     setpriv = shutil.which("setpriv")
     return [setpriv, "--pdeathsig", "KILL", *command] if setpriv else command

@@ -80,7 +80,7 @@ class Pair:
     def ask(self, method: wire.Method[Any, Any], request: Message) -> Message | tuple[str, str]:
         """Check that both give the same response, and return it: a message, or (status, text) for an error."""
         expected = self._ask_fake(method, request)
-        self._take()
+        self._collect_fake_responses()
         shifted = type(request).FromString(request.SerializeToString())
         map_revisions(shifted, lambda revision: revision + self.offset)
         try:
@@ -104,14 +104,14 @@ class Pair:
         message.header.ClearField("member_id")
         message.header.ClearField("raft_term")
         map_revisions(message, lambda revision: revision - self.offset)
-        _blur(message)
+        _normalize_leases(message)
 
     def _ask_fake(self, method: wire.Method[Any, Any], request: Message) -> Message | tuple[str, str]:
         try:
             answer = CALLS[method.path](self.fake, request, 0)
         except v.EtcdRefused as refused:
             return refused.code, str(refused)
-        _blur(answer)
+        _normalize_leases(answer)
         return answer
 
     # -- watches -------------------------------------------------------------------------------------------------------
@@ -121,7 +121,7 @@ class Pair:
         events.
         """
         self.fake.watch_create(self._fake_stream, convert.watch_request(request), 0)
-        taken = self._take()
+        taken = self._collect_fake_responses()
         created = next(answer for answer in taken if answer.created)
         shifted = wire.WatchCreateRequest.FromString(request.SerializeToString())
         map_revisions(shifted, lambda revision: revision + self.offset)
@@ -135,11 +135,11 @@ class Pair:
         """Compare a watch's events so far, and then cancel it."""
         self.settle()
         self.fake.watch_cancel(self._fake_stream, id, 0)
-        self._take()
+        self._collect_fake_responses()
         self._stream.send(wire.WatchRequest(cancel_request=wire.WatchCancelRequest(watch_id=id)))
         self._stream.wait_for(lambda answer: answer.canceled and answer.watch_id == id and not answer.compact_revision)
         self._expected.pop(id)
-        self._stream.told.pop(id, None)
+        self._stream.responses.pop(id, None)
 
     def progress(self) -> None:
         """Request progress from both after all events have arrived, since etcd before 3.4.25 and 3.5.8 answers ahead of
@@ -160,21 +160,23 @@ class Pair:
         self._barrier()
         for id, expected in self._expected.items():
             events = [event for answer in expected for event in answer.events]
-            told = self._stream.wait_for_events(id, len(events), canceled=any(answer.canceled for answer in expected))
-            got = wire.WatchResponse(events=[event for answer in told for event in answer.events])
+            responses = self._stream.wait_for_events(
+                id, len(events), canceled=any(answer.canceled for answer in expected)
+            )
+            got = wire.WatchResponse(events=[event for answer in responses for event in answer.events])
             self._normalize(got)
             wanted = convert.watch_response(v.WatchAnswer(revision=0, watch_id=0, events=tuple(events)))
-            assert list(got.events) == list(wanted.events), f"watch {id}: etcd told\n{got}\nthe fake\n{wanted}"
-            _assert_whole_revisions(told)
+            assert list(got.events) == list(wanted.events), f"watch {id}: etcd sent\n{got}\nthe fake\n{wanted}"
+            _assert_whole_revisions(responses)
             ends = [
                 (answer.compact_revision - self.offset, answer.cancel_reason, answer.header.revision)
-                for answer in told
+                for answer in responses
                 if answer.canceled
             ]
             wanted_ends = [(end.compact_revision, end.cancel_reason, end.revision) for end in expected if end.canceled]
             assert ends == wanted_ends, f"watch {id} ended with {ends}, in the fake with {wanted_ends}"
 
-    def _take(self) -> list[v.WatchAnswer]:
+    def _collect_fake_responses(self) -> list[v.WatchAnswer]:
         answers = self.fake.watch_read(self._fake_stream)
         for answer in answers:
             if not answer.created:
@@ -213,7 +215,7 @@ class _RealStream:
             wire.WATCH.path, request_serializer=wire.WATCH.serialize, response_deserializer=wire.WATCH.parse_response
         )
         self._call = stub(iter(self._requests.get, None))
-        self.told: dict[int, list[wire.WatchResponse]] = defaultdict(list)
+        self.responses: dict[int, list[wire.WatchResponse]] = defaultdict(list)
         self._unclaimed: list[wire.WatchResponse] = []
         self._changed = threading.Condition()
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -227,22 +229,24 @@ class _RealStream:
         end = time.monotonic() + TIMEOUT_S
         with self._changed:
             while True:
-                for place, answer in enumerate(self._unclaimed):
+                for index, answer in enumerate(self._unclaimed):
                     if wanted(answer):
-                        return self._unclaimed.pop(place)
-                assert self._changed.wait(end - time.monotonic()), f"etcd never said it; it said {self._unclaimed}"
+                        return self._unclaimed.pop(index)
+                assert self._changed.wait(end - time.monotonic()), (
+                    f"etcd sent no matching response, only {self._unclaimed}"
+                )
 
     def wait_for_events(self, id: int, count: int, *, canceled: bool) -> list[wire.WatchResponse]:
         """Return the responses of watch `id`, once it has `count` events and, if `canceled` is set, has ended."""
         with self._changed:
             self._changed.wait_for(
                 lambda: (
-                    sum(len(answer.events) for answer in self.told[id]) >= count
-                    and (not canceled or any(answer.canceled for answer in self.told[id]))
+                    sum(len(answer.events) for answer in self.responses[id]) >= count
+                    and (not canceled or any(answer.canceled for answer in self.responses[id]))
                 ),
                 timeout=TIMEOUT_S,
             )
-            return list(self.told[id])
+            return list(self.responses[id])
 
     def close(self) -> None:
         self._requests.put(None)
@@ -255,13 +259,13 @@ class _RealStream:
                 with self._changed:
                     self._unclaimed.append(answer)
                     if not answer.created:
-                        self.told[answer.watch_id].append(answer)
+                        self.responses[answer.watch_id].append(answer)
                     self._changed.notify_all()
         except grpc.RpcError:
             return  # the stream is closed, and any waiter will time out
 
 
-def _blur(message: Message) -> None:
+def _normalize_leases(message: Message) -> None:
     if isinstance(message, wire.LeaseTimeToLiveResponse):
         message.ttl = min(message.ttl, 1)
         message.keys[:] = sorted(message.keys)
@@ -269,8 +273,8 @@ def _blur(message: Message) -> None:
         message.leases.sort(key=lambda lease: lease.id)
 
 
-def _assert_whole_revisions(told: list[wire.WatchResponse]) -> None:
+def _assert_whole_revisions(responses: list[wire.WatchResponse]) -> None:
     newest = 0
-    for answer in (answer for answer in told if answer.events):
-        assert answer.events[0].kv.mod_revision > newest, "a revision was told in two answers"
+    for answer in (answer for answer in responses if answer.events):
+        assert answer.events[0].kv.mod_revision > newest, "a revision was split over two responses"
         newest = answer.events[-1].kv.mod_revision

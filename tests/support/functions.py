@@ -85,13 +85,13 @@ class Order:
     count: int = 1
 
 
-class Fitted(RegisteredServer):
+class Options(RegisteredServer):
     """Functions with options and with types."""
 
     max_payload_bytes = 40 * 1024 * 1024
 
     def __init__(self):
-        self.beside = self.most = 0
+        self.running = self.max_running = 0
 
     @palm.function
     def bare(self, message):
@@ -126,11 +126,11 @@ class Fitted(RegisteredServer):
 
     @palm.function(concurrency=3)
     async def three(self, message):
-        self.beside += 1
-        self.most = max(self.most, self.beside)
+        self.running += 1
+        self.max_running = max(self.max_running, self.running)
         await asyncio.sleep(0.02)
-        self.beside -= 1
-        return b"%d" % self.most
+        self.running -= 1
+        return b"%d" % self.max_running
 
     @palm.function(concurrency=4)
     def threads(self, message):
@@ -236,7 +236,7 @@ class Hooked(RegisteredServer):
         return text
 
 
-class Grumbles(RegisteredServer):
+class FailingHooks(RegisteredServer):
     """A server whose hooks raise, but which still serves."""
 
     def on_term(self, term):

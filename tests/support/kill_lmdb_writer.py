@@ -1,4 +1,5 @@
-"""Repeatedly kills a process that writes pairs to LMDB, at random moments: `python kill_lmdb_writer.py DIRECTORY TIMES SEED`.
+"""Repeatedly kills a process that writes pairs to LMDB, at random moments: `python kill_lmdb_writer.py DIRECTORY TIMES
+SEED`.
 
 The process writes a number under two keys in one batch, and reports it once confirmed. After each kill, the stored pair
 must match, and be no older than the last confirmed one. The script prints the number of confirmed batches.
@@ -41,41 +42,41 @@ async def write(folder: str, out: int, first: int) -> None:
         number += 1
 
 
-async def look(folder: str) -> dict[bytes, bytes]:
+async def read_all(folder: str) -> dict[bytes, bytes]:
     storage = LmdbStorage(folder, "kv")
-    rows = dict([row async for piece in storage.load() for row in piece])
+    rows = dict([row async for chunk in storage.load() for row in chunk])
     await storage.aclose()
     return rows
 
 
 def main() -> None:
     folder, times, seed = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
-    draw = random.Random(seed)
+    rng = random.Random(seed)
     if "large" in sys.argv:
         files.LARGE_BATCH_BYTES, files.TRANSACTION_BYTES = 0, 1
     confirmed = total = 0
-    for life in range(times):
-        inn, out = os.pipe()
+    for run in range(times):
+        read_fd, out = os.pipe()
         pid = os.fork()
         if pid == 0:
-            os.close(inn)
+            os.close(read_fd)
             asyncio.run(write(folder, out, confirmed + 1))
         os.close(out)
-        said = b""
-        for _ in range(draw.randrange(1, 4)):
-            said += os.read(inn, 65_536)
-        time.sleep(draw.random() * 0.004)  # anywhere in the next batch
+        output = b""
+        for _ in range(rng.randrange(1, 4)):
+            output += os.read(read_fd, 65_536)
+        time.sleep(rng.random() * 0.004)  # anywhere in the next batch
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        while more := os.read(inn, 65_536):
-            said += more
-        os.close(inn)
-        lines = said.split()
+        while more := os.read(read_fd, 65_536):
+            output += more
+        os.close(read_fd)
+        lines = output.split()
         total += len(lines)
         last = int(lines[-1])
-        rows = asyncio.run(look(folder))
-        assert rows[b"left"] == rows[b"right"] == rows[b"pages"][: len(rows[b"left"])], f"life {life}: a torn pair"
-        assert last <= int(rows[b"left"]) <= last + 1, f"life {life}: {last} was confirmed, {rows[b'left']!r} is there"
+        rows = asyncio.run(read_all(folder))
+        assert rows[b"left"] == rows[b"right"] == rows[b"pages"][: len(rows[b"left"])], f"run {run}: a torn pair"
+        assert last <= int(rows[b"left"]) <= last + 1, f"run {run}: {last} was confirmed, {rows[b'left']!r} is stored"
         confirmed = int(rows[b"left"])
     print(total)
 

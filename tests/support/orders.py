@@ -12,10 +12,10 @@ class Order:
     made: datetime = field(default_factory=datetime.now)
     id: UUID = field(default_factory=uuid4)
     clock = time.monotonic
-    chance = random.random
+    random_value = random.random
     today = date.today
 
 
 def stamped(now=time.time, *, moment=datetime.now):
     order = Order()
-    return [order, order.clock(), order.chance(), order.today(), now(), moment(), datetime.now()]
+    return [order, order.clock(), order.random_value(), order.today(), now(), moment(), datetime.now()]

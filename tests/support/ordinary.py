@@ -53,10 +53,10 @@ class Ordinary(RegisteredServer):
     def alarm(self, message):
         """Use an alarm as a timeout, and report how many child exits were signalled."""
 
-        def ring(number, frame):
+        def on_alarm(number, frame):
             raise TimeoutError
 
-        signal.signal(signal.SIGALRM, ring)
+        signal.signal(signal.SIGALRM, on_alarm)
         before = self.ended
         subprocess.run(["true"], check=True)
         signal.setitimer(signal.ITIMER_REAL, 0.05)
@@ -114,7 +114,7 @@ class Ordinary(RegisteredServer):
         for number in range(20):
             child = os.fork()
             if not child:
-                return self.goes_on(message, number)
+                return self.end_forked_child(message, number)
             codes.append(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
         return repr(codes).encode()
 
@@ -122,10 +122,10 @@ class Ordinary(RegisteredServer):
         return self.forks(message)
 
     @palm.function(process=True)
-    def forks_apart(self, message):
+    def forks_in_child(self, message):
         return self.forks(message)
 
-    def goes_on(self, message, number):
+    def end_forked_child(self, message, number):
         match message:
             case b"_exit":
                 os._exit(number)
@@ -144,7 +144,7 @@ class Ordinary(RegisteredServer):
         return b"%d" % child
 
     @palm.function(process=True)
-    def leaves_behind(self, message):
+    def starts_grandchildren(self, message):
         """Start grandchildren, which multiprocessing forbids in its daemon processes."""
         forked = multiprocessing.get_context("fork").Process(target=time.sleep, args=(600,))
         forked.start()

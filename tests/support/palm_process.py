@@ -20,38 +20,38 @@ from palm.net.system.forks import flush_and_exit
 from palm.process.palm_command import command
 from palm.process.parent import PARENT
 
-OFTEN = ("run", "call", "job", "store", "ps", "drain", "dlq", "registry", "gateway")
-assert set(OFTEN) < set(SUBCOMMANDS)
-LATER = ("palm.net.zmq.transport", "palm.wire.etcd", "palm.fake_etcd.member")
+PRELOADED_SUBCOMMANDS = ("run", "call", "job", "store", "ps", "drain", "dlq", "registry", "gateway")
+assert set(PRELOADED_SUBCOMMANDS) < set(SUBCOMMANDS)
+PRELOADED_MODULES = ("palm.net.zmq.transport", "palm.wire.etcd", "palm.fake_etcd.member")
 """Lazily imported modules to preload. Those that import gRPC are excluded, because it does not survive a fork."""
 
-NEW_NETWORK, NEW_NAMES = 0x40000000, 0x04000000  # CLONE_NEWNET, CLONE_NEWUTS
+CLONE_NEWNET, CLONE_NEWUTS = 0x40000000, 0x04000000
 
 
 def move_to(namespace: str, name: str) -> None:
     """Move this process to a host of `tests.hosts.network`."""
     kernel = ctypes.CDLL(None, use_errno=True)
     with open(f"/run/netns/{namespace}") as network:
-        if kernel.setns(network.fileno(), NEW_NETWORK) or kernel.unshare(NEW_NAMES):
+        if kernel.setns(network.fileno(), CLONE_NEWNET) or kernel.unshare(CLONE_NEWUTS):
             raise OSError(ctypes.get_errno(), f"{namespace} cannot be entered")
     socket.sethostname(name)
 
 
 if __name__ == "__main__":
-    for name in (*(f"palm.cli.{verb}" for verb in OFTEN), *LATER):
+    for name in (*(f"palm.cli.{subcommand}" for subcommand in PRELOADED_SUBCOMMANDS), *PRELOADED_MODULES):
         import_module(name)
-    asked, *streams = run_fork_server(int(sys.argv[1]))
+    request_fd, *streams = run_fork_server(int(sys.argv[1]))
     for number, fd in enumerate(streams):
         os.dup2(fd, number)
         os.close(fd)
-    with open(asked) as file:
-        arguments, folder, surroundings, host = json.load(file)
+    with open(request_fd) as file:
+        arguments, folder, variables, host = json.load(file)
     if host:
         move_to(*host)
     os.chdir(folder)
     os.environ.clear()
-    os.environ.update(surroundings)
-    if PARENT in surroundings:
+    os.environ.update(variables)
+    if PARENT in variables:
         os.environ[PARENT] = str(os.getppid())
     sys.argv, sys.orig_argv = ["palm", *arguments], command(*arguments)
     code = main()

@@ -1,7 +1,8 @@
-"""One server of each parallel kind, each with the functions `who` and `left`.
+"""One server of each parallel kind, each with the functions `add_pid` and `time_left`.
 
-`who` takes `MILLISECONDS|`, sleeps that long, and appends the pids of all processes that worked on the message. `left`
-returns the seconds until the message's deadline. The servers work with `palm run parallel_servers.py:Class` and in the simulator.
+`add_pid` takes `MILLISECONDS|`, sleeps that long, and appends the pids of all processes that worked on the message.
+`time_left` returns the seconds until the message's deadline. The servers work with `palm run parallel_servers.py:Class`
+and in the simulator.
 """
 
 import asyncio
@@ -23,28 +24,28 @@ class Front(RegisteredServer):
         await asyncio.sleep(0.3)
         return payload
 
-    def who(self, payload):
+    def add_pid(self, payload):
         return work(payload)
 
 
-class Led(ButterflyServer):
+class TermRecorder(ButterflyServer):
     """A server whose single instance is both leader and worker."""
 
     def __init__(self):
-        self.heard = []
+        self.seen_terms = []
 
     def on_term(self, term):
-        self.heard.append(b"%d" % term)
+        self.seen_terms.append(b"%d" % term)
 
     def terms(self, payload):
-        return b" ".join(self.heard)
+        return b" ".join(self.seen_terms)
 
 
-class Wings(ButterflyServer):
-    def who(self, payload):
+class Butterfly(ButterflyServer):
+    def add_pid(self, payload):
         return work(payload)
 
-    def left(self, payload):
+    def time_left(self, payload):
         return b"%.3f" % self.message.deadline_s
 
 
@@ -53,10 +54,10 @@ class Shards(ScatterGatherServer):
         yield payload
         yield payload
 
-    def who(self, payload):
+    def add_pid(self, payload):
         return work(payload)
 
-    def left(self, payload):
+    def time_left(self, payload):
         return b"%.3f" % self.message.deadline_s
 
     def gather(self, results):
@@ -68,10 +69,10 @@ class Eights(ReduceServer):
 
     every = 8
 
-    def who(self, one, other):
+    def add_pid(self, one, other):
         return work(one + b"," + other.partition(b"|")[2])
 
-    def left(self, one, other):
+    def time_left(self, one, other):
         """Return the smallest remaining time of any fold. Partial results belong to the job, and have their own
         deadline.
         """

@@ -44,12 +44,12 @@ class Work(RegisteredServer):
     def listed(self, message):
         return [message]
 
-    def who(self, message):
+    def describe(self, message):
         at = self.message
         return f"{at.sequence} {at.part} {at.stage} {at.attempt} {at.deadline_s is None} {len(at.client) > 15}".encode()
 
-    async def who_async(self, message):
-        return self.who(message)
+    async def describe_async(self, message):
+        return self.describe(message)
 
 
 class Split(SourceServer):
@@ -104,7 +104,7 @@ class Ordered(SinkServer):
         return self.each(message)
 
 
-class Crew(ButterflyServer):
+class Butterfly(ButterflyServer):
     def count(self, message):
         yield from Work.count(self, message)
 

@@ -121,32 +121,32 @@ def differences(history: Sequence[Event], seen: Sequence[Event]) -> list[str]:
     """Describe how a watcher's events differ from the history. The list is empty if they are the same."""
     if list(history) == list(seen):
         return []
-    happened, delivered = set(history), set(seen)
+    recorded, delivered = set(history), set(seen)
     found = [f"lost {event}" for event in history if event not in delivered]
-    found += [f"invented {event}" for event in seen if event not in happened]
-    found += [f"doubled {event}" for event in _doubled(seen)]
+    found += [f"invented {event}" for event in seen if event not in recorded]
+    found += [f"doubled {event}" for event in _duplicates(seen)]
     steps = zip(seen, seen[1:], strict=False)
     found += [f"out of order: {later} after {earlier}" for earlier, later in steps if later.revision < earlier.revision]
     return found or ["same events, another order within one revision"]
 
 
-def _doubled(seen: Sequence[Event]) -> list[Event]:
-    met: set[Event] = set()
-    again = []
+def _duplicates(seen: Sequence[Event]) -> list[Event]:
+    unique: set[Event] = set()
+    duplicates = []
     for event in seen:
-        if event in met:
-            again.append(event)
-        met.add(event)
-    return again
+        if event in unique:
+            duplicates.append(event)
+        unique.add(event)
+    return duplicates
 
 
-def unkept(history: Sequence[Event], confirmed: dict[int, Event]) -> list[str]:
+def missing_writes(history: Sequence[Event], confirmed: dict[int, Event]) -> list[str]:
     """Describe the confirmed writes that are missing from the history."""
-    happened = set(history)
-    return [f"confirmed, but not in the history: {event}" for event in confirmed.values() if event not in happened]
+    recorded = set(history)
+    return [f"confirmed, but not in the history: {event}" for event in confirmed.values() if event not in recorded]
 
 
-async def cancelled(*tasks: asyncio.Task[None]) -> None:
+async def cancel_tasks(*tasks: asyncio.Task[None]) -> None:
     """Cancel endless tasks, and re-raise any exception with which one had already ended."""
     for task in tasks:
         task.cancel()
@@ -155,6 +155,6 @@ async def cancelled(*tasks: asyncio.Task[None]) -> None:
             raise outcome
 
 
-async def together(coroutines: Sequence[Coroutine[None, None, None]], within_s: float) -> None:
+async def gather_within(coroutines: Sequence[Coroutine[None, None, None]], within_s: float) -> None:
     async with asyncio.timeout(within_s):
         await asyncio.gather(*coroutines)

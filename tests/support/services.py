@@ -56,13 +56,13 @@ def redis_url(tmp_path: Path) -> Iterator[str]:
     program = _installed(shutil.which("redis-server"), "Redis is not installed (apt-get install redis-server)")
     [port] = free_ports(1)
     folder = Path(tempfile.mkdtemp(prefix="palm-redis-"))
-    keeper = _spawn([program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""], folder, "KILL")
+    watchdog = _spawn([program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""], folder, "KILL")
     try:
         _wait_for(folder, "Ready to accept connections")
         yield f"redis://127.0.0.1:{port}"
     finally:
-        os.killpg(keeper.pid, 9)
-        keeper.wait()
+        os.killpg(watchdog.pid, 9)
+        watchdog.wait()
         shutil.rmtree(folder)
 
 
@@ -151,10 +151,10 @@ def _run(command: list[str], folder: Path) -> None:
 
 
 def _spawn(command: list[str], folder: Path, stop_signal: str) -> subprocess.Popen[bytes]:
-    keeper = ["sh", "-c", _UNTIL_PYTEST_EXITS, "sh", str(_pytest_process().pid), stop_signal, str(folder), *command]
+    watchdog = ["sh", "-c", _UNTIL_PYTEST_EXITS, "sh", str(_pytest_process().pid), stop_signal, str(folder), *command]
     with open(folder / "log", "ab") as log:
         return subprocess.Popen(
-            keeper, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
+            watchdog, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
         )
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.chaos import ACTIONS, script
 from tests.support.containers import Event
-from tests.support.registry_load import differences, unkept
+from tests.support.registry_load import differences, missing_writes
 
 HISTORY = [Event(revision=number, deleted=False, key="k", value=b"%d" % number) for number in range(2, 6)]
 
@@ -32,7 +32,7 @@ def test_each_kind_of_difference_is_named(fault: str, seen: list[Event]) -> None
 def test_confirmed_write_missing_from_the_history_is_detected() -> None:
     """A confirmed write at another revision counts as missing."""
     missing = Event(revision=7, deleted=False, key="k", value=b"7")
-    assert len(unkept(HISTORY, {2: HISTORY[0], 7: missing})) == 1
+    assert len(missing_writes(HISTORY, {2: HISTORY[0], 7: missing})) == 1
 
 
 def test_fault_script_depends_only_on_its_seed() -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[2]
 
 # An installed PALM loads its plugin through the entry point, but one that is only on the path does not.
-PLUGIN = [] if any(one.name == "palm" for one in entry_points(group="pytest11")) else ["-p", "palm.testing.plugin"]
+PLUGIN = [] if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else ["-p", "palm.testing.plugin"]
 
 
 def command(folder: Path, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:

@@ -30,8 +30,8 @@ class ZmqWorld:
         """With `guarded`, each member accepts connections only from other members."""
         self.hold_when_refused = hold_when_refused
         self.guarded = guarded
-        self._prove_themselves = guarded
-        self.strangers: set[Peer] = set()
+        self._uses_keys = guarded
+        self.outsiders: set[Peer] = set()
         self.friends: set[Peer] = set()
         """Peers that are admitted like members."""
         self._members: list[Member] = []
@@ -51,7 +51,7 @@ class ZmqWorld:
     async def member(self, name: str, at: Address | None = None) -> Member:
         keys = self._keys_at.get(at or "") or KeyPair()
         transport = ZmqTransport(
-            keys.peer if self._prove_themselves else new_peer(name),
+            keys.peer if self._uses_keys else new_peer(name),
             TransportSettings(
                 bind_port=int(at.rpartition(":")[2]) if at else 0,
                 connect_timeout_s=self.connect_timeout_s,
@@ -72,7 +72,7 @@ class ZmqWorld:
 
     def may_join(self, peer: Peer) -> bool:
         members = self.friends.union(member.peer for member in self._members)
-        return peer in members - self.strangers
+        return peer in members - self.outsiders
 
     def reserve(self) -> Address:
         # A socket that is bound but not listening refuses dialers and reserves the port, which a listener can still
@@ -110,20 +110,20 @@ def new_peer(name: str) -> Peer:
     return with_reassembly_flag(f"{name}-{secrets.token_hex(8)}")
 
 
-class Siege:
+class HostileTarget:
     """A context manager with a listening member and a well-behaved peer that it echoes to, for tests with hostile
     peers.
 
     The event loop runs only during `run`. Nothing is read in between, as when user code holds the thread.
     """
 
-    def __enter__(self) -> Siege:
+    def __enter__(self) -> HostileTarget:
         self.runner = asyncio.Runner()
         self.world = ZmqWorld()
         self.server, self.good = self.runner.run(self._open())
         self.port = int(self.server.transport.bind().rpartition(":")[2])
-        self._asked = 0
-        self.good_is_served()
+        self._request_count = 0
+        self.assert_good_peer_is_served()
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -142,10 +142,10 @@ class Siege:
         server.inbox.react = echo_good
         return server, good
 
-    def good_is_served(self) -> None:
+    def assert_good_peer_is_served(self) -> None:
         """Check that the good peer's next request is echoed back."""
-        self._asked += 1
-        question: Frame = (b"question %d" % self._asked, b"with payload")
+        self._request_count += 1
+        question: Frame = (b"question %d" % self._request_count, b"with payload")
         self.good.inbox.arrivals.clear()
         self.good.transport.send(self.server.peer, question)
         assert self.run_until(lambda: bool(self.good.inbox.arrivals)), "the good peer got no answer in 10 s"
@@ -154,7 +154,7 @@ class Siege:
     def run_until(self, reached: Callable[[], bool], timeout_s: float = 10.0) -> bool:
         return self.runner.run(self.world.run_until(reached, timeout_s))
 
-    def heard(self) -> list[Arrival]:
+    def take_arrivals(self) -> list[Arrival]:
         """Return and clear the arrivals from all peers except the good one."""
         arrivals = [a for a in self.server.inbox.arrivals if a.peer != self.good.peer]
         self.server.inbox.arrivals.clear()

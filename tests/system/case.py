@@ -12,26 +12,26 @@ from hypothesis import strategies as st
 
 from palm.core.delivery.quarantine import MAX_DEATHS
 from palm.core.route import RouteText
-from tests.system.kinds import KINDS, Slots, functions, meaning
+from tests.system.kinds import KINDS, Slots, functions, model_of
 
 
-class Do(NamedTuple):
+class Stage(NamedTuple):
     """A stage."""
 
     function: str
 
     @property
     def folds(self) -> bool:
-        return meaning(self.function)[0] == "fold"
+        return model_of(self.function)[0] == "fold"
 
     def text(self) -> list[Any]:
         return [self.function]
 
     def run(self, slots: Slots) -> Slots:
-        place, does = meaning(self.function)
-        if place != "stage":
-            return does(slots)
-        return [out for slot in slots for out in ([None] if slot is None else does(slot) or [None])]
+        position, model = model_of(self.function)
+        if position != "stage":
+            return model(slots)
+        return [out for slot in slots for out in ([None] if slot is None else model(slot) or [None])]
 
 
 class Fork(NamedTuple):
@@ -49,12 +49,12 @@ class Fork(NamedTuple):
         return [out for slot in slots for out in ([None] if slot is None else self._fork(slot))]
 
     def _fork(self, payload: bytes) -> Slots:
-        _, does = meaning(self.function)
-        _, met = meaning(self.meet)
+        _, model = model_of(self.function)
+        _, join_model = model_of(self.meet)
         parts: Slots = []
-        for branch, result in does(payload):
+        for branch, result in model(payload):
             parts += compose(self.left if branch == "left" else self.right, [result])
-        return met(parts)
+        return join_model(parts)
 
 
 def compose(route: list[Any], slots: Slots) -> Slots:
@@ -75,9 +75,9 @@ def job_by_stages(route: list[Any], payloads: list[bytes]) -> Iterator[list[Slot
     messages: list[Slots] = [[payload] for payload in payloads]
     yield messages
     for element in route:
-        if isinstance(element, Do) and element.folds:
-            _, does = meaning(element.function)
-            messages = does(messages)
+        if isinstance(element, Stage) and element.folds:
+            _, model = model_of(element.function)
+            messages = model(messages)
         else:
             messages = [element.run(slots) for slots in messages]
         yield messages
@@ -87,7 +87,7 @@ def text_of(route: list[Any]) -> RouteText:
     return [part for element in route for part in element.text()]
 
 
-What = Literal["crash", "drain", "freeze", "cut", "mute", "orphan", "rain", "absent"]
+FaultKind = Literal["crash", "drain", "freeze", "cut", "mute", "orphan", "noise", "outage"]
 
 
 class Fault(NamedTuple):
@@ -97,16 +97,16 @@ class Fault(NamedTuple):
 
     - crash, drain: the instance is down until it is restarted.
     - freeze: the instance is paused.
-    - cut: `who` is cut off from all others.
-    - mute: everything that `who` sends is lost.
-    - orphan: `who` is cut off from the registry.
-    - rain: on all links, 5% of frames are lost, 5% are duplicated, and some are reordered.
-    - absent: the registry is unavailable to all.
+    - cut: `target` is cut off from all others.
+    - mute: everything that `target` sends is lost.
+    - orphan: `target` is cut off from the registry.
+    - noise: on all links, 5% of frames are lost, 5% are duplicated, and some are reordered.
+    - outage: the registry is unavailable to all.
     """
 
     at_s: float
-    what: What
-    who: str
+    kind: FaultKind
+    target: str
     for_s: float
 
 
@@ -135,43 +135,43 @@ class Case:
     def payloads(self) -> list[bytes]:
         return [(b"%d," % number).ljust(self.payload_bytes, b"-") for number in range(self.messages)]
 
-    def weight_bytes(self) -> int:
+    def peak_bytes(self) -> int:
         """Return the total size of the job's messages at the heaviest stage. A reduction may have to hold all of it."""
         stages = job_by_stages(self.route, self.payloads())
         return max(sum(len(slot) for slots in messages for slot in slots if slot) for messages in stages)
 
     def folds(self) -> bool:
-        return any(isinstance(element, Do) and element.folds for element in self.route)
+        return any(isinstance(element, Stage) and element.folds for element in self.route)
 
-    def is_harsh(self) -> bool:
+    def may_dead_letter(self) -> bool:
         """Return whether one message could be involved in `MAX_DEATHS` crashes, and so be correctly dead-lettered."""
-        return sum(fault.what not in ("drain", "rain") for fault in self.faults) >= MAX_DEATHS
+        return sum(fault.kind not in ("drain", "noise") for fault in self.faults) >= MAX_DEATHS
 
 
 # -- strategies -------------------------------------------------------------------------------------------------------
 
-stages = st.builds(Do, st.sampled_from(functions("stage")))
-meets = st.sampled_from(functions("meet"))
-flat = st.lists(st.one_of(stages, stages, st.builds(Do, meets)), min_size=1, max_size=2)
+stages = st.builds(Stage, st.sampled_from(functions("stage")))
+sinks = st.sampled_from(functions("meet"))
+flat = st.lists(st.one_of(stages, stages, st.builds(Stage, sinks)), min_size=1, max_size=2)
 
 
 def forks(inner: st.SearchStrategy[list[Any]]) -> st.SearchStrategy[Fork]:
-    return st.builds(Fork, st.sampled_from(functions("fork")), inner, inner, meets)
+    return st.builds(Fork, st.sampled_from(functions("fork")), inner, inner, sinks)
 
 
-inner = st.lists(st.one_of(stages, stages, forks(flat), st.builds(Do, meets)), min_size=1, max_size=2)
-bodies = st.lists(st.one_of(stages, stages, forks(inner), st.builds(Do, meets)), min_size=1, max_size=4)
+inner = st.lists(st.one_of(stages, stages, forks(flat), st.builds(Stage, sinks)), min_size=1, max_size=2)
+bodies = st.lists(st.one_of(stages, stages, forks(inner), st.builds(Stage, sinks)), min_size=1, max_size=4)
 """Few servers and many stages: most routes visit one of them twice."""
-ends = st.lists(st.builds(Do, st.sampled_from(functions("end"))), max_size=1)
-fold = st.sampled_from(functions("fold")).map(lambda function: [Do(function)])
+ends = st.lists(st.builds(Stage, st.sampled_from(functions("end"))), max_size=1)
+fold = st.sampled_from(functions("fold")).map(lambda function: [Stage(function)])
 folds = st.just([]) | st.builds(list.__add__, fold, bodies | st.just([]))
 routes = st.builds(lambda body, fold, end: body + fold + end, bodies, folds, ends)
 
-SOMEBODY: list[What] = ["crash", "freeze", "drain"]
-ANYBODY: list[What] = ["cut", "mute", "orphan"]
-EVERYBODY: list[What] = ["rain", "absent"]
+INSTANCE_FAULTS: list[FaultKind] = ["crash", "freeze", "drain"]
+LINK_FAULTS: list[FaultKind] = ["cut", "mute", "orphan"]
+GLOBAL_FAULTS: list[FaultKind] = ["noise", "outage"]
 lengths = st.sampled_from([2.0, 7.0, 0.2])
-HEAVIEST = 30 * 1024 * 1024
+MAX_JOB_BYTES = 30 * 1024 * 1024
 """Results, including their keys, may total 32 MiB. More is correctly rejected."""
 
 
@@ -188,15 +188,17 @@ def cases(draw: st.DrawFn) -> Case:
         service_s=draw(st.sampled_from([0.002, 0.05, 0.0])),
         pause_s=draw(st.sampled_from([0.05, 0.0, 0.2])),
     )
-    if case.payload_bytes and case.weight_bytes() > HEAVIEST:
+    if case.payload_bytes and case.peak_bytes() > MAX_JOB_BYTES:
         case = replace(case, payload_bytes=0)
     names = [f"{server}[{index}]" for server in case.servers() for index in range(case.instances)]
     at = st.sampled_from([0.1, 0.01, 0.0, 0.03, 0.3, 0.6, 1.0, 2.0, 4.0])
-    somebody = st.builds(Fault, at, st.sampled_from(SOMEBODY), st.sampled_from(names), lengths)
-    anybody = st.builds(Fault, at, st.sampled_from(ANYBODY), st.sampled_from([*names, "client"]), lengths)
-    everybody = st.builds(Fault, at, st.sampled_from(EVERYBODY), st.just(""), lengths)
-    least = draw(st.sampled_from([0, 1, 2, 3]))
-    faults = draw(st.lists(st.one_of(somebody, anybody, everybody), min_size=least, max_size=5).map(tuple))
+    instance_fault = st.builds(Fault, at, st.sampled_from(INSTANCE_FAULTS), st.sampled_from(names), lengths)
+    link_fault = st.builds(Fault, at, st.sampled_from(LINK_FAULTS), st.sampled_from([*names, "client"]), lengths)
+    global_fault = st.builds(Fault, at, st.sampled_from(GLOBAL_FAULTS), st.just(""), lengths)
+    min_faults = draw(st.sampled_from([0, 1, 2, 3]))
+    faults = draw(
+        st.lists(st.one_of(instance_fault, link_fault, global_fault), min_size=min_faults, max_size=5).map(tuple)
+    )
     return replace(case, faults=faults, seed=draw(SEEDS))
 
 

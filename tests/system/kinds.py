@@ -13,7 +13,7 @@ from palm import ButterflyServer, ReduceServer, RegisteredServer, ScatterGatherS
 Slots = list["bytes | None"]
 """The parts of a message in the order of their paths; None for one that ended without a result."""
 
-Place = Literal["stage", "fork", "meet", "fold", "end"]
+Position = Literal["stage", "fork", "meet", "fold", "end"]
 """A server's position in a route: anywhere (stage), before branches (fork), after branches or anywhere (meet), once and
 outside branches (fold), or last (end).
 """
@@ -38,22 +38,22 @@ class Work(RegisteredServer):
         return payload if sum(payload) % 2 else None
 
 
-class Herd(ButterflyServer):
-    def low(self, payload):
+class Butterfly(ButterflyServer):
+    def tag(self, payload):
         return payload + b"h"
 
-    async def graze(self, payload):
+    async def wait(self, payload):
         return payload + b"g"
 
-    def calve(self, payload):
+    def two(self, payload):
         yield payload
         yield payload + b"c"
 
-    def stray(self, payload):
+    def some(self, payload):
         return None if sum(payload) % 3 else payload
 
 
-class Apart(ButterflyServer):
+class InChildren(ButterflyServer):
     """Runs its functions in child processes."""
 
     @palm.function(process=True)
@@ -136,7 +136,7 @@ class Ordered(SinkServer):
         return payload + b"o"
 
 
-class Lined(SinkServer):
+class OrderedInChild(SinkServer):
     join = "order"
 
     @palm.function(process=True)
@@ -170,7 +170,7 @@ def zipped(parts: Slots) -> Slots:
     return [b"(" + b"|".join(b"-" if part is None else part for part in parts) + b")"]
 
 
-def sought(payload: bytes) -> list[bytes]:
+def seek_model(payload: bytes) -> list[bytes]:
     found = [payload + shard + b"k" for shard in SHARDS if sum(payload + shard) % 2]
     return found[:2] if len(found) == len(SHARDS) else found[:1]
 
@@ -192,15 +192,15 @@ def in_fours(messages: list[Slots]) -> list[Slots]:
 
 
 class Kind(NamedTuple):
-    """A kind of server. `does` maps each function to its model, whose input depends on the server's place.
+    """A kind of server. `models` maps each function to its model, whose input depends on the server's position.
 
     A stage maps one payload to results, and a fork maps it to branches and results. A server that meets or ends takes
     all parts of a message. A fold takes all messages of a job, each with its parts.
     """
 
     make: type[RegisteredServer]
-    place: Place
-    does: Mapping[str, Callable[..., list]]
+    position: Position
+    models: Mapping[str, Callable[..., list]]
 
 
 KINDS: dict[str, Kind] = {
@@ -215,18 +215,18 @@ KINDS: dict[str, Kind] = {
             "odd": lambda p: [p] if sum(p) % 2 else [],
         },
     ),
-    "herd": Kind(
-        Herd,
+    "butterfly": Kind(
+        Butterfly,
         "stage",
         {
-            "low": tagged(b"h"),
-            "graze": tagged(b"g"),
-            "calve": lambda p: [p, p + b"c"],
-            "stray": lambda p: [] if sum(p) % 3 else [p],
+            "tag": tagged(b"h"),
+            "wait": tagged(b"g"),
+            "two": lambda p: [p, p + b"c"],
+            "some": lambda p: [] if sum(p) % 3 else [p],
         },
     ),
-    "apart": Kind(Apart, "stage", {"one": tagged(b"a"), "pair": lambda p: [p + b"3", p + b"4"]}),
-    "shards": Kind(Shards, "stage", {"every": lambda p: [p + b"x", p + b"y"], "seek": sought}),
+    "children": Kind(InChildren, "stage", {"one": tagged(b"a"), "pair": lambda p: [p + b"3", p + b"4"]}),
+    "shards": Kind(Shards, "stage", {"every": lambda p: [p + b"x", p + b"y"], "seek": seek_model}),
     "split": Kind(
         Split,
         "fork",
@@ -246,16 +246,18 @@ KINDS: dict[str, Kind] = {
     "fold": Kind(Fold, "fold", {"join": folded}),
     "fours": Kind(Fours, "fold", {"join": in_fours}),
     "ordered": Kind(Ordered, "end", {"each": on_each(b"o")}),
-    "lined": Kind(Lined, "end", {"each": on_each(b"i")}),
+    "ordered_in_child": Kind(OrderedInChild, "end", {"each": on_each(b"i")}),
     "ended": Kind(Ended, "end", {"swallow": lambda parts: [None]}),
 }
 
 
-def functions(*places: Place) -> list[str]:
-    """Return every `"server.function"` allowed in those places, in table order, which puts the simplest first."""
-    return [f"{name}.{function}" for name, kind in KINDS.items() if kind.place in places for function in kind.does]
+def functions(*positions: Position) -> list[str]:
+    """Return every `"server.function"` allowed in those positions, in table order, which puts the simplest first."""
+    return [
+        f"{name}.{function}" for name, kind in KINDS.items() if kind.position in positions for function in kind.models
+    ]
 
 
-def meaning(stage: str) -> tuple[Place, Callable[..., list]]:
+def model_of(stage: str) -> tuple[Position, Callable[..., list]]:
     name, _, function = stage.partition(".")
-    return KINDS[name].place, KINDS[name].does[function]
+    return KINDS[name].position, KINDS[name].models[function]

@@ -12,16 +12,16 @@ from palm.testing.simulate import Simulation, simulate
 from tests.system.case import Case, Fault, compose_job, text_of
 from tests.system.kinds import KINDS
 
-PATIENCE_S = 600
+TIMEOUT_S = 600
 """A timeout in simulated time, far beyond the cost of any fault here."""
 TAIL_S = 14
 """The time for leases, campaigns and a job's final messages to end."""
 
 
-def play(case: Case, look: Callable[[Simulation], None] = lambda sim: None) -> str:
+def run_case(case: Case, inspect: Callable[[Simulation], None] = lambda sim: None) -> str:
     """Run the case and return its trace hash. A violation raises AssertionError or the client's exception.
 
-    `look` is called with the simulation when the run ends, even if it failed.
+    `inspect` is called with the simulation when the run ends, even if it failed.
     """
     first, *others = case.servers()
     with simulate(
@@ -32,69 +32,69 @@ def play(case: Case, look: Callable[[Simulation], None] = lambda sim: None) -> s
         try:
             run(case, sim)
         finally:
-            look(sim)
+            inspect(sim)
         return sim.trace_hash
 
 
 def run(case: Case, sim: Simulation) -> None:
-    clients = [sim.client(timeout=PATIENCE_S, window=case.window) for _ in range(case.clients)]
+    clients = [sim.client(timeout=TIMEOUT_S, window=case.window) for _ in range(case.clients)]
     for client in clients:
         client.connect()  # connecting needs the registry
     began = sim.now
     for fault in case.faults:
-        sim.at(began + fault.at_s, lambda fault=fault: strike(sim, fault))  # type: ignore[misc]  # bound now
+        sim.at(began + fault.at_s, lambda fault=fault: inject(sim, fault))  # type: ignore[misc]  # bound now
     route = text_of(case.route)
-    jobs = [client.job(slowly(case), route, ordered=case.ordered, errors="yield") for client in clients]
+    jobs = [client.job(paced_payloads(case), route, ordered=case.ordered, errors="yield") for client in clients]
     streams = [client.submit(job) for client, job in zip(clients, jobs, strict=True)]
     for job, stream in zip(jobs, streams, strict=True):
-        judge_results(case, list(stream), tuple(job.ledger))
+        check_results(case, list(stream), tuple(job.ledger))
     healed = began + max((fault.at_s + fault.for_s for fault in case.faults), default=0.0)
     sim.run(max(0.0, healed - sim.now) + TAIL_S)
     assert sim.left_open() == []
 
 
-def slowly(case: Case) -> Iterator[bytes]:
+def paced_payloads(case: Case) -> Iterator[bytes]:
     for payload in case.payloads():
         yield payload
         time.sleep(case.pause_s)  # simulated, like all user code here
 
 
-def judge_results(case: Case, got: list[bytes | PalmError], ledger: tuple[int, ...]) -> None:
-    failures = [one for one in got if isinstance(one, PalmError)]
-    dead = {one.sequence for one in failures if isinstance(one, DeadLettered) and case.is_harsh()}
+def check_results(case: Case, got: list[bytes | PalmError], ledger: tuple[int, ...]) -> None:
+    failures = [result for result in got if isinstance(result, PalmError)]
+    dead = {failure.sequence for failure in failures if isinstance(failure, DeadLettered) and case.may_dead_letter()}
     assert len(dead) == len(failures), f"failed: {failures}"
     assert ledger == (case.messages, case.messages - len(dead), 0, 0, len(dead), 0), f"the ledger is {ledger}"
     if dead and case.folds():
         return  # it is unknown which folds the dead-lettered messages are missing from
     expected = compose_job(case.route, [one for number, one in enumerate(case.payloads()) if number not in dead])
-    results = [one for one in got if isinstance(one, bytes)]
+    results = [result for result in got if isinstance(result, bytes)]
     lost, made = Counter(expected) - Counter(results), Counter(results) - Counter(expected)
-    assert not lost and not made, f"lost {short(lost.elements())}, made up {short(made.elements())}"
+    assert not lost and not made, f"lost {short(lost.elements())}, unexpected {short(made.elements())}"
     assert results == expected or not case.ordered, f"out of order: {short(results)}, not {short(expected)}"
 
 
 def short(results: Iterable[bytes]) -> list[bytes]:
-    return [one if len(one) < 80 else one[:40] + b"..." + one[-30:] for one in results]
+    return [result if len(result) < 80 else result[:40] + b"..." + result[-30:] for result in results]
 
 
-def strike(sim: Simulation, fault: Fault) -> None:
-    who, for_s = fault.who, fault.for_s
-    match fault.what:
+def inject(sim: Simulation, fault: Fault) -> None:
+    target, for_s = fault.target, fault.for_s
+    match fault.kind:
         case "cut":
-            sim.cut(f"{who} <-> *", for_s)
+            sim.cut(f"{target} <-> *", for_s)
         case "mute":
-            sim.cut(f"{who} -> *", for_s)
+            sim.cut(f"{target} -> *", for_s)
         case "orphan":
-            sim.cut(f"{who} <-> registry", for_s)
-        case "rain":
+            sim.cut(f"{target} <-> registry", for_s)
+        case "noise":
             network = sim.cluster.world.network
             for action in (Lose(0.05), Twice(0.05), Shuffle(0.05)):
                 rule = network.add_rule(Ends.parse("* <-> *"), action)
                 sim.at(sim.now + for_s, lambda rule=rule: sim.heal(rule))  # type: ignore[misc]  # bound now
-        case "absent":
+        case "outage":
             sim.registry_down(for_s)
         case "freeze":
-            sim.freeze(who, for_s)
+            sim.freeze(target, for_s)
         case "crash" | "drain":
-            (sim.crash if fault.what == "crash" else sim.drain)(who)
-            sim.at(sim.now + for_s, lambda: sim.restart(who))
+            (sim.crash if fault.kind == "crash" else sim.drain)(target)
+            sim.at(sim.now + for_s, lambda: sim.restart(target))

@@ -1,7 +1,7 @@
 """Generated clusters of all server kinds, under generated faults, give the same results as plain Python.
 
 `PALM_SYSTEM_CASES=5000 pytest tests/system` runs that many new cases instead of the few pinned ones. To replay a failed
-case with its story, run `python -m tests.system "Case(...)"`.
+case and print its history, run `python -m tests.system "Case(...)"`.
 """
 
 from __future__ import annotations
@@ -14,27 +14,27 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 
 from palm.sim.history import EntryKind
 from palm.testing.simulate import Simulation
-from tests.system.case import Case, Do, Fault, cases
-from tests.system.runner import play
+from tests.system.case import Case, Fault, Stage, cases
+from tests.system.runner import run_case
 
-MORE = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
+EXTRA_CASES = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
 PINNED = 25
 
-WORTH_IT = {"redelivered", "remembered", "crashed", "stopped", "lease-expired", "elected"}
+REQUIRED_EVENTS = {"redelivered", "remembered", "crashed", "stopped", "lease-expired", "elected"}
 """Events that the pinned cases must produce, because faults without an effect prove nothing."""
 
 
-@pytest.mark.timeout(0 if MORE else 900)
+@pytest.mark.timeout(0 if EXTRA_CASES else 900)
 def test_any_cluster_matches_the_plain_python_model() -> None:
     """Each message has exactly the expected results in path order, the ledger is exact, and nothing leaks."""
     seen: Counter[str] = Counter()
 
-    def look(sim: Simulation) -> None:
+    def inspect(sim: Simulation) -> None:
         seen.update({entry.kind.value for entry in sim.cluster.recorder.entries})
 
     @settings(
-        max_examples=MORE or PINNED,
-        derandomize=not MORE,
+        max_examples=EXTRA_CASES or PINNED,
+        derandomize=not EXTRA_CASES,
         database=None,
         deadline=None,
         suppress_health_check=list(HealthCheck),
@@ -44,11 +44,11 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
     @given(case=cases())
     def each(case: Case) -> None:
         note(f'replay: python -m tests.system "{case!r}"')
-        play(case, look)
+        run_case(case, inspect)
 
     each()
-    rare = {word for word in WORTH_IT if seen[word] < 2 and (MORE or PINNED) >= PINNED}
-    assert not rare, f"hardly a case came to {rare}: {seen}"
+    rare = {word for word in REQUIRED_EVENTS if seen[word] < 2 and (EXTRA_CASES or PINNED) >= PINNED}
+    assert not rare, f"too few cases produced {rare}: {seen}"
 
 
 def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -58,12 +58,12 @@ def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: py
     monkeypatch.setattr(
         "palm.core.peers.callers.Callers.paced_callers", lambda self: []
     )  # the notice of the drain is lost
-    turned_away: list[int] = []
+    rejections: list[int] = []
 
-    def look(sim: Simulation) -> None:
-        turned_away.append(sum(entry.kind is EntryKind.BUSY for entry in sim.cluster.recorder.entries))
+    def inspect(sim: Simulation) -> None:
+        rejections.append(sum(entry.kind is EntryKind.BUSY for entry in sim.cluster.recorder.entries))
 
     faults = (Fault(0.03, "orphan", "work[1]", 2.0), Fault(0.03, "drain", "work[1]", 2.0))
-    route = [Do("work.two"), Do("herd.low"), Do("work.tag")]
-    play(Case(route=route, instances=2, pause_s=0.01, faults=faults), look)
-    assert 0 < turned_away[0] < 100
+    route = [Stage("work.two"), Stage("butterfly.tag"), Stage("work.tag")]
+    run_case(Case(route=route, instances=2, pause_s=0.01, faults=faults), inspect)
+    assert 0 < rejections[0] < 100

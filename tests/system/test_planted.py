@@ -5,29 +5,33 @@ from __future__ import annotations
 import pytest
 
 from palm.lab.planted import planted
-from tests.system.case import Case, Do, Fault
-from tests.system.runner import play
+from tests.system.case import Case, Fault, Stage
+from tests.system.runner import run_case
 
 CASES = {
     "answer-of-the-wrong-worker": Case(
-        route=[Do("herd.low")], instances=3, pause_s=0.3, faults=(Fault(0.1, "rain", "", 2.0),), seed=6
+        route=[Stage("butterfly.tag")], instances=3, pause_s=0.3, faults=(Fault(0.1, "noise", "", 2.0),), seed=6
     ),
     "leader-not-watched": Case(
-        route=[Do("herd.low")], instances=2, pause_s=0.05, faults=(Fault(0.1, "freeze", "herd[0]", 8.0),)
+        route=[Stage("butterfly.tag")], instances=2, pause_s=0.05, faults=(Fault(0.1, "freeze", "butterfly[0]", 8.0),)
     ),
-    "nothing-is-no-result": Case(route=[Do("work.odd")], messages=2),
+    "nothing-is-no-result": Case(route=[Stage("work.odd")], messages=2),
 }
 
 
 @pytest.mark.parametrize("bug", CASES)
 def test_planted_bug_is_detected(bug: str) -> None:
     """The case passes without the bug."""
-    play(CASES[bug])
+    run_case(CASES[bug])
     with planted(bug), pytest.raises(Exception):  # noqa: B017 any failure counts
-        play(CASES[bug])
+        run_case(CASES[bug])
 
 
 def test_case_is_reproducible_from_its_repr() -> None:
-    case = Case(route=[Do("herd.calve"), Do("work.two")], messages=4, faults=(Fault(0.01, "crash", "herd[0]", 0.2),))
+    case = Case(
+        route=[Stage("butterfly.two"), Stage("work.two")],
+        messages=4,
+        faults=(Fault(0.01, "crash", "butterfly[0]", 0.2),),
+    )
     assert eval(repr(case)) == case
-    assert play(case) == play(case)
+    assert run_case(case) == run_case(case)

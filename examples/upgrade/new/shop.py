@@ -7,14 +7,14 @@ from order_pb2 import Order
 from palm import RegisteredServer, run_server
 
 CENTS = 250
-LONGEST_NOTE = 200
+MAX_NOTE_LENGTH = 200
 
 
 class Shop(RegisteredServer):
     def price(self, order: Order) -> Order:
         self.mark("new")
-        if len(order.note) > LONGEST_NOTE:
-            raise ValueError(f"a note of {len(order.note)} characters is too long: {LONGEST_NOTE} at most")
+        if len(order.note) > MAX_NOTE_LENGTH:
+            raise ValueError(f"a note of {len(order.note)} characters is too long: {MAX_NOTE_LENGTH} at most")
         order.cents = order.count * CENTS
         return order
 

@@ -74,10 +74,10 @@ async def check_client_leaves_a_dead_member_and_reuses_it_later(world: MembersWo
     watch, revisions = await _watched(world)
     for member in range(3):
         await world.kill(member)
-        await _serves(world, lease.id, revisions)
+        await _assert_serves(world, lease.id, revisions)
         await world.restart(member)
-        await _serves(world, lease.id, revisions)
-    await _saw(watch, revisions)
+        await _assert_serves(world, lease.id, revisions)
+    await _assert_delivers(watch, revisions)
     await world.registry.revoke(lease.id)
 
 
@@ -90,13 +90,13 @@ async def check_client_leaves_a_frozen_leader(world: MembersWorld) -> None:
     member = await world.leader()
     await world.freeze(member)
     try:
-        await _serves(world, lease.id, revisions)
-        await _saw(watch, revisions, close=False)
-        await _serves(world, lease.id, revisions)
+        await _assert_serves(world, lease.id, revisions)
+        await _assert_delivers(watch, revisions, close=False)
+        await _assert_serves(world, lease.id, revisions)
     finally:
         await world.thaw(member)
-    await _serves(world, lease.id, revisions)
-    await _saw(watch, revisions)
+    await _assert_serves(world, lease.id, revisions)
+    await _assert_delivers(watch, revisions)
     await world.registry.revoke(lease.id)
 
 
@@ -110,10 +110,12 @@ async def check_leases_restart_under_a_new_leader(world: MembersWorld) -> None:
     await world.kill(member)
     try:
         await world.sleep(max(0.0, granted_at + TTL_S + 1.0 - world.now()))
-        assert len((await world.registry.get(world.prefix)).records) == 1, "it ended as if nothing had happened"
+        assert len((await world.registry.get(world.prefix)).records) == 1, (
+            "the lease was not extended by the new leader"
+        )
         waited_from = world.now()
         while (await world.registry.get(world.prefix)).records:
-            assert world.now() < waited_from + ELECTION_S + TTL_S + 6.0 + world.late_s, "it does not end any more"
+            assert world.now() < waited_from + ELECTION_S + TTL_S + 6.0 + world.late_s, "the lease never expires"
             await world.sleep(0.25)
     finally:
         await world.restart(member)
@@ -143,10 +145,10 @@ async def check_without_quorum_nothing_is_decided(world: MembersWorld) -> None:
         for member in dead:
             await world.restart(member)
     names = [record.key.removeprefix(world.prefix) for record in (await world.registry.get(world.prefix)).records]
-    assert "leased" in names, "a lease ended while nobody led"
+    assert "leased" in names, "a lease expired while there was no leader"
     # A put that was attempted without a quorum may have been queued and applied since.
     revisions.append(await _put(world, b"last"))
-    await _saw(watch, revisions)
+    await _assert_delivers(watch, revisions)
 
 
 async def check_unanswered_transaction_is_indefinite(world: MembersWorld) -> None:
@@ -167,8 +169,8 @@ async def check_unanswered_transaction_is_indefinite(world: MembersWorld) -> Non
     finally:
         await world.thaw(member)
     await world.sleep(ELECTION_S)
-    there = (await world.registry.get(world.prefix)).records
-    assert len(there) <= int(may_be) and len(there) >= int(must_be), f"{there}, and {may_be=} {must_be=}"
+    records = (await world.registry.get(world.prefix)).records
+    assert len(records) <= int(may_be) and len(records) >= int(must_be), f"{records}, and {may_be=} {must_be=}"
 
 
 async def check_a_slow_watch_over_a_compaction_has_no_gap(world: MembersWorld) -> None:
@@ -190,11 +192,11 @@ async def check_a_slow_watch_over_a_compaction_has_no_gap(world: MembersWorld) -
         assert error.compact_revision == revisions[-1]
         after = (await world.registry.get(world.prefix)).revision
     else:
-        _nothing_is_missed(seen, revisions)
+        _assert_none_missed(seen, revisions)
         after = revisions[-1]
     await watch.aclose()
-    goes_on = world.registry.watch(world.prefix, after)
-    await _saw(goes_on, [await _put(world, b"new")])
+    new_watch = world.registry.watch(world.prefix, after)
+    await _assert_delivers(new_watch, [await _put(world, b"new")])
 
 
 MEMBER_CHECKS: tuple[MemberCheck, ...] = tuple(
@@ -221,10 +223,10 @@ async def _put(world: MembersWorld, value: bytes) -> Revision:
         try:
             return await world.registry.put(world.prefix + "k", value)
         except (RegistryTimeout, RegistryUnavailable):
-            assert world.now() - since < ELECTION_S + world.late_s, "nobody takes a write"
+            assert world.now() - since < ELECTION_S + world.late_s, "no member accepts a write"
 
 
-async def _serves(world: MembersWorld, lease: LeaseId, revisions: list[Revision]) -> None:
+async def _assert_serves(world: MembersWorld, lease: LeaseId, revisions: list[Revision]) -> None:
     """Check that a renewal succeeds before the lease expires, each attempt within a quarter of the ttl, and then a
     write and a read.
     """
@@ -237,7 +239,7 @@ async def _serves(world: MembersWorld, lease: LeaseId, revisions: list[Revision]
         except (RegistryTimeout, RegistryUnavailable):
             took_s = world.now() - began
             assert took_s < TTL_S / 4 + 0.5 + world.late_s, "a renewal waits for longer than a quarter of its lease"
-            assert world.now() - since < ELECTION_S + world.late_s, "nobody renews the lease"
+            assert world.now() - since < ELECTION_S + world.late_s, "no member renews the lease"
             await world.sleep(0.1)
     began = world.now()
     revisions.append(await _put(world, str(len(revisions)).encode()))
@@ -246,18 +248,18 @@ async def _serves(world: MembersWorld, lease: LeaseId, revisions: list[Revision]
     assert took_s < ELECTION_S + world.call_s + world.late_s, f"a put and a get took {took_s:.1f} s"
 
 
-async def _saw(watch: Watch, revisions: list[Revision], *, close: bool = True) -> None:
+async def _assert_delivers(watch: Watch, revisions: list[Revision], *, close: bool = True) -> None:
     """Check that the watch delivers `revisions` once and in order, and clear the list."""
-    _nothing_is_missed(await _next(watch, until=revisions[-1]), revisions)
+    _assert_none_missed(await _next(watch, until=revisions[-1]), revisions)
     revisions.clear()
     if close:
         await watch.aclose()
 
 
-def _nothing_is_missed(seen: list[Revision], revisions: list[Revision]) -> None:
+def _assert_none_missed(seen: list[Revision], revisions: list[Revision]) -> None:
     """Check that all revisions were seen once and in order. A retried put may have added others."""
-    assert set(revisions) <= set(seen), f"{sorted(set(revisions) - set(seen))} did not come: {seen}"
-    assert all(one < other for one, other in pairwise(seen)), f"doubled or out of order: {seen}"
+    assert set(revisions) <= set(seen), f"{sorted(set(revisions) - set(seen))} were not delivered: {seen}"
+    assert all(one < other for one, other in pairwise(seen)), f"duplicated or out of order: {seen}"
 
 
 async def _next(watch: Watch, until: int) -> list[Revision]:

@@ -30,11 +30,11 @@ async def check_transactions_compare_every_target(world: World) -> None:
     lease = await world.registry.grant(60)
     await world.registry.put(key, b"1", lease.id)
     await world.registry.put(key, b"m", lease.id)
-    there = await only(world)
+    stored = await only(world)
     numbers: list[tuple[Literal["version", "create", "mod", "lease"], int]] = [
         ("version", 2),
-        ("create", there.create_revision),
-        ("mod", there.mod_revision),
+        ("create", stored.create_revision),
+        ("mod", stored.mod_revision),
         ("lease", lease.id),
     ]
     for target, number in numbers:

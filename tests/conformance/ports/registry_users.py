@@ -12,7 +12,7 @@ from typing import Protocol
 from palm.errors import AuthRefused, RegistryError
 from palm.ports.registry import Compare, Put, Registry, Revision, Watch
 
-AT_ONCE_S = 3.0
+REFUSAL_TIMEOUT_S = 3.0
 """A refusal is definite, so it must not be retried for long."""
 
 
@@ -158,7 +158,7 @@ async def _refused(world: UsersWorld, registry: Registry, prefix: str, *, lease_
             outcome = await call()
         except RegistryError as error:
             assert type(error) is AuthRefused, f"call {number} of {prefix!r}: {error!r}"
-            assert "wrong-password" not in str(error), "the password is shown to nobody"
+            assert "wrong-password" not in str(error), "the password must not be shown"
         else:
             raise AssertionError(f"call {number} of {prefix!r} was answered: {outcome!r}")
-        assert world.now() - began < AT_ONCE_S + world.late_s, f"call {number} took {world.now() - began:.1f} s"
+        assert world.now() - began < REFUSAL_TIMEOUT_S + world.late_s, f"call {number} took {world.now() - began:.1f} s"

@@ -162,7 +162,7 @@ async def check_watch_before_the_compaction_raises_compacted(world: World) -> No
         error = await raises(Compacted, called(lambda w=watch: anext(aiter(w))))
         assert isinstance(error, Compacted)
         assert error.compact_revision == last
-        assert [item async for item in watch] == [], "a watch that has raised is over"
+        assert [item async for item in watch] == [], "a watch must end after it has raised"
         await watch.aclose()
     listing = await world.registry.get(world.prefix)
     assert [record.value for record in listing.records] == [b"4"]
@@ -206,7 +206,7 @@ async def _changes(watch: Watch, count: int) -> list[WatchEvent]:
     changes: list[WatchEvent] = []
     while len(changes) < count:
         changes += await anext(aiter(watch))
-    assert len(changes) == count, f"{len(changes)} changes where {count} were made: {changes}"
+    assert len(changes) == count, f"{len(changes)} changes instead of {count}: {changes}"
     return changes
 
 

@@ -31,7 +31,7 @@ class World(Protocol):
 
 async def read(storage: Storage) -> list[tuple[bytes, bytes]]:
     """Return all stored records."""
-    return [record async for piece in storage.load() for record in piece]
+    return [record async for chunk in storage.load() for record in chunk]
 
 
 Check = Callable[[World], Awaitable[None]]
@@ -68,8 +68,8 @@ async def check_a_large_value_comes_back_whole(world: World) -> None:
     await again.aclose()
 
 
-async def check_large_data_is_loaded_in_pieces(world: World) -> None:
-    """This avoids holding all data twice. A piece has about a mebibyte at most, and no more records than a host can
+async def check_large_data_is_loaded_in_chunks(world: World) -> None:
+    """This avoids holding all data twice. A chunk has about a mebibyte at most, and no more records than a host can
     read in one turn.
     """
     storage = world.open()
@@ -79,10 +79,10 @@ async def check_large_data_is_loaded_in_pieces(world: World) -> None:
     assert await world.commit(storage, [*small, *large]) == ""
     await storage.aclose()
     again = world.open()
-    pieces = [piece async for piece in again.load()]
-    assert [record for piece in pieces for record in piece] == [*small, *large]
-    assert all(len(piece) <= CHUNK_RECORDS for piece in pieces)
-    assert all(sum(len(value) for _, value in piece[:-1]) < CHUNK_BYTES for piece in pieces)
+    chunks = [chunk async for chunk in again.load()]
+    assert [record for chunk in chunks for record in chunk] == [*small, *large]
+    assert all(len(chunk) <= CHUNK_RECORDS for chunk in chunks)
+    assert all(sum(len(value) for _, value in chunk[:-1]) < CHUNK_BYTES for chunk in chunks)
     await again.aclose()
 
 
@@ -90,11 +90,11 @@ async def check_commits_are_done_in_order(world: World) -> None:
     """The last commit wins, and each callback is called once."""
     storage = world.open()
     await read(storage)
-    told: list[int] = []
+    confirmed: list[int] = []
     for number in range(20):
-        storage.commit([(b"k", b"%d" % number)], lambda error, number=number: told.append(number))  # type: ignore[misc] mypy cannot infer a lambda with a default
+        storage.commit([(b"k", b"%d" % number)], lambda error, number=number: confirmed.append(number))  # type: ignore[misc] mypy cannot infer a lambda with a default
     assert await world.commit(storage, []) == ""
-    assert told == list(range(20))
+    assert confirmed == list(range(20))
     await storage.aclose()
     again = world.open()
     assert await read(again) == [(b"k", b"19")]
@@ -131,7 +131,7 @@ CHECKS: list[Check] = [
     check_new_storage_is_empty,
     check_commits_survive_reopening_in_key_order,
     check_a_large_value_comes_back_whole,
-    check_large_data_is_loaded_in_pieces,
+    check_large_data_is_loaded_in_chunks,
     check_commits_are_done_in_order,
     check_confirmed_commits_survive_a_crash,
     check_full_disk_rejects_the_whole_batch,

@@ -5,8 +5,8 @@ from __future__ import annotations
 from palm.errors import PayloadTooLarge
 from palm.ports.transport import Arrival, Arrived, Frame, Peer
 from tests.conformance.ports.transport_world import (
-    PATIENCE_S,
-    STRANGER,
+    UNKNOWN_PEER,
+    WAIT_TIMEOUT_S,
     World,
     arrived,
     echo_with,
@@ -81,7 +81,7 @@ async def check_two_peers_that_dial_each_other_use_their_own_links(world: World)
     await arrived(world, left, right.peer, sent)
 
 
-async def check_many_peers_on_one_listener_keep_apart(world: World) -> None:
+async def check_peers_of_one_listener_get_only_their_own_frames(world: World) -> None:
     """Twenty dialers send at once; each gets its own echoes, complete and in order, and nobody else's."""
     server = await world.member("server")
     address = server.transport.bind()
@@ -121,11 +121,11 @@ async def check_a_burst_of_ten_thousand_adds_up(world: World) -> None:
     def all_ended() -> bool:
         return frames_from(server.inbox, client.peer) + len(client.inbox.returned()) > len(sent)
 
-    await world.run_until(all_ended, PATIENCE_S)
+    await world.run_until(all_ended, WAIT_TIMEOUT_S)
     await world.sleep(0.2)
     got, back = server.inbox.received(client.peer)[1:], client.inbox.returned(server.peer, "full")
     assert len(got) + len(back) == len(sent), f"{len(got)} arrived, {len(back)} came back as full, of {len(sent)}"
-    assert _is_merge(got, back, sent), "a frame is lost, doubled or out of its order"
+    assert _is_merge(got, back, sent), "a frame is lost, duplicated or out of order"
 
 
 async def check_a_steady_flow_of_ten_thousand_loses_nothing(world: World) -> None:
@@ -136,12 +136,12 @@ async def check_a_steady_flow_of_ten_thousand_loses_nothing(world: World) -> Non
         for frame in sent[start : start + 100]:
             client.transport.send(server.peer, frame)
         reached = lambda: frames_from(server.inbox, client.peer) >= start + 100  # noqa: B023, E731  used within this turn
-        assert await world.run_until(reached, PATIENCE_S), "the flow stopped"
+        assert await world.run_until(reached, WAIT_TIMEOUT_S), "the flow stopped"
     assert server.inbox.received(client.peer) == sent
     assert not client.inbox.returned()
 
 
-async def check_a_peer_never_heard_of_is_unknown(world: World) -> None:
+async def check_frames_for_an_unknown_peer_are_returned(world: World) -> None:
     """Frames for a peer that was never dialed or received from are returned in order, whether or not the sender
     listens.
     """
@@ -150,28 +150,28 @@ async def check_a_peer_never_heard_of_is_unknown(world: World) -> None:
     sent: list[Frame] = [(b"a",), (b"b", b"with payload"), (b"c",)]
     for member in (listening, mute):
         for frame in sent:
-            member.transport.send(STRANGER, frame)
-        await returned(world, member, STRANGER, "unknown", sent)
+            member.transport.send(UNKNOWN_PEER, frame)
+        await returned(world, member, UNKNOWN_PEER, "unknown", sent)
 
 
-async def check_nobody_listening_is_unreachable(world: World) -> None:
+async def check_address_without_a_listener_is_unreachable(world: World) -> None:
     """Frames for an address without a listener are returned oldest first, soon after the connect timeout and never
     before it.
     """
     client, back_at = await world.member("client"), list[int]()
     client.inbox.react = lambda arrival: back_at.append(world.now())
-    client.transport.connect(STRANGER, world.reserve())
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
     ended: list[Frame] = []
     for round_ in range(2):
         sent: list[Frame] = [(b"%d.%d" % (round_, i), b"payload") for i in range(50)]
         start = world.now()
         back_at.clear()
         for frame in sent:
-            client.transport.send(STRANGER, frame)
-        await returned(world, client, STRANGER, "unreachable", ended := ended + sent)
+            client.transport.send(UNKNOWN_PEER, frame)
+        await returned(world, client, UNKNOWN_PEER, "unreachable", ended := ended + sent)
         first_s, last_s = ((at - start) / 1e9 for at in (back_at[0], back_at[-1]))
         assert first_s >= world.connect_timeout_s * 0.99, f"given up after {first_s} s"
-        assert last_s <= world.connect_timeout_s + PATIENCE_S / 2, f"waited {last_s} s"
+        assert last_s <= world.connect_timeout_s + WAIT_TIMEOUT_S / 2, f"waited {last_s} s"
 
 
 async def check_invalid_address_is_unreachable(world: World) -> None:
@@ -190,28 +190,28 @@ async def check_frames_beyond_the_hold_limit_are_returned_as_full(world: World) 
     later.
     """
     client = await world.member("client")
-    client.transport.connect(STRANGER, world.reserve())
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
     sent = numbered(world.hold_frames + 30)
     for frame in sent:
-        client.transport.send(STRANGER, frame)
-    assert await world.run_until(lambda: len(client.inbox.returned()) == len(sent), PATIENCE_S)
-    assert client.inbox.returned(STRANGER, "full") == sent[world.hold_frames :]
-    assert client.inbox.returned(STRANGER, "unreachable") == sent[: world.hold_frames]
-    assert client.inbox.returned()[0] == sent[world.hold_frames], "the surplus waited"
+        client.transport.send(UNKNOWN_PEER, frame)
+    assert await world.run_until(lambda: len(client.inbox.returned()) == len(sent), WAIT_TIMEOUT_S)
+    assert client.inbox.returned(UNKNOWN_PEER, "full") == sent[world.hold_frames :]
+    assert client.inbox.returned(UNKNOWN_PEER, "unreachable") == sent[: world.hold_frames]
+    assert client.inbox.returned()[0] == sent[world.hold_frames], "the excess frames were not returned first"
 
 
 async def check_held_frames_are_bounded_in_bytes(world: World) -> None:
     """Frames beyond `high_water_bytes` are returned at once, and a small frame still fits."""
     client = await world.member("client")
-    client.transport.connect(STRANGER, world.reserve())
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
     payload, fit = bytes(2 << 20), world.high_water_bytes // (2 << 20) - 1
     sent: list[Frame] = [(b"%d" % number, payload) for number in range(fit + 3)]
     for frame in sent:
-        client.transport.send(STRANGER, frame)
-    client.transport.send(STRANGER, (b"small",))
-    assert await world.run_until(lambda: len(client.inbox.returned()) == len(sent) + 1, PATIENCE_S)
-    assert client.inbox.returned(STRANGER, "full") == sent[fit:]
-    assert client.inbox.returned(STRANGER, "unreachable") == [*sent[:fit], (b"small",)]
+        client.transport.send(UNKNOWN_PEER, frame)
+    client.transport.send(UNKNOWN_PEER, (b"small",))
+    assert await world.run_until(lambda: len(client.inbox.returned()) == len(sent) + 1, WAIT_TIMEOUT_S)
+    assert client.inbox.returned(UNKNOWN_PEER, "full") == sent[fit:]
+    assert client.inbox.returned(UNKNOWN_PEER, "unreachable") == [*sent[:fit], (b"small",)]
 
 
 async def check_a_steady_flow_of_large_frames_loses_nothing(world: World) -> None:
@@ -221,8 +221,8 @@ async def check_a_steady_flow_of_large_frames_loses_nothing(world: World) -> Non
     payload = bytes(2 << 20)
     for number in range(4 * world.high_water_bytes // len(payload)):
         client.transport.send(server.peer, (b"%d" % number, payload))
-        came = lambda: frames_from(client.inbox, server.peer) > number  # noqa: B023, E731  used within this turn
-        assert await world.run_until(came, PATIENCE_S), f"frame {number} did not come back"
+        has_arrived = lambda: frames_from(client.inbox, server.peer) > number  # noqa: B023, E731  used within this turn
+        assert await world.run_until(has_arrived, WAIT_TIMEOUT_S), f"frame {number} did not come back"
         assert client.inbox.received()[-1] == (b"%d" % number, payload)
     assert not client.inbox.returned() and not server.inbox.returned()
 
@@ -230,7 +230,7 @@ async def check_a_steady_flow_of_large_frames_loses_nothing(world: World) -> Non
 async def check_send_never_calls_the_sink(world: World) -> None:
     """Unsendable frames reach the sink later, whether `send` was called from outside or inside the sink."""
     client, unknown = await world.member("client"), Peer("another-unknown-peer")
-    client.transport.connect(STRANGER, world.reserve())
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
 
     def send_more(arrival: Arrival) -> None:
         if len(client.inbox.arrivals) < 3:
@@ -238,10 +238,10 @@ async def check_send_never_calls_the_sink(world: World) -> None:
 
     client.inbox.react = send_more
     for frame in numbered(world.hold_frames + 1):
-        client.transport.send(STRANGER, frame)
+        client.transport.send(UNKNOWN_PEER, frame)
     client.transport.send(unknown, (b"from outside",))
     assert not client.inbox.arrivals, "send called the sink"
-    assert await world.run_until(lambda: (b"from inside",) in client.inbox.returned(), PATIENCE_S)
+    assert await world.run_until(lambda: (b"from inside",) in client.inbox.returned(), WAIT_TIMEOUT_S)
 
 
 async def check_a_frame_over_the_limit_is_refused(world: World) -> None:
@@ -254,13 +254,15 @@ async def check_a_frame_over_the_limit_is_refused(world: World) -> None:
     too_large: list[Frame] = [(bytes(limit + 1),), (bytes(100), bytes(limit - 99))]
     for good, bad in zip(fits, too_large, strict=True):
         client.transport.send(server.peer, good)
-        for peer in (server.peer, STRANGER):
+        for peer in (server.peer, UNKNOWN_PEER):
             try:
                 client.transport.send(peer, bad)
             except PayloadTooLarge as refusal:
-                assert str(limit) in str(refusal) and str(limit + 1) in str(refusal), f"names no figures: {refusal}"
+                assert str(limit) in str(refusal) and str(limit + 1) in str(refusal), (
+                    f"the error lacks the size or the limit: {refusal}"
+                )
             else:
-                raise AssertionError("a frame over max_frame_bytes was taken")
+                raise AssertionError("a frame over max_frame_bytes was accepted")
     await arrived(world, server, client.peer, fits)
     assert not client.inbox.arrivals
 

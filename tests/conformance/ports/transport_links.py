@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from palm.ports.transport import Peer, PeerGone, Undeliverable
 from tests.conformance.ports.transport_world import (
-    PATIENCE_S,
-    STRANGER,
+    UNKNOWN_PEER,
+    WAIT_TIMEOUT_S,
     World,
     arrived,
     echo_with,
@@ -75,14 +75,14 @@ async def check_disconnect_drops_silently(world: World) -> None:
     await arrived(world, server, client.peer, [(b"again",)])
 
 
-async def check_disconnect_of_a_stranger_is_harmless(world: World) -> None:
+async def check_disconnect_of_an_unknown_peer_is_harmless(world: World) -> None:
     """`disconnect` does nothing for a peer that is not currently dialed, and incoming links stay open."""
     server, client = await linked(world)
     client.transport.send(server.peer, (b"hello",))
     await arrived(world, server, client.peer, [(b"hello",)])
     server.transport.disconnect(client.peer)
-    server.transport.disconnect(STRANGER)
-    server.transport.disconnect(STRANGER)
+    server.transport.disconnect(UNKNOWN_PEER)
+    server.transport.disconnect(UNKNOWN_PEER)
     server.transport.send(client.peer, (b"still here",))
     await arrived(world, client, server.peer, [(b"still here",)])
 
@@ -102,10 +102,14 @@ async def check_a_dialed_peer_that_is_gone_is_never_an_exception(world: World) -
         await world.sleep(0.05)
     last, sent_at = (b"certainly after the loss",), world.now()
     client.transport.send(server.peer, last)
-    assert await world.run_until(lambda: last in client.inbox.returned(), PATIENCE_S), "the last frame stayed away"
+    assert await world.run_until(lambda: last in client.inbox.returned(), WAIT_TIMEOUT_S), (
+        "the last frame was not returned"
+    )
     assert world.now() - sent_at >= world.connect_timeout_s * 1e9 * 0.99, "given up before the connect timeout"
     back = client.inbox.returned(server.peer, "unreachable")
-    assert back == [frame for frame in [*numbered(20), last] if frame in back], "given back out of order, or twice"
+    assert back == [frame for frame in [*numbered(20), last] if frame in back], (
+        "frames were returned out of order or twice"
+    )
     assert len(client.inbox.arrivals) == sum(isinstance(a, Undeliverable) for a in client.inbox.arrivals)
 
 
@@ -118,11 +122,11 @@ async def check_link_reports_its_state(world: World) -> None:
     client.transport.connect(server.peer, server.transport.bind())
     nobody = Peer("nobody-listens-there")
     client.transport.connect(nobody, world.reserve())
-    assert await world.run_until(lambda: client.transport.link_state(server.peer) == "up", PATIENCE_S)
+    assert await world.run_until(lambda: client.transport.link_state(server.peer) == "up", WAIT_TIMEOUT_S)
     assert client.transport.link_state(nobody) == "down"
-    assert server.transport.link_state(client.peer) == "none", "it was dialed, and did not dial"
+    assert server.transport.link_state(client.peer) == "none", "only the dialer has a link state"
     await world.crash(server)
-    assert await world.run_until(lambda: client.transport.link_state(server.peer) == "down", PATIENCE_S)
+    assert await world.run_until(lambda: client.transport.link_state(server.peer) == "down", WAIT_TIMEOUT_S)
     client.transport.disconnect(server.peer)
     assert client.transport.link_state(server.peer) == "none"
 
@@ -142,8 +146,8 @@ async def check_a_killed_peer_is_gone_at_once(world: World) -> None:
     await world.sleep(0.1)
     assert not client.inbox.gone and not leader.inbox.gone
     await world.crash(server)
-    heard = lambda: bool(client.inbox.gone and leader.inbox.gone)  # noqa: E731 a one-line predicate
-    assert await world.run_until(heard, world.at_once_s), "nobody heard of it at once"
+    both_notified = lambda: bool(client.inbox.gone and leader.inbox.gone)  # noqa: E731 a one-line predicate
+    assert await world.run_until(both_notified, world.at_once_s), "the crash was not reported at once"
     leader.transport.watch({})
     await world.crash(other)
     assert await world.run_until(lambda: len(client.inbox.gone) == 2, world.at_once_s)
@@ -157,7 +161,7 @@ async def check_an_address_without_a_listener_proves_no_death(world: World) -> N
     address = world.reserve()
     server, client = await world.member("server", at=address), await world.member("client")
     client.transport.connect(server.peer, address)
-    assert await world.run_until(lambda: bool(client.inbox.gone), PATIENCE_S)
+    assert await world.run_until(lambda: bool(client.inbox.gone), WAIT_TIMEOUT_S)
     assert client.inbox.gone == [PeerGone(server.peer, was_up=False)]
     server.transport.bind()
     client.transport.send(server.peer, (b"up",))
@@ -177,7 +181,7 @@ async def check_a_dialer_that_is_gone_becomes_unknown(world: World) -> None:
         if server.inbox.returned():
             break
     back = server.inbox.returned(client.peer, "unknown")
-    assert back, "5 s after the dialer's end its frames are still taken"
+    assert back, "frames for the dialer are still accepted 5 s after it ended"
     assert server.inbox.returned() == back == [frame for frame in sent if frame in back]
 
 
@@ -201,10 +205,10 @@ async def check_new_incarnation_at_the_same_address_is_reached(world: World) -> 
         await world.sleep(0.05)
         if client.inbox.received():
             break
-    came = new.inbox.received(client.peer)
-    assert came, "nothing reached the new life"
-    assert came == [frame for frame in sent if frame in came]
-    assert await world.run_until(lambda: client.inbox.received(old.peer) == new.inbox.received(), PATIENCE_S)
+    received = new.inbox.received(client.peer)
+    assert received, "nothing reached the new incarnation"
+    assert received == [frame for frame in sent if frame in received]
+    assert await world.run_until(lambda: client.inbox.received(old.peer) == new.inbox.received(), WAIT_TIMEOUT_S)
 
 
 async def check_an_address_in_use_cannot_be_bound(world: World) -> None:
@@ -230,13 +234,19 @@ async def check_counters_add_up(world: World) -> None:
     server, client = await linked(world)
     client.transport.send(server.peer, (b"12345",))
     client.transport.send(server.peer, (b"123", b"4567"))
-    client.transport.send(STRANGER, (b"back",))
+    client.transport.send(UNKNOWN_PEER, (b"back",))
     await arrived(world, server, client.peer, [(b"12345",), (b"123", b"4567")])
-    await returned(world, client, STRANGER, "unknown", [(b"back",)])
-    here, there = client.transport.counters, server.transport.counters
-    assert (here.frames_sent, here.bytes_sent, here.undeliverable) == (2, 12, 1), here
-    assert (there.frames_received, there.bytes_received, there.bad_frames) == (2, 12, 0), there
-    assert (here.frames_received, there.frames_sent) == (0, 0)
+    await returned(world, client, UNKNOWN_PEER, "unknown", [(b"back",)])
+    client_counters, server_counters = client.transport.counters, server.transport.counters
+    assert (client_counters.frames_sent, client_counters.bytes_sent, client_counters.undeliverable) == (2, 12, 1), (
+        client_counters
+    )
+    assert (server_counters.frames_received, server_counters.bytes_received, server_counters.bad_frames) == (
+        2,
+        12,
+        0,
+    ), server_counters
+    assert (client_counters.frames_received, server_counters.frames_sent) == (0, 0)
 
 
 async def check_closing_is_idempotent_and_final(world: World) -> None:
@@ -244,14 +254,14 @@ async def check_closing_is_idempotent_and_final(world: World) -> None:
     server, client = await linked(world)
     client.transport.send(server.peer, (b"up",))
     await arrived(world, server, client.peer, [(b"up",)])
-    client.transport.connect(STRANGER, world.reserve())
-    client.transport.send(STRANGER, (b"held",))
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
+    client.transport.send(UNKNOWN_PEER, (b"held",))
     await client.transport.aclose()
     await client.transport.aclose(linger_s=5.0)
-    client.transport.connect(STRANGER, world.reserve())
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
     client.transport.disconnect(server.peer)
     client.transport.send(server.peer, (b"later",))
-    assert await world.run_until(lambda: len(client.inbox.returned()) == 2, PATIENCE_S), client.inbox.arrivals
+    assert await world.run_until(lambda: len(client.inbox.returned()) == 2, WAIT_TIMEOUT_S), client.inbox.arrivals
     assert client.inbox.returned(reason="closed") == [(b"held",), (b"later",)]
     assert not client.inbox.received()
 
@@ -270,9 +280,9 @@ async def check_a_close_that_lingers_flushes(world: World) -> None:
 async def check_a_close_that_lingers_is_bounded(world: World) -> None:
     """If the peer is unreachable, `aclose` returns the held frames after the linger time."""
     client = await world.member("client")
-    client.transport.connect(STRANGER, world.reserve())
-    client.transport.send(STRANGER, (b"held",))
+    client.transport.connect(UNKNOWN_PEER, world.reserve())
+    client.transport.send(UNKNOWN_PEER, (b"held",))
     start = world.now()
     await client.transport.aclose(linger_s=0.3)
     assert 0.25e9 <= world.now() - start <= 5e9, f"aclose took {(world.now() - start) / 1e9} s"
-    assert await world.run_until(lambda: client.inbox.returned(STRANGER, "closed") == [(b"held",)], PATIENCE_S)
+    assert await world.run_until(lambda: client.inbox.returned(UNKNOWN_PEER, "closed") == [(b"held",)], WAIT_TIMEOUT_S)

@@ -8,8 +8,8 @@ from typing import Protocol
 
 from palm.ports.transport import Address, Arrival, Arrived, Frame, Peer, PeerGone, Transport, Undeliverable
 
-STRANGER = Peer("nobody-ever-had-this-id")
-PATIENCE_S = 10.0
+UNKNOWN_PEER = Peer("nobody-ever-had-this-id")
+WAIT_TIMEOUT_S = 10.0
 """How long a check waits for an expected event. It is generous because only a failing check waits this long."""
 
 
@@ -140,7 +140,7 @@ def echo_with(member: Member) -> Callable[[Arrival], None]:
 
 async def arrived(world: World, at: Member, source: Peer, expected: list[Frame]) -> None:
     """Wait for the frames from `source`, and check that they are exactly `expected`."""
-    await world.run_until(lambda: frames_from(at.inbox, source) >= len(expected), PATIENCE_S)
+    await world.run_until(lambda: frames_from(at.inbox, source) >= len(expected), WAIT_TIMEOUT_S)
     await world.sleep(0.05)
     got = at.inbox.received(source)
     assert len(got) == len(expected), f"{len(got)} frames arrived, not {len(expected)}"
@@ -149,7 +149,7 @@ async def arrived(world: World, at: Member, source: Peer, expected: list[Frame])
 
 async def returned(world: World, at: Member, peer: Peer, reason: str, expected: list[Frame]) -> None:
     """Wait until frames for `peer` are returned for `reason`, and check that they are exactly `expected`."""
-    await world.run_until(lambda: len(at.inbox.returned(peer)) >= len(expected), PATIENCE_S)
+    await world.run_until(lambda: len(at.inbox.returned(peer)) >= len(expected), WAIT_TIMEOUT_S)
     assert at.inbox.returned(peer, reason) == expected, at.inbox.arrivals[:10]
 
 
