@@ -43,7 +43,7 @@ def test_message_sees_its_own_headers_over_those_of_its_job(
     assert [one.headers for one in metadata_after_round_trip([plain(b"", header=header), batch])] == expected
 
 
-@settings(max_examples=drawn(20))
+@settings(max_examples=scaled(20))
 @given(st.none() | HEADERS, st.sampled_from([b"", b"0123456789abcdef"]))
 def test_metadata_of_a_call_has_the_general_encoding(headers: dict[str, str] | None, trace: bytes) -> None:
     assert encode_call_metadata(headers, trace) == encode_metadata(headers, trace=trace)
