@@ -91,4 +91,5 @@ if __name__ == "__main__":
         for query in ROUTES:
             results, expected = run(client, query, int(sys.argv[1]) if sys.argv[1:] else 20_000)
             verdict = "matching" if results == expected else "NOT matching"
-            print(f"query {query}: {len(results)} results, {verdict} a serial computation; the last is {results[-1]}")
+            last = f"; the last is {results[-1]}" if results else ""
+            print(f"query {query}: {len(results)} results, {verdict} a serial computation{last}")
