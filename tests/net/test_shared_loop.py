@@ -112,7 +112,7 @@ def test_caller_sends_and_reads_on_its_own_thread() -> None:
         assert all(threads_of_a_call(shared) == {threading.get_ident()} for _ in range(50))
 
 
-@listens
+@needs_epoll
 def test_worker_thread_reads_the_sockets_while_single_messages_run_inline(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.net.threads.executor._FunctionTiming.is_fast", True)
     monkeypatch.setattr("palm.net.threads.executor.LISTEN_S", LONG_S)

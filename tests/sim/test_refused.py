@@ -83,7 +83,7 @@ def result_of(function: str, folder: Path) -> Result:
     [
         ("request", 'urllib.request.urlopen("http://prices.example/")', "put the outside world behind a server"),
         ("thread", "_thread.start_new_thread(print, ())", "use `threading.Thread`"),
-        ("process", 'subprocess.run(["true"])', "call the work directly"),
+        ("process", 'subprocess.run(["true"])', "do the work in the function"),
         ("connection", 'await asyncio.open_connection("prices.example", 80)', "behind a server of its own"),
         ("group", 'await asyncio.open_connection("prices.example", 443)', "behind a server of its own"),
     ],

@@ -10,7 +10,7 @@ from tests.system.runner import run_case
 
 CASES = {
     "answer-of-the-wrong-worker": Case(
-        route=[Stage("butterfly.tag")], instances=3, pause_s=0.3, faults=(Fault(0.1, "noise", "", 2.0),), seed=6
+        route=[Stage("butterfly.tag")], instances=3, pause_s=0.3, faults=(Fault(0.1, "noise", "", 2.0),), seed=10
     ),
     "leader-not-watched": Case(
         route=[Stage("butterfly.tag")], instances=2, pause_s=0.05, faults=(Fault(0.1, "freeze", "butterfly[0]", 8.0),)
