@@ -97,7 +97,7 @@ class ClientFastPath:
         plan = self.plans[number] = _Plan(job, links, windows, subset, all(window.is_steady(now) for window in windows))
         return plan
 
-    def start_call(self, number: int, payload: bytes, deadline: int, metadata: bytes, now: int) -> Send | None:
+    def start_call(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
         """Like `handle` for an `Offered` event with one call, but return the only effect. Returns None if the event is
         needed. The caller must send the message and then call `finish_bookkeeping`.
         """

@@ -27,4 +27,11 @@ BUGS = (
         "a message that was sent on the fast path is never resent",
         {"calls/one-at-a-time": "drained"},
     ),
+    Planted(
+        "call-result-not-delivered",
+        "runtime.client.fast_path:CallFastPath._try_deliver",
+        remove_statements("receiver", "payloads"),
+        "a result that arrives on the fast path is counted, but never reaches its caller",
+        {"calls/one-at-a-time": "exactly-once"},
+    ),
 )

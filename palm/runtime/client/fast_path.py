@@ -27,7 +27,7 @@ class CallFastPath:
         self._node = node
         driver.shortcut, driver.before_step = self._try_deliver, lambda events: node.finish_bookkeeping()
 
-    def start(self, number: int, payload: bytes, deadline: int, metadata: bytes, now: int) -> Send | None:
+    def start(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
         """Choose the instance for the next message of a job, and return the argument for `send`, which the caller must
         call next. Returns None if the message must be passed to `ClientEngine.offer` instead.
         """

@@ -77,8 +77,10 @@ class JobLoad:
             deadline=self.job.deadline_ns,
             at_most_once=self.job.at_most_once,
             endless=self.job.calls,
+            consumes_immediately=self.job.calls and self.job.consume_time == ZERO,
             priority=self.job.priority,
         )
+        engine.calls.receivers[number] = self._deliver_call_result
 
     def cancel(self) -> int:
         """Cancel the job, and return the number of unfinished messages, including those never sent."""
@@ -122,8 +124,12 @@ class JobLoad:
         for sequence, status in zip(sequences, ok, strict=True):
             if is_final:
                 self._record_outcome(sequence, status)
-        self._engine.taken(self._number, len(sequences), sum(status in DELIVERED for status in ok), size)
+        if not outcomes.is_consumed:
+            self._engine.taken(self._number, len(sequences), sum(status in DELIVERED for status in ok), size)
         self._allow_calls(len(sequences))
+
+    def _deliver_call_result(self, sequence: int, result: bytes) -> None:
+        self.deliver(Deliver(self._number, [sequence], [result], None, is_consumed=True))
 
     def _keep_results(
         self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], in_order: bool
@@ -215,7 +221,7 @@ class JobLoad:
         payloads.extend(islice(self._payloads, count))
         self._allowed -= len(payloads)
         self._offered += len(payloads)
-        if payloads:
+        if payloads and not self._try_fast_path(self._engine, payloads):
             self._engine.offer(self._number, payloads)
         if len(payloads) < count:
             self._source_ended = True
@@ -223,6 +229,16 @@ class JobLoad:
         elif self._allowed:
             self._is_waiting = True
             self._clock.call_at(self._due_at(self._offered), self._send)
+
+    def _try_fast_path(self, engine: ClientEngine, payloads: list[bytes]) -> bool:
+        """Send a single call in the way that `Client.call` does. Returns False if it needs the general code."""
+        if not self.job.calls or len(payloads) > 1:
+            return False
+        now = engine.host.now()
+        send = engine.calls.start(self._number, payloads[0], self.job.deadline_ns, b"", now)
+        if send is not None:
+            engine.calls.send(send, now)
+        return send is not None
 
     def _due_at(self, n: int) -> int:
         rate = self.job.rate
