@@ -95,7 +95,14 @@ def test_long_job_holds_little_at_its_client() -> None:
             assert isinstance(node, ClientNode)
             rows = [job for job in node.jobs.values() if job.phase is not None]
             peak = max(
-                [peak, *(len(row.open_messages) + row.phase.reduction.held for row in rows if row.phase is not None)]
+                [
+                    peak,
+                    *(
+                        len(row.open_messages) + row.phase.reduction.partial_count
+                        for row in rows
+                        if row.phase is not None
+                    ),
+                ]
             )
     assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 10_000, 100)]
     assert peak <= 2 * 64 and job.ledger.delivered == 10_000 and job.emitted == 100

@@ -158,7 +158,7 @@ BUGS = (
     Planted(
         "later-keys-unknown",
         "runtime.security.membership:Membership._on_member_record",
-        prepend("if self._knows_members: return"),
+        prepend("if self._has_loaded_members: return"),
         "peers that join after the cluster became secure are not recognized as members",
         {"secure/new-keys": "exactly-once"},
     ),
