@@ -28,10 +28,10 @@ BUGS = (
         {"calls/one-at-a-time": "drained"},
     ),
     Planted(
-        "call-result-not-delivered",
-        "runtime.client.fast_path:CallFastPath._try_deliver",
-        remove_statements("receiver", "payloads"),
-        "a result that arrives on the fast path is counted, but never reaches its caller",
-        {"calls/one-at-a-time": "exactly-once"},
+        "call-result-not-counted",
+        "core.client.fast_path:ClientFastPath.end_call",
+        remove_statements("delivered"),
+        "a result that arrives on the fast path is missing from the ledger",
+        {"calls/one-at-a-time": "conserved"},
     ),
 )
