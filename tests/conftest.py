@@ -38,9 +38,11 @@ def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 @pytest.fixture(scope="session", autouse=True)
-def restore_sigint_handler() -> None:
-    """Restore the SIGINT handler. A shell makes background jobs, and all their children, ignore the signal."""
+def restore_signal_handlers() -> None:
+    """Stop ignoring SIGINT and SIGHUP. Background jobs and `nohup` ignore them, and so would all child processes."""
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, a handler is not inherited by exec
 
 
 @pytest.hookimpl(wrapper=True)

@@ -21,7 +21,7 @@ from palm.runtime.server_instance import ServerInstance
 ALLOWED_REFERENCES = {
     (DedupTables, "ended_jobs"),
     (Replica, "store"),
-    (Requests, "_refused"),
+    (Requests, "_rejected"),
     (Balancer, "_flows"),
     (DoneCounter, "header"),
 }

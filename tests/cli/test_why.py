@@ -22,7 +22,7 @@ def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
         for entry in json.loads(letters.palm("why", "--json").stdout):
             found[entry["route"]] = entry
         # A job is listed 5 s after it was opened, and counts as stalled 5 s after it began, which is a little later.
-        return len(found) == 4 and found["letters.doze"]["still_s"] > 0
+        return len(found) == 4 and all(found[route]["still_s"] > 0 for route in ("letters.doze", "letters.shout"))
 
     with Client(letters.endpoint, name="nightly") as client:
         slow = client.map([b"60"], "letters.doze")

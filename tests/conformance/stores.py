@@ -149,7 +149,7 @@ def a_large_value_comes_back_whole_and_one_over_the_limit_is_refused(client: Cli
         store.get("k" * 600)
     with pytest.raises(StoreRefused, match="is empty"):
         store.get("")
-    with pytest.raises(TypeError, match="is bytes, but text .str. is needed: decode it"):
+    with pytest.raises(TypeError, match="is bytes, but it must be a str: decode it"):
         store.set(b"value", key=b"k")  # type: ignore[arg-type] the mistake under test
     with pytest.raises(TypeError, match="is str, but it must be bytes: encode it"):
         store.set("text", "a")  # type: ignore[arg-type]  # the mistake under test

@@ -176,7 +176,7 @@ def test_a_wrong_topic_partition_or_address_is_named(broker: Broker, client: Cli
     nowhere, quick = f"127.0.0.1:{free_ports(1)[0]}", {"socket.timeout.ms": 200, "log_level": 0}
     for source, cause in (
         (Kafka(broker.servers, "missing"), "'missing' .* Unknown topic"),
-        (Kafka(broker.servers, broker.topic([]), partition=1), "partition is 1, but .* has 1"),
+        (Kafka(broker.servers, broker.topic([]), partition=1), "partition is 1, but .* has partitions 0 to 0"),
         (Kafka(nowhere, "clicks", config=quick), f"at {nowhere} cannot be used"),
     ):
         with pytest.raises((ConnectorError, BadRequest), match=cause):

@@ -85,9 +85,9 @@ def test_totals_do_not_shrink_when_instances_exit() -> None:
         [],
     ):
         totals.record(statuses)
-        seen.append((totals.of["letters", "f"].ended, totals.of["letters", "f"].in_flight))
+        seen.append((totals.by_function["letters", "f"].ended, totals.by_function["letters", "f"].in_flight))
     assert seen == [(0, 1), (10, 1), (15, 2), (16, 1), (16, 0), (18, 1), (18, 0)]
-    assert totals.of["letters", "f"].by_length == (0, 18)
+    assert totals.by_function["letters", "f"].by_length == (0, 18)
 
 
 def test_an_instance_of_an_earlier_release_is_counted_as_a_whole() -> None:

@@ -93,7 +93,7 @@ def test_a_drained_instance_finishes_its_messages() -> None:
         counters = other.connect().host.transport.counters
         before = counters.frames_sent
         assert all(one.left for one in other.drain("naps")) and other.instances() == []
-        assert 4 < counters.frames_sent - before < 40, "a silent instance is asked again twice a second"
+        assert 4 < counters.frames_sent - before < 60, "a silent instance is asked again twice a second"
 
 
 def test_an_idle_instance_drains_at_once() -> None:

@@ -132,7 +132,15 @@ CONTROLS: st.SearchStrategy[Control] = st.one_of(
     st.builds(Welcome, st.integers(0, 2**32 - 1)),
     st.builds(Refused, st.sampled_from(["STRANGER", "NOT_ME", "VERSION", "CLUSTER"]), TEXTS),
     st.builds(
-        Ping, UINT64, JOBS, UINT64, watermark=JOBS, unheard=st.just("") | PEERS, onward=SERVERS, draining=st.booleans()
+        Ping,
+        UINT64,
+        JOBS,
+        UINT64,
+        watermark=JOBS,
+        unheard=st.just("") | PEERS,
+        onward=SERVERS,
+        draining=st.booleans(),
+        drain_notice=UINT64,
     ),
     st.builds(
         Pong,
@@ -140,6 +148,7 @@ CONTROLS: st.SearchStrategy[Control] = st.one_of(
         functions=st.lists(FUNCTIONS, max_size=3).map(tuple),
         held=st.lists(st.tuples(UINT64, UINT64), max_size=3).map(tuple),
         worker_trip_us=UINT32,
+        drain_notice=UINT64,
     ),
     st.builds(Done, UINT64, UINT32, UINT32, UINT32),
     st.builds(Recall, UINT64, UINT32, st.booleans()),
