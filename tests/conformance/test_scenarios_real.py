@@ -30,9 +30,9 @@ FILES = {
 REVOKED = SECURE / "revoked.yaml"
 PARTITION = ROOT / "scenarios" / "partition.yaml"
 
-LONG = ("worker-crash", "under-load")
-"""Run only by `nox -s whole`. Other scenarios cover the first one's fault, and tests/process/test_secure.py covers the
-second.
+LONG = ("worker-crash", "worker-frozen", "leader-crash", "no-registry", "under-load", "leaders")
+"""Run only by `nox -s whole`. In CI, tests/client/test_faults.py, tests/hosts and tests/process/test_secure.py cover
+the same faults on real processes.
 """
 
 MAX_CONCURRENT_RUNS = 2

@@ -37,9 +37,10 @@ def test_job_under_a_fault_is_exact_and_leaves_nothing(deployment: Cluster) -> N
 
 @pytest.mark.parametrize(
     "fault",
-    [faults.leader_packets_dropped, pytest.param(faults.caller_packets_dropped, marks=pytest.mark.long)],
+    [faults.leader_packets_dropped, faults.caller_packets_dropped],
     ids=lambda fault: fault.__name__,
 )
+@pytest.mark.long
 def test_partly_unreachable_leader_is_replaced(fault: Callable[[Cluster], None], deployment: Cluster) -> None:
     """The leader keeps its lease, so callers would wait out the partition if workers did not report it in etcd."""
     round = faults.run_with_fault(fault, deployment, COUNT)

@@ -114,6 +114,7 @@ def test_varied_value_is_applied_to_the_scenario(scenario: Scenario) -> None:
     assert main.window is None and main.rate is not None and main.rate.due_ns(50) == 1000 * MS
 
 
+@pytest.mark.long
 def test_throughput_grows_with_workers_until_cores_run_out(path: str) -> None:
     """With three cores and 2 ms calls, one worker does 500/s, three triple that, and five add nothing. The medians over
     seeds do not depend on the number of processes.

@@ -41,6 +41,7 @@ def test_hanging_run_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPa
     assert [outcome.detail for outcome in row.outcomes.values()] == ["did not end within 0 s"]
 
 
+@pytest.mark.long
 def test_run_limit_is_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a healthy run may take any wall time, but a spinning run is still stopped."""
     monkeypatch.setattr(score_module, "_run_case", _spin)

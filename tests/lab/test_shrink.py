@@ -221,6 +221,7 @@ def test_shrinking_never_returns_a_passing_scenario(seed: int) -> None:
     assert shrunk.after.faults <= 12 and shrunk.after.messages <= 300 and shrunk.after.processes <= 3
 
 
+@pytest.mark.long
 def test_shrinking_does_not_switch_to_an_easier_check() -> None:
     """A p99 of 1 ns always breaks, but the target check needs its crash, so the crash stays."""
     path = ROOT / "scenarios" / "registered" / "worker-crash.yaml"
@@ -272,6 +273,7 @@ def test_overloaded_world_is_not_a_smaller_failure() -> None:
     assert run(parse(write(with_only(tree, [])), file), 1).verdict is Verdict.HOLDS
 
 
+@pytest.mark.long
 def test_shrinking_keeps_a_surviving_instance() -> None:
     """If only one instance remained, its crash would break any check."""
     file = str(ROOT / "few.yaml")

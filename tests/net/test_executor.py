@@ -23,7 +23,7 @@ async def _interrupted_later(item: object) -> object:
     raise KeyboardInterrupt
 
 
-@pytest.mark.parametrize("way", ["execute", "execute_beside", "execute_async"])
+@pytest.mark.parametrize("way", ["execute", "execute_in_threads", "execute_async"])
 def test_thread_killed_by_user_code_is_reported_to_the_loop(way: str) -> None:
     """An exception that PALM does not catch (KeyboardInterrupt) ends the thread and reaches the loop's exception
     handler.
@@ -37,7 +37,7 @@ def test_thread_killed_by_user_code_is_reported_to_the_loop(way: str) -> None:
         match way:
             case "execute":
                 executor.execute("f", _interrupted, [1], lambda outcomes: None)
-            case "execute_beside":
+            case "execute_in_threads":
                 executor.execute_in_threads(_interrupted, [1], lambda index, outcome: None)
             case _:
                 executor.execute_async(_interrupted_later, [1], lambda index, outcome: None)

@@ -197,6 +197,7 @@ def test_fault_at_a_mark_in_a_child_kills_only_the_child(tmp_path: Path) -> None
     assert result.history.touched["dies"] == 1 and result.ledger.delivered == 20
 
 
+@pytest.mark.long
 def test_concurrent_jobs_send_only_what_the_server_can_hold() -> None:
     """This runs the simulator's scenario with 22 real clients. Whether its short slowdown coincides with the load
     depends on the machine's speed, so the checks for that are ignored.

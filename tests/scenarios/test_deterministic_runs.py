@@ -32,7 +32,9 @@ def guard() -> Iterator[DeterminismChecker]:
         yield one
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
+@pytest.mark.parametrize(
+    "name", [*SCENARIOS[::2], *(pytest.param(name, marks=pytest.mark.long) for name in SCENARIOS[1::2])]
+)
 def test_scenario_is_deterministic_across_processes(name: str, guard: DeterminismChecker) -> None:
     """The processes differ in hash seed, memory addresses, time zone and real time."""
     path = ROOT / "scenarios" / f"{name}.yaml"

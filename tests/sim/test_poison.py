@@ -62,7 +62,8 @@ def supervised(sim: Simulation, name: str, instances: int) -> None:
     sim.at(1.0, restart_dead)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in (1, 2))])
+@pytest.mark.parametrize("seed", [0, 1, 2])
+@pytest.mark.long
 def test_only_the_three_poison_messages_among_a_thousand_are_lost(seed: int) -> None:
     """They crash the second stage with a full window, so many harmless messages are in flight at each crash."""
     with simulate(Head, name="head", instances=2, seed=seed) as sim:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Literal, NamedTuple
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -85,6 +86,7 @@ def test_store_in_memory_is_linearizable(faults: list[Fault], seed: int) -> None
 
 @settings(max_examples=scaled(12), deadline=None)
 @given(st.lists(on_disks, max_size=8), st.integers(0, 2**32))
+@pytest.mark.long
 def test_store_on_disk_is_linearizable(faults: list[Fault], seed: int) -> None:
     """This holds even if every instance crashes and disks are full."""
     assert_linearizable(faults, seed, durable=True)

@@ -87,6 +87,7 @@ def test_generated_scripts_respect_their_bounds(script: tuple[Fault, ...]) -> No
         ),
     ],
 )
+@pytest.mark.long
 def test_scripts_shrink_to_one_simple_fault(
     wanted: Callable[[tuple[Fault, ...]], bool], smallest: tuple[Fault, ...]
 ) -> None:
