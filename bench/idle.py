@@ -7,14 +7,12 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import tempfile
 import time
 from pathlib import Path
 
 from bench.figures import Figure, alternate, compared
 from bench.processes import REPOSITORY, Fleet, free_port
-
-RELEASE = "111f6cd"
+from bench.release import released_tree
 
 SERVER = """
 import palm
@@ -38,15 +36,13 @@ signal.pause()
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
     size, settle_s, watch_s = (2, 0.0, 2.0) if smoke else (30, 20.0, 20.0)
-    with tempfile.TemporaryDirectory() as folder:
-        archive = subprocess.run(["git", "archive", RELEASE, "palm"], cwd=REPOSITORY, capture_output=True, check=True)
-        subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
-        server = Path(folder, "work.py")
+    with released_tree() as release:
+        server = release / "work.py"
         server.write_text(SERVER)
         current, released = alternate(
             min(rounds, 2),  # a round starts 122 processes
             lambda: cores_at_rest(REPOSITORY, server, size, settle_s, watch_s),
-            lambda: cores_at_rest(Path(folder), server, size, settle_s, watch_s),
+            lambda: cores_at_rest(release, server, size, settle_s, watch_s),
         )
     unit = f"cores used by {size} clients and {size} instances at rest"
     return compared("idle", unit, current, released, "at most 0.1 of release 0.2.0", lambda _, ratio: ratio <= 0.1)

@@ -1,37 +1,28 @@
 """The simulator's speed for a three-stage job at 1,000 calls per second, in simulated seconds per second of wall time.
 
 The job is the scenario `bench/three-stages.yaml`. Its messages arrive one at a time, so batching helps little. The
-figure includes sampling random delays and running the checks.
+figure includes sampling random delays and running the checks. The baseline is release 0.2.0.
 """
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
-from statistics import median
 from time import perf_counter
 
-from bench.figures import Figure
-from bench.processes import ask
+from bench.figures import Figure, alternate, compared
+from bench.processes import REPOSITORY
+from bench.release import measure_in, released_tree
 
 FILE = Path(__file__).with_name("three-stages.yaml")
-MIN_SPEED = 3.4
-"""Twice the speed of release 0.2.0."""
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    messages = 500 if smoke else 30_000
-    speeds = [ask("bench.sim_rate:speed", messages=messages) for _ in range(rounds)]
-    return Figure(
-        bench="sim_rate",
-        unit="simulated s per s at 1,000 calls/s",
-        palm=median(speeds),
-        raw=None,
-        ratio=None,
-        target=f"at least {MIN_SPEED} simulated s per s, for a job of three stages",
-        met=median(speeds) >= MIN_SPEED,
-        palm_rounds=speeds,
-        more={"messages": messages, "stages": 3},
-    )
+    run = partial(measure_in, target="bench.sim_rate:speed", messages=500 if smoke else 30_000)
+    with released_tree() as release:
+        current, released = alternate(rounds, partial(run, REPOSITORY), partial(run, release))
+    unit = "simulated s per s at 1,000 calls/s"
+    return compared("sim_rate", unit, current, released, "at least 2.0 of release 0.2.0", lambda _, ratio: ratio >= 2)
 
 
 def speed(messages: int) -> float:

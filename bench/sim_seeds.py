@@ -1,18 +1,19 @@
 """Seeds per second of `palm simulate scenarios/partition.yaml --seeds ... --jobs 2`.
 
-The whole command is timed, including interpreter startup, imports, checks and coverage.
+The whole command is timed, including interpreter startup, imports, checks and coverage. The baseline is release 0.2.0.
 """
 
 from __future__ import annotations
 
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
-from statistics import median
 from time import perf_counter
 
-from bench.figures import Figure
+from bench.figures import Figure, alternate, compared
 from bench.processes import REPOSITORY
+from bench.release import measure_in, released_tree
 
 FILE = "scenarios/partition.yaml"
 SMOKE_FILE = "scenarios/registered/late-start.yaml"
@@ -21,18 +22,11 @@ JOBS = 2
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
     file, seeds = (SMOKE_FILE, 2) if smoke else (FILE, 40)
-    speeds = [seeds_per_s(file, seeds) for _ in range(rounds)]
-    return Figure(
-        bench="sim_seeds",
-        unit=f"seeds/s of {Path(file).name} on two cores",
-        palm=median(speeds),
-        raw=None,
-        ratio=None,
-        target="every seed holds; no speed target",
-        met=True,
-        palm_rounds=speeds,
-        more={"seeds": seeds, "jobs": JOBS, "scenario": file},
-    )
+    run = partial(measure_in, target="bench.sim_seeds:seeds_per_s", file=file, seeds=seeds)
+    with released_tree() as release:
+        current, released = alternate(rounds, partial(run, REPOSITORY), partial(run, release))
+    unit = f"seeds/s of {Path(file).name} on two cores"
+    return compared("sim_seeds", unit, current, released, "at least 2.0 of release 0.2.0", lambda _, ratio: ratio >= 2)
 
 
 def seeds_per_s(file: str, seeds: int) -> float:
