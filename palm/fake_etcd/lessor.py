@@ -28,7 +28,7 @@ class Lease:
     id: int
     ttl_s: int
     expires_at: int
-    """From this time on, the lease cannot be renewed."""
+    """The time at which the lease expires, after which it cannot be renewed."""
     ends_at: int = 0
     """The time at which the lease's keys are deleted."""
     keys: set[bytes] = field(default_factory=set)

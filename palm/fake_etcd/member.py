@@ -143,7 +143,9 @@ class Etcd:
     # -- leases --------------------------------------------------------------------------------------------------------
 
     def lease_grant(self, ttl_s: int, now: int, *, id: int = 0) -> v.LeaseAnswer:
-        """Create a lease. An `id` of 0 lets etcd choose. The TTL is raised to the minimum (2 s) if necessary."""
+        """Create a lease. If `id` is 0, etcd chooses the lease's ID. A TTL below etcd's minimum (2 s) is raised to that
+        minimum.
+        """
         self.tick(now)
         granted_id, granted_ttl_s = self._lessor.grant(ttl_s, now, id=id)
         return v.LeaseAnswer(revision=self._store.revision, id=granted_id, ttl_s=granted_ttl_s)

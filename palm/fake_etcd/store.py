@@ -34,8 +34,8 @@ class KeySpace:
 
     @property
     def visible_revision(self) -> int:
-        """The revision that reads report. While a transaction with changes is open, this is the revision that the
-        transaction will create.
+        """The revision number that etcd reports in its responses to reads. While a transaction with changes is open,
+        the reported number is the revision that the transaction will create.
         """
         return self.revision + bool(self._open)
 

@@ -31,7 +31,7 @@ class _Watch:
     range_end: bytes
     request: WatchRequest
     start: int
-    """The first revision to report."""
+    """The first revision whose events this watch sends to the client."""
     behind_from: int | None = None
     """The first revision that may have unread events, or None if the watch is up to date."""
     is_idle: bool = False

@@ -133,7 +133,7 @@ class _Interval:
     cpu_ns: float
     """The CPU time that the process used outside calls of user functions."""
     counts: tuple[float, float, float]
-    """The number of frames, messages and function calls."""
+    """The numbers of network frames, messages and function calls that the process handled in this interval."""
 
 
 def _fit_cost(group: Sequence[ProcessRecord]) -> Cost:

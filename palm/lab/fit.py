@@ -165,7 +165,9 @@ def _score(kind: str, distribution: Distribution, ascending: Sequence[int]) -> F
 
 
 def ks_distance(ascending: Sequence[int], cdf: Callable[[float], float]) -> float:
-    """Return the largest difference between the empirical CDF and `cdf`, evaluated at and just before each step."""
+    """Return the Kolmogorov-Smirnov distance, which is the largest difference between the samples' empirical CDF and
+    `cdf`. The two functions are compared at each sample value and just below it.
+    """
     count, worst, index = len(ascending), 0.0, 0
     while index < count:
         value = ascending[index]
@@ -193,7 +195,9 @@ def cdf_of(distribution: Distribution) -> Callable[[float], float]:
         case Mix(parts=parts):
             weighted = [(weight / sum(part_weight for part_weight, _ in parts), cdf_of(part)) for weight, part in parts]
             return lambda x: sum(share * cdf(x) for share, cdf in weighted)
-    raise ValueError(f"{type(distribution).__name__} has no distribution function here")
+    raise ValueError(
+        f"{type(distribution).__name__} is not supported: its cumulative distribution function is not implemented"
+    )
 
 
 def _normal_cdf(x: float, deviation: float) -> float:

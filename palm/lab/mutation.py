@@ -86,7 +86,9 @@ def prepend(code: str) -> Mutation:
 
 
 def replace_handler(error: str, code: str) -> Mutation:
-    """Return a mutation that replaces the body of a function's `except error` handlers with `code`."""
+    """Return a mutation that replaces the body of each `except` clause that catches the exception named by `error` with
+    `code`.
+    """
 
     def mutate(function: Function) -> None:
         handlers = [
@@ -127,7 +129,9 @@ def mutant(function_path: str, mutation: Mutation) -> tuple[FunctionType, CodeTy
     [new] = [code for code in _nested_code(module_code) if _code_location(code) == _code_location(old)]
     unknown = _globals_read_by(new) - {*function.__globals__, *vars(builtins)}
     if unknown:
-        raise ValueError(f"{function_path}: there is no {' and no '.join(sorted(unknown))}")
+        raise ValueError(
+            f"{function_path}: the mutated code uses an undefined name: there is no {' and no '.join(sorted(unknown))}"
+        )
     return function, new
 
 
@@ -183,7 +187,7 @@ def _innermost(function: Function, nodes: Iterable[ast.AST], names: Iterable[str
 def _replace_nodes(function: Function, nodes: Iterable[ast.AST], new: Callable[[Any], ast.AST]) -> None:
     old = {*nodes}
     if not old:
-        raise ValueError("the function has no such construct")
+        raise ValueError("the mutation found nothing to change: the function has no such construct")
 
     class Exchange(ast.NodeTransformer):
         def visit(self, node: ast.AST) -> ast.AST:

@@ -13,7 +13,9 @@ from palm.net.storage import LmdbStorage
 from palm.ports.storage import Changes, Storage
 
 META_BYTES = 8_192
-"""The size of LMDB's two meta pages. Every commit writes at least one page beyond them."""
+"""The size of LMDB's two meta pages, used as the file size limit that simulates a full disk. Every commit writes at
+least one page after the meta pages, so every commit fails under this limit.
+"""
 FAILED_COMMITS = "a commit refused"
 """The name under which failed disk commits are counted. The count cannot be named after the script step that filled the
 disk, because the storage does not know which step that was.

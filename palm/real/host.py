@@ -27,8 +27,8 @@ from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
 SLOWDOWN_DRAW_BIT = 1 << 62
-"""A bit that is set in the index of a random number to select an independent sequence, so that sampling slowdowns does
-not change the sampled service times.
+"""A bit that is set in the index of each random number that is used to sample a slowdown. The bit gives slowdowns their
+own sequence of random numbers, so that injecting a slowdown does not change the sampled service times.
 """
 
 

@@ -1,7 +1,7 @@
 """Runs a program written in a language other than Python as a server, in a scenario on real processes.
 
 Calls are sent to the program one at a time, so that the server instance knows when the handling of each message starts.
-A scenario's fault triggers and checks need to know that moment.
+The start times are needed to trigger a scenario's faults and to evaluate its checks.
 """
 
 from __future__ import annotations
@@ -64,9 +64,9 @@ class SerialChild:
         self._parent = parent
         self._function = ""
         self._calls: deque[_Call] = deque()
-        """The calls that have not started."""
+        """The queue of function calls that have not yet been sent to the child process."""
         self._outcomes: list[Any] = []
-        """The outcomes of the current call."""
+        """The outcomes that the child process has returned so far for the messages of the current call."""
         self._has_died = False
         self._child = start(self)
         self.name = self._child.name

@@ -57,7 +57,9 @@ class RegistryMonitor:
             self._first_seen[registration] = min(at, self._first_seen.get(registration, at))
 
     def with_earliest_time(self, entry: Entry) -> Entry:
-        """Return a registration's log entry with its time set to when any process first saw that registration."""
+        """Given the log entry for a server instance's registration, return it with its time set to the earliest time at
+        which any process saw that registration.
+        """
         first_seen = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
         return entry if first_seen >= entry.at else entry._replace(at=first_seen)
 

@@ -42,7 +42,9 @@ def scaled(scenario: Scenario, factor: float) -> Scenario:
         return scenario
     expect = scenario.expect
     if any(isinstance(check, ExpectedResults) for check in [*expect.always, *expect.eventually, *expect.finally_]):
-        raise ScenarioError(f"{scenario.name}: it lists the expected results of all messages: run it without --scale")
+        raise ScenarioError(
+            f"{scenario.name}: a scenario that lists every expected result cannot be scaled: run it without --scale"
+        )
     return replace(
         scenario,
         load=tuple(

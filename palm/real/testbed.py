@@ -123,7 +123,7 @@ class RealTestbed:
                 ", ".join(process.slot.name for process in unready),
                 "; ".join(process.last_output() for process in unready),
             )
-            raise HarnessError(f"not ready after {START_TIMEOUT_S:g} s: {names}: {output}") from None
+            raise HarnessError(f"{names}: not ready after {START_TIMEOUT_S:g} s; last output: {output}") from None
         self.raise_if_failed()
 
     async def start_run(self) -> None:
@@ -220,7 +220,7 @@ class RealTestbed:
             _broadcast(self._started.values(), remove_rule=rule.name)
 
     def suspend(self, instance: InstanceSlot) -> None:
-        raise HarnessError("a killed process cannot keep its memory")
+        raise HarnessError("a real process cannot be suspended: a killed process cannot keep its memory")
 
     def upgrade(self, instances: Sequence[InstanceSlot], server_class: CodeRef) -> None:
         for slot in instances:
@@ -245,7 +245,7 @@ class RealTestbed:
         return self.registry.administer(step, partial(revoke, members=self.collector.callers(job)))
 
     def inject_simulator_only(self, fault: actions.SimulatorOnlyAction) -> ActionResult:
-        raise AssertionError("`palm.real.capabilities.unsupported_parts` rejects these steps before the run")
+        raise AssertionError("`palm.real.capabilities.unsupported_parts` should have rejected this simulator-only step")
 
     def arm(self, step: str, fault: MarkFault) -> ActionResult:
         tokens = self._tokens[step]
@@ -265,8 +265,8 @@ class RealTestbed:
     def _begin_step(self, step: str, children: Collection[RunProcess]) -> ActionResult:
         """Tell the processes in `children` to begin a step of the scenario's script, such as a fault.
 
-        The returned object has an undo action that tells the processes to end the step. The undo action iterates over
-        the collection of processes again, so it also reaches processes that were added in the meantime.
+        The returned object has an undo action that tells the processes to end the step. The undo action reads
+        `children` again when it runs, so it also notifies processes that were added after the step began.
         """
 
         def undo() -> None:

@@ -40,7 +40,7 @@ Phase = Literal["always", "eventually", "finally"]
 
 def _parse_in_flight(text: str) -> str:
     if re.fullmatch(r"[A-Za-z0-9_-]{1,128}\.in-flight", text) is None:
-        raise ValueError("only JOB.in-flight can be bounded")
+        raise ValueError("only a job's number of messages in flight can be bounded: write JOB.in-flight")
     return text.removesuffix(".in-flight")
 
 

@@ -27,7 +27,7 @@ def find(name: str, scenario: str) -> Path:
     The result does not depend on the working directory. Raises ValueError if there is no such file.
     """
     if Path(name).is_absolute():
-        raise ValueError("write a path relative to the scenario's directory or one above it")
+        raise ValueError("write a path relative to the scenario's directory or to one of its parent directories")
     scenario_directory = Path(scenario).absolute().parent
     for directory in (scenario_directory, *scenario_directory.parents):
         if (directory / name).is_file():

@@ -62,8 +62,8 @@ class ActionResult:
 
     @classmethod
     def with_count(cls, count: int, undo: Undos = ()) -> ActionResult:
-        """Return the result of an action for which the number of affected frames, processes or requests is already
-        final.
+        """Create an `ActionResult` with a fixed `count` of affected frames, processes or requests. Use this method if
+        the count is known as soon as the action has been performed.
         """
         return cls(lambda: count, undo)
 

@@ -132,7 +132,7 @@ def parse_link(text: str) -> Ends:
     """
     match = _LINK.fullmatch(text)
     if match is None:
-        raise ValueError("write two ends with ' -> ' or ' <-> ' between them, such as one -> two")
+        raise ValueError("write the link's two ends with ' -> ' or ' <-> ' between them, such as one -> two")
     left, arrow, right = match[1], match[2], match[3]
     if left == right and left != "*" and not left.startswith("zone:"):
         raise ValueError(f"both ends are {left!r}, but traffic within a host does not use a link")
@@ -153,11 +153,13 @@ def parse_target(text: str) -> Target:
     prefix, colon, rest = text.partition(":")
     if colon:
         if prefix not in ("zone", "step") or not is_name(rest):
-            raise ValueError("the forms with a colon are zone:NAME and step:ID")
+            raise ValueError("a target that contains a colon must be zone:NAME or step:ID")
         return InZone(rest) if prefix == "zone" else SameAs(rest)
     if call := _CALL.fullmatch(text):
         if call[1] not in _CALLS:
-            raise ValueError("the forms with parentheses are one(SERVER), leader(SERVER), half(SERVER) and half(hosts)")
+            raise ValueError(
+                "a target with parentheses must be one(SERVER), leader(SERVER), half(SERVER) or half(hosts)"
+            )
         return _CALLS[call[1]](call[2])
     if index := _INDEX.fullmatch(text):
         if index[1] == REGISTRY:

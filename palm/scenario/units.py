@@ -138,8 +138,8 @@ def _exact(number: str, factor: int, smallest: str) -> int:
 
 def _rate(number: str, factor: int, unit: str) -> Rate:
     if unit not in DURATIONS:
-        raise ValueError(f"{unit!r} is not a unit of time: {', '.join(DURATIONS)}")
+        raise ValueError(f"{unit!r} is not a unit of time: use one of {', '.join(DURATIONS)}")
     count = Fraction(number.replace("_", "")) * factor
     if not 0 < count <= MAX_COUNT:
-        raise ValueError(f"a rate must be more than 0 and at most {MAX_COUNT} per unit")
+        raise ValueError(f"a rate must be more than 0 and at most {MAX_COUNT} per unit of time")
     return Rate(count.numerator, DURATIONS[unit] * count.denominator)

@@ -126,8 +126,8 @@ class ServerSpec:
     durable: bool = False
     """Whether the instances keep their key-value stores on simulated disks, which survive crashes."""
     port: int | None = None
-    """The base port, which makes instance number n always listen on `port + n`. If `port` is None, each instance gets a
-    new port at each restart.
+    """The base port number: the instance with index n always listens on `port + n`. If `port` is None, each instance
+    gets a new port at each restart.
     """
     start_ns: int = 0
     """The simulated time (ns) at which the server's instances start."""

@@ -38,8 +38,9 @@ class EntryKind(Enum):
     ABSORBED = "absorbed"
     """The message was merged with others into a partial result of a reduce operation."""
     SETTLED = "settled"
-    """A group of messages that had been merged in a reduce operation reached its final outcome. The entry's `detail`
-    gives the number of merged messages and their outcome, as in "12 delivered".
+    """Messages that a reduce operation had merged into one partial result have reached their final outcome together,
+    such as being delivered. The entry's `detail` gives the number of merged messages and their outcome, as in "12
+    delivered".
     """
     STALE = "stale"
     """A reply was dropped because its message had already succeeded or failed."""
@@ -100,7 +101,7 @@ ENDS = {
     EntryKind.EXPIRED: "expired",
     EntryKind.DEAD_LETTERED: "dead_lettered",
 }
-"""The four final outcomes of a message, each mapped to the name of its counter in `Ledger`."""
+"""Maps each of a message's four possible final outcomes to the name of the `Ledger` field that counts that outcome."""
 
 
 def belongs_to_job(entry_job: str, job: str) -> bool:
@@ -112,7 +113,9 @@ def belongs_to_job(entry_job: str, job: str) -> bool:
 
 
 is_of = belongs_to_job
-"""The name of `belongs_to_job` in release 0.2.0, which custom checks may import."""
+"""An alias that keeps the name that `belongs_to_job` had in release 0.2.0, because user-defined checks may import
+it.
+"""
 
 
 class Entry(NamedTuple):
@@ -147,7 +150,9 @@ class Received(NamedTuple):
     sequence: int
     result: bytes | None
     error: str = ""
-    """The exception, such as `KeyError: 'price'`, or else the message's outcome, such as `expired`."""
+    """Why the message has no result: either the exception that it failed with, such as `KeyError: 'price'`, or another
+    final outcome, such as `expired`. The string is empty if the message succeeded.
+    """
 
 
 class ProgramEnd(NamedTuple):

@@ -123,7 +123,7 @@ class _HostTimer(Struct, eq=False):
 
 
 class SimSignal:
-    """A simulated `palm.ports.host.Signal`, which blocks a caller until another one sets it.
+    """A simulated `palm.ports.host.Signal`: a flag that blocks the code that waits on it until other code sets it.
 
     When test code waits on the signal, the simulation runs until the signal is set. When user code inside a simulated
     process waits, only that code's greenlet is suspended.

@@ -122,7 +122,7 @@ class SimJournal:
             process.park()
             timer.cancel()
         elif self._kernel.running or other.process is None:
-            raise HarnessError("the journal was used in a callback or inside another transaction")
+            raise HarnessError("cannot wait for the journal in a callback or inside another transaction")
         elif not self._kernel.run_until(lambda: self._open is not other, deadline):
             self._end(other)
 

@@ -392,7 +392,9 @@ class Kernel:
         task = self.spawn(follow(), "complete")
         if not self.run_until(lambda: task.done, limit_ns):
             task.kill()
-            raise HarnessError(f"at {self.now} ns: the coroutine is still waiting, but no events or no time are left")
+            raise HarnessError(
+                f"at {self.now} ns: the coroutine is still waiting, but no events are left or the time limit is reached"
+            )
         return ended.value()
 
     @property
@@ -410,7 +412,7 @@ class Kernel:
             )
         if self.running:
             raise HarnessError(
-                "the simulation is already running: a callback must not run it again (wait on a signal, or await)"
+                "the simulation is already running, so a callback cannot run it: wait on a signal or use `await`"
             )
         environment, queue, pop = self.environment, self._queue, heappop
         count = count_at_last_tick = 0

@@ -12,7 +12,9 @@ from palm.sim.connections import Endpoint, Fabric
 
 
 class Listening:
-    """Binds and rebinds the addresses of one transport. `listen` is the requested address, or None for any."""
+    """Manages the addresses on which one simulated transport listens. `listen` is the address to listen on, or None to
+    use any free address.
+    """
 
     def __init__(self, transport: Endpoint, fabric: Fabric, listen: Address | None) -> None:
         self.address: Address | None = None

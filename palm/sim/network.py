@@ -83,7 +83,7 @@ class Observer(Protocol):
         """
 
     def missed(self, pipe: Pipe[Any], now: int) -> None:
-        """Observe that the frames that should have arrived now were lost, because their connection has closed."""
+        """Called when frames that were due to arrive now are lost, because their connection has closed."""
 
 
 class Pipe(Generic[T]):

@@ -54,7 +54,9 @@ class Cpu:
         self._kernel = kernel
         self._active: dict[Processor, None] = {}
         self._virtual = 0
-        """Virtual time: the CPU time that an always-busy process would have received, in fractions of a nanosecond."""
+        """The machine's virtual time, which is the CPU time that an always-busy process would have received so far. The
+        value is counted in units of 1/`_UNITS_PER_NS` ns.
+        """
         self._since = 0
         self._timer: Timer | None = None
 
@@ -120,7 +122,9 @@ class Processor:
     def __init__(self, cpu: Cpu, costs: Costs) -> None:
         self.costs = costs
         self.finishes_at = 0
-        """When the current work ends, in the machine's virtual time."""
+        """The value that the machine's virtual time (see `Cpu.now`) will have when this process's current computation
+        finishes.
+        """
         self._cpu = cpu
         self._internal: deque[_Work] = deque()
         self._user_work: deque[_Work] = deque()

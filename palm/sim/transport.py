@@ -304,7 +304,7 @@ class SimTransport:
             sink([Arrived(peer, frames)])
 
     def close_connections_to(self, address: Address) -> None:
-        """Close the incoming connections to this address."""
+        """Close the connections that peers have opened to `address`, one of this transport's listening addresses."""
         for connection in [served for served in self._served if served.address == address]:
             connection.listener_closed()
 

@@ -1,7 +1,7 @@
 """Planted bugs: typical distributed-systems mistakes, each injected into one of PALM's functions in memory.
 
-They show whether the scenarios, checks and tests can detect real bugs. `palm simulate --score` (`palm.lab.score`) and
-PALM's own tests use this table.
+The planted bugs show whether the scenarios, checks and tests can detect real bugs. `palm simulate --score`
+(`palm.lab.score`) and PALM's own tests use the bugs that this package lists.
 """
 
 from __future__ import annotations

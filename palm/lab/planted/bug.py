@@ -22,8 +22,9 @@ class Planted:
     mutation: Mutation
     description: str
     caught_by: Mapping[str, str] = field(default_factory=dict)
-    """The scenarios that must detect the bug, by path relative to the scenario directory, each with the check that
-    fails or the run's error. The first is the fastest, and CI runs it. A bug without a scenario is covered by a test.
+    """Maps each scenario that must detect the bug to the name of the check that fails, or to the error that ends the
+    run. Scenarios are given by their paths relative to the scenario directory. The first scenario is the fastest, and
+    is the one that CI runs. If no scenario is listed, one of PALM's tests detects the bug instead.
     """
 
     @contextmanager

@@ -1,4 +1,6 @@
-"""Planted bugs in named jobs."""
+"""Planted (deliberately inserted) bugs in durable jobs, which record their progress so that they can resume after a
+restart.
+"""
 
 from __future__ import annotations
 

@@ -7,7 +7,10 @@ from palm.lab.planted.bug import Planted
 
 
 def _trust_every_return(function: Function) -> None:
-    """Remove both tests for a duplicate: the instance that has the message now, and the attempt."""
+    """Disable both checks with which a server detects a duplicate copy of a message that the next stage sent back. One
+    check requires the copy to come from the instance that the message was last sent to, and the other compares attempt
+    numbers.
+    """
     replace_name("last_sent_to", "peer")(function)
     replace_name("at_most_once", "False")(function)
 

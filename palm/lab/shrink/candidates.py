@@ -32,8 +32,8 @@ JOB_EVENTS = ("delivered", "sent")
 
 
 HARNESS = "harness"
-"""The name that stands in for a failed check when the simulator itself raises an error. `Target.subject` then holds the
-kind of error.
+"""The placeholder used as the name of the failed check when a run fails because the simulator itself raised an error.
+For such a failure, `Target.subject` holds the kind of error.
 """
 
 
@@ -76,7 +76,9 @@ class Candidate:
     fault.
     """
     dead_servers: frozenset[str] | None = None
-    """The servers that are allowed to end with no live instance, or None to allow all."""
+    """The servers that may have no running instance left when this scenario ends, or None to allow that for every
+    server.
+    """
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -1,7 +1,8 @@
-"""Delta debugging: reduces a failing set of items until no single item can be removed.
+"""Delta debugging: reduces a set of items that causes a failure, until removing any single item makes the failure
+disappear.
 
-See Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002). Subsets are tried before
-complements.
+See Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002). Each round splits the items into
+chunks, and tests each chunk alone before it tests the items with one chunk removed.
 """
 
 from __future__ import annotations

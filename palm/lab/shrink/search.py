@@ -35,7 +35,9 @@ the faults, because the check may depend on their full duration.
 MAX_TRIGGER_CANDIDATES = 3
 """The number of recent event types to try when replacing a fault's fixed start time with an event that triggers it."""
 _INITIAL_HALVINGS = 3
-"""How many times the search halves the number of messages at its start, to make all later runs cheaper."""
+"""How many times the search tries to halve the scenario's number of messages before it starts removing faults one by
+one. Fewer messages make all later simulation runs faster.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

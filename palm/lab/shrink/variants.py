@@ -32,8 +32,8 @@ def with_value(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
 
 
 def smaller_numbers(number: int) -> list[int]:
-    """Return smaller numbers to try, starting at 1 and approaching `number`. `number - 1` is included only for small
-    numbers.
+    """Return a few values below `number` to try in its place, in ascending order from 1. The list includes `number - 1`
+    only if `number` is small.
     """
     steps = [1, number // 16, number // 4, number // 2, number * 3 // 4, number * 15 // 16]
     return [candidate for candidate in dict.fromkeys(steps) if 1 <= candidate < number]

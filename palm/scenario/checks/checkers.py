@@ -94,7 +94,9 @@ def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
 
 
 def _settled_counts(entry: Entry) -> dict[str, int]:
-    """Count the messages that were merged into a reduction's result, by outcome."""
+    """Return the outcome and the number of the messages that a reduce operation merged, as recorded in a `SETTLED`
+    history entry.
+    """
     count, _, end = entry.detail.partition(" ")
     return {ENDS[EntryKind(end)]: int(count)}
 
@@ -242,8 +244,8 @@ def latency(
 def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, after: str | None) -> CheckResult:
     """Check that all instances of the given servers are running and registered in etcd at the same moment.
 
-    That moment must come at most `within_ns` nanoseconds after the end of the script step named by `after`. A crashed
-    instance does not count as registered, even if its record is still in etcd.
+    The instances must all be registered within `within_ns` nanoseconds of the end of the script step named by `after`.
+    A crashed instance does not count as registered, even if its record is still in etcd.
     """
     name = "registered"
     window = window_after(history, within_ns, after)
@@ -417,8 +419,8 @@ def _count_matches(expected_event: ExpectedEvent, history: History) -> tuple[int
 
 
 def _in_flight_levels(history: History, job: str) -> Iterator[tuple[int, int]]:
-    """Yield the time and the number of messages in flight after each change. Messages that were merged by a reduction
-    are not counted.
+    """Yield a (time, count) pair each time that the number of the job's messages in flight changes. A message stops
+    counting as in flight once a reduce operation has merged it into a partial result.
     """
     in_flight: set[int] = set()
     for entry in job_entries(history, job, EntryKind.SENT, EntryKind.ABSORBED, *ENDS):

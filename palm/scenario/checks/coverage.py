@@ -64,12 +64,16 @@ class Coverage:
 
     @property
     def unseen(self) -> float:
-        """Chao's lower-bound estimate of the number of event and fault combinations not yet seen."""
+        """The estimated number of (event, fault) combinations that no run has produced yet, using Chao's lower-bound
+        estimator.
+        """
         return sum(_chao_estimate(counts, self._runs[name]) for name, counts in self._seen.items())
 
     @property
     def probability_of_new(self) -> float:
-        """The Good-Turing estimate of the probability that an event and fault combination in the next run is new."""
+        """The estimated probability that an (event, fault) combination in the next run has never been seen before,
+        using the Good-Turing estimator.
+        """
         observations = sum(sum(counts.values()) for counts in self._seen.values())
         once = sum(_count_seen_in(counts, 1) for counts in self._seen.values())
         return once / observations if observations else 1.0

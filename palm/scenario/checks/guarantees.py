@@ -154,7 +154,7 @@ def stale_route(history: History, *, server: str | None, within_ns: int) -> Chec
 def converged(history: History, *, within_ns: int, after: str | None) -> CheckResult:
     """Check that there is a moment at which every running process has an up-to-date cache of the registry.
 
-    That moment must come at most `within_ns` nanoseconds after the end of the script step named by `after`.
+    The caches must all be up to date within `within_ns` nanoseconds of the end of the script step named by `after`.
     """
     name = "converged"
     span = window_after(history, within_ns, after)

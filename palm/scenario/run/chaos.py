@@ -73,8 +73,8 @@ def generate_faults(chaos: Chaos, world: WorldBlock, seed: int, short_load: int 
 
 
 def _short_load_size(scenario: Scenario, chaos: Chaos) -> int:
-    """Return the scenario's total number of messages if its jobs would finish before most random faults begin, and
-    otherwise 0.
+    """Return the total number of messages in the scenario's jobs if those jobs are so short that they would finish
+    before most random faults begin. For longer jobs, return 0.
     """
     ends = [0]
     for job in scenario.load:

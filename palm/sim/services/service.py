@@ -178,7 +178,7 @@ def find_service(world: object, name: str) -> Service:
         found = [service for service in services if name in service.aliases]
     if len(found) != 1 or found[0] is None:
         known = ", ".join(service.name for service in services) or "none"
-        raise BadRequest(f"{name} does not name one simulated service; the services are: {known}")
+        raise BadRequest(f"{name} does not match exactly one simulated service; the services are: {known}")
     return found[0]
 
 

@@ -206,7 +206,9 @@ def _changed_results(faulted: list[Execution], reference_calls: list[Execution])
 
 
 def _disagreements(executions: list[Execution]) -> Iterator[Fact]:
-    """Find two instances whose latest results for the same input differ, although neither call wrote anything."""
+    """Find pairs of server instances whose most recent calls of a function with the same input returned different
+    results. Only calls that wrote no data are compared.
+    """
     answers = [call for call in executions if call.outcome == "returned" and not _writes(call)]
     for runs in _groups(answers, lambda call: (call.function, call.payload)):
         for call, other in combinations({run.instance: run for run in runs}.values(), 2):

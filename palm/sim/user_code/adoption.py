@@ -47,8 +47,8 @@ class Adoption:
     def __init__(self, patches: Patches) -> None:
         self._patches = patches
         self._found: WeakKeyDictionary[ModuleType | type, tuple[int, list[Reference]]] = WeakKeyDictionary()
-        """The references found in each module or class, with the number of attributes that it had when it was
-        searched.
+        """A cache of the references to real clocks, random functions and locks that were found in each module or class.
+        Each entry also records how many attributes the module or class had when it was searched.
         """
         self._scan = ModuleScan()
         self._in_libraries: list[Reference] = []

@@ -70,7 +70,9 @@ class Environment(Protocol):
         ...
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Add a wake-up function to `waiting`, and block until it is called or `limit` ns have passed."""
+        """Block the calling code until it is woken or `limit` ns have passed. This method adds a function to the list
+        `waiting`, which other code calls to wake the blocked code.
+        """
         ...
 
     def exit(self) -> NoReturn:

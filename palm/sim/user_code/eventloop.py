@@ -226,7 +226,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             self.default_exception_handler(context)
 
     def default_exception_handler(self, context: dict[str, Any]) -> None:
-        """Log an exception that no task awaits, as a real loop does."""
+        """Log an unhandled exception, such as one from a task that nobody awaits, as a real event loop does."""
         _log.error("in an async handler: %s", context.get("message"), exc_info=context.get("exception"))
 
     async def shutdown_asyncgens(self) -> None:

@@ -168,7 +168,7 @@ class UserEnvironment:
 
 
 NOT_RUN = (Status.EXPIRED, Status.CANCELLED)
-"""The statuses of messages that were skipped, which take no simulated time."""
+"""The statuses of messages for which user code is not run. Skipping such a message takes no simulated time."""
 
 
 def was_run(outcome: Any) -> bool:
@@ -214,7 +214,9 @@ class SimExecutor:
         self._concurrent: dict[greenlet, UserEnvironment] = {}
         self._idle_threads: list[threading.Thread] = []
         self._is_running = False
-        """Whether a batch has started and its last call has not yet used up its processing time."""
+        """Whether a batch of calls is in progress. A batch is in progress until the simulated processing time of its
+        last call has elapsed.
+        """
         self._open = 0  # number of unfinished batches, coroutines and concurrent calls
 
     def execute(

@@ -234,7 +234,9 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
 
 
 def _in_folder(folder: Any, path: Any) -> str:
-    """Resolve a path relative to a directory descriptor, as `shutil.rmtree` passes them."""
+    """Return the full path for `path`, which is relative to the directory file descriptor `folder`. `shutil.rmtree`
+    passes paths in this form.
+    """
     if sys.platform == "darwin":
         name = os.fsdecode(fcntl.fcntl(folder, fcntl.F_GETPATH, bytes(1024)).rstrip(b"\0"))
     else:

@@ -51,7 +51,9 @@ class ImportTimeEnvironment:
         return self.random.randbytes(count)
 
     def pause(self, duration: int) -> None:
-        raise HarnessError("no time passes during an import or in a constructor: sleep in a function instead")
+        raise HarnessError(
+            "cannot sleep during an import or in a constructor, where no time passes: sleep in a server function"
+        )
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         raise HarnessError("cannot wait for a lock or another thread during an import or in a constructor")

@@ -41,7 +41,9 @@ def replacement(numpy_random: ModuleType, get_random: GetRandom) -> Any:
 
 
 def functions_of(numpy_random: ModuleType) -> dict[str, str]:
-    """Map each function of `numpy.random` that is a method of the global generator to that method's name."""
+    """Find the functions of `numpy.random` that are really bound methods of numpy's global generator. Returns a mapping
+    from each function's name to the name of the method.
+    """
     real = numpy_random.mtrand._rand
     return {
         name: value.__name__ for name, value in vars(numpy_random).items() if getattr(value, "__self__", None) is real

@@ -73,7 +73,9 @@ def _rebound_names(source: bytes) -> frozenset[str]:
 
 
 def _mutable_variables(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
-    """Yield the module and its classes, each with the variables that are mutable or that a function rebinds."""
+    """Yield the module and each of its classes, together with the names of its variables that can change. A variable
+    can change if its value is mutable or if a function assigns to it.
+    """
     try:
         rebound = _rebound_names(Path(module.__file__ or "").read_bytes())
     except (OSError, SyntaxError, ValueError):

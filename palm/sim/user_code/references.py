@@ -64,7 +64,9 @@ def _is_plain_object(kind: type) -> bool:
 
 
 def _attributes(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callable[..., None], Any]]:
-    """Yield each attribute value, with a getter and a setter for it and the key to pass to them."""
+    """Yield a (value, getter, setter, key) tuple for each attribute of `owner`. The getter and the setter use the key
+    to read and replace that attribute.
+    """
     kind = type(owner)
     if kind in (staticmethod, classmethod):
         if type(owner.__func__) is FunctionType:
@@ -132,10 +134,14 @@ class ModuleScan:
 
     def __init__(self) -> None:
         self.known: set[str] = set()
-        """The names of the modules that `new_names` no longer returns."""
+        """The names of the modules that have already been examined, which the `new_names` method leaves out of its
+        result.
+        """
         self._names: set[str] = set()
         self._fingerprint: tuple[int, object] = (0, None)
-        """The number of loaded modules and the newest one. Every import changes at least one of the two."""
+        """The number of loaded modules and the most recently loaded module, which together show whether anything has
+        been imported since the last scan. Every import changes at least one of these two values.
+        """
 
     def new_names(self) -> set[str]:
         """Return the names of the loaded modules that are not in `known`."""
@@ -147,7 +153,9 @@ class ModuleScan:
 
 
 _scan = ModuleScan()
-"""A scan that skips the modules that are not the user's own."""
+"""Tracks the loaded modules for `related_modules`. Once a module has been found not to be the user's own code, later
+scans skip it.
+"""
 
 
 def related_modules(modules: Iterable[ModuleType]) -> list[ModuleType]:

@@ -32,8 +32,8 @@ _recorded: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionar
 def refusal(reason: str, world: object) -> HarnessError:
     """Record that user code made a call that the simulator does not support, and return the error to raise.
 
-    `world` identifies the simulation, and is None for code that runs before any simulated process exists. Calls without
-    a simulation are not recorded, because each simulated process later runs the same code again.
+    `world` identifies the simulation, and is None for code that runs before any simulated process exists. If `world` is
+    None, the call is not recorded, because each simulated process later runs the same code again.
     """
     if world is not None:
         _recorded.setdefault(world, {})[RefusedCall(_location(), reason)] = None

@@ -2,7 +2,7 @@
 simulated.
 
 The sandbox replaces standard library functions with wrappers that check a thread-local variable. While user code of a
-simulated process runs, the sandbox's thread-local variable holds the process's simulated environment, a `Environment`
+simulated process runs, the sandbox's thread-local variable holds the process's simulated environment, an `Environment`
 object. Outside user code, the thread-local variable is None, and each wrapper calls the original function. Entering or
 leaving user code costs only one assignment, and code outside the simulation sees no difference. The `adopt` function
 also replaces names that a module imported earlier, as in `from time import sleep`. While the sandbox is installed, the

@@ -22,8 +22,8 @@ from palm.sim.user_code.user_files import describe_error, is_user_file
 from palm.wire.schemas import allow_schema_conflicts
 
 importlib.import_module("palm.public")
-"""`palm.public` is imported before the sandbox is installed, because it would otherwise keep references to the patched
-functions after a server file imported it.
+"""Import `palm.public` now, before the sandbox patches the standard library. If a server file were the first to import
+it, `palm.public` would keep references to the patched functions.
 """
 
 

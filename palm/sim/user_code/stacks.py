@@ -28,7 +28,9 @@ greenlet that keeps catching GreenletExit is eventually left suspended.
 
 
 class RunningLoop(Protocol):
-    """An event loop that is the thread's running loop between `enter` and `leave`."""
+    """The interface of a simulated event loop. Calling `enter` makes the loop the current thread's running asyncio
+    loop, and calling `leave` undoes that.
+    """
 
     def enter(self) -> None: ...
     def leave(self) -> None: ...
