@@ -86,8 +86,8 @@ def prepend(code: str) -> Mutation:
 
 
 def replace_handler(error: str, code: str) -> Mutation:
-    """Return a mutation that replaces the body of each `except` clause that catches the exception named by `error` with
-    `code`.
+    """Return a mutation that makes `code` the new body of each `except` clause that catches the exception named by
+    `error`.
     """
 
     def mutate(function: Function) -> None:
