@@ -69,7 +69,9 @@ class Ping(NamedTuple):
     draining: bool = False
     """True if the sender is an instance that is about to exit, so that messages must not be returned to it."""
     drain_notice: int = 0
-    """The number of the drain notice that this ping acknowledges. Such a ping is not a heartbeat and gets no reply."""
+    """The number of the drain notice (an instance's announcement that it is shutting down) that this ping acknowledges.
+    A ping that acknowledges a drain notice does not count as a heartbeat and gets no reply.
+    """
 
 
 class FunctionCounts(NamedTuple):
@@ -84,7 +86,9 @@ class FunctionCounts(NamedTuple):
     ran_us: int = 0
     """The time spent inside the user's function, which is included in `took_us`."""
     by_length: tuple[int, ...] = ()
-    """A latency histogram. Item i counts the messages whose duration in ns has a bit length of i."""
+    """A latency histogram with power-of-two buckets. Item `i` counts the messages for which `duration.bit_length() ==
+    i`, where `duration` is in nanoseconds.
+    """
     error: str = ""
     """The function's most recent error as one line of text, with the user's file and line number. The text is empty if
     there was no error or the requester is not allowed to read it.
@@ -119,11 +123,13 @@ class Pong(NamedTuple):
     """The longest round-trip time to one of the instance's workers, if the instance is a leader."""
     referrals: tuple[Peer, ...] = ()
     """The server instances to which the client's messages have recently been forwarded. The client opens a connection
-    to each listed instance, so that it can receive results from them. A `Pong` with number 0 and a list of referrals
-    carries no other information.
+    to each listed instance, so that it can receive results from them. A `Pong` that lists such instances and whose
+    `number` field is 0 is sent only to deliver the list, and carries no status information.
     """
     drain_notice: int = 0
-    """If not 0, this message is not a reply but a numbered notice that the instance is draining."""
+    """The sequence number of a drain notice, or 0 in an ordinary heartbeat reply. A `Pong` with a nonzero value does
+    not answer a `Ping`, but announces that the instance is shutting down gracefully (draining).
+    """
 
 
 class Done(NamedTuple):

@@ -218,7 +218,9 @@ class Deliver(Struct):
     message.
     """
     in_order: bool = True
-    """True if `sequences` are positions in the ordered output, where each occurs exactly once."""
+    """True if the numbers in `sequences` give each outcome's position in the job's ordered output. Each position in the
+    ordered output is delivered exactly once.
+    """
     keys: dict[int, bytes] | None = None
     """The reduction key of each result that failed in a stage after the reduction, by sequence number."""
     is_consumed: bool = False

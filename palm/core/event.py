@@ -230,8 +230,9 @@ class Opened(Struct, kw_only=True):
     metadata: bytes = b""
     """The encoded metadata for all messages of the job."""
     consumes_immediately: bool = False
-    """True if the caller consumes each result as soon as it is delivered, and supports `Deliver.is_consumed`. This
-    option applies only to the internal job that carries `call()` requests.
+    """True if the caller consumes each result as soon as it is delivered, and accepts `Deliver` effects whose result
+    the client has already counted as consumed (`Deliver.is_consumed`). This option applies only to the internal job
+    that carries `call()` requests.
     """
 
 

@@ -177,8 +177,8 @@ class Kind:
     server.
     """
     reduces: bool = False
-    """Whether the server's functions reduce two payloads to one. The branches of a route may be joined at a server that
-    reduces.
+    """Whether the server's functions are reduce functions, which combine two payloads into one. The branches of a route
+    may be joined at such a reduce server.
     """
     stateful: bool = False
     """Whether the server's functions receive a saved state along with each event. The state is stored in the journal,

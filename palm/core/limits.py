@@ -19,8 +19,9 @@ WINDOW_BYTES = 64 * 1024 * 1024
 """The default limit on the total size of one job's payloads and results in a client's memory."""
 
 QUEUED_BYTES = 256 * 1024 * 1024
-"""The limit on the outgoing data queued for one peer. The limit is four times both `WINDOW_BYTES` and
-`MAX_FRAME_BYTES`, so a peer that obeys flow control stays far below it.
+"""The limit on the outgoing data queued for one peer. The limit is four times the default size of a job's window
+(`WINDOW_BYTES`) and four times the largest frame (`MAX_FRAME_BYTES`), so a peer that obeys flow control stays far below
+it.
 """
 
 STALLED_QUEUE_BYTES = 16 * 1024 * 1024
@@ -29,7 +30,8 @@ STALLED_QUEUE_BYTES = 16 * 1024 * 1024
 
 STALLED_AFTER_NS = 100_000_000
 """A peer counts as stalled after it has read no data for this long. A peer on a slow network link may be mistaken for a
-stalled one, but the data that is already queued keeps the link busy until the client's next heartbeat.
+stalled one. That mistake does not leave the link idle, because the data that is already queued keeps the link busy
+until sending resumes at the client's next heartbeat.
 """
 
 MAX_IN_FLIGHT = 16_384

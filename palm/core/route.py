@@ -77,7 +77,9 @@ class Branching(tuple[Stage, ...]):
 Route = tuple[Stage, ...]
 
 _PAYLOADS = (bytes, bytearray, Iterator, AsyncIterator)
-"""The types of payload arguments, which users sometimes pass in place of the route."""
+"""The types that users commonly pass as payloads. A route of one of these types suggests that the user has swapped the
+payload and route arguments.
+"""
 
 RouteText = str | Sequence["str | Sequence[RouteText] | Mapping[str, RouteText] | Collection[str]"]
 """A route as users write it: one stage, or a list of stages. A list of stages may also contain lists of branches, or
@@ -144,7 +146,9 @@ def slice_route(route: Route, start: int, stop: int) -> Route:
 
 
 def parse_stage(text: object) -> Stage:
-    """Parse `"server.function"`. Raises `BadRequest` for anything else."""
+    """Parse a string of the form `"server.function"` into a `Stage`. Raises `BadRequest` if `text` is not a string of
+    that form.
+    """
     if isinstance(text, _PAYLOADS):
         raise BadRequest(
             f"{text!r:.80} is not a stage: expected a string like 'server.function'. Are the arguments in the "

@@ -58,9 +58,9 @@ class Deaths:
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
 
-        A message is not blamed for the crash that would dead-letter it, unless the message was running alone on the
-        crashed instance. If the message was not running alone, a message from another client has probably caused the
-        crash, and the caller must not record the crash.
+        If one more crash would send the message to the dead-letter queue, that crash is blamed on the message only if
+        the message was running alone on the crashed instance. If the message was not running alone, a message from
+        another client has probably caused the crash, and the caller must not record the crash.
         """
         dead = self.by_message.get(sequence, {}).get(server, ())
         if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):

@@ -33,7 +33,9 @@ class _Plan(NamedTuple):
     windows: list[SendWindow]
     subset: Subset | None
     is_steady: bool
-    """Whether all the windows are `SendWindow.is_steady`."""
+    """Whether `SendWindow.is_steady` is true for every window in `windows`, meaning that all of the instances are
+    healthy and responsive.
+    """
 
 
 class ClientFastPath:
@@ -62,8 +64,9 @@ class ClientFastPath:
         is recorded later by the `finish_bookkeeping` method, so that the bookkeeping does not delay the message.
         """
         self._unrecorded_success: tuple[SendWindow, int] | None = None
-        """The window and the time of a successful call that the window's statistics do not include yet. They are
-        updated after the next send or before the next event, so that the update delays neither call.
+        """The flow-control window and the completion time of a successful call that has not yet been added to that
+        window's statistics. The statistics are updated after the next call is sent or before the next event is handled,
+        so that the update delays neither the finished call nor the next one.
         """
         self._jobs = jobs
         self._pool = pool
@@ -98,8 +101,11 @@ class ClientFastPath:
         return plan
 
     def start_call(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
-        """Like `handle` for an `Offered` event with one call, but return the only effect. Returns None if the event is
-        needed. The caller must send the message and then call `finish_bookkeeping`.
+        """Start a single call without creating an `Offered` event for it, and return the `Send` effect that `handle`
+        would have returned for that event.
+
+        Returns None if the fast path cannot start the call, in which case the caller must submit the call as an
+        `Offered` event. Otherwise the caller must send the message and then call `finish_bookkeeping`.
         """
         plan = self.plans.get(number) or self._plan(number, now)
         if plan is None or plan.job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES or self._unrecorded is not None:
@@ -188,10 +194,12 @@ class ClientFastPath:
         return self._wake_at
 
     def end_call(self, peer: Peer, batch: Batch, now: int) -> int | None:
-        """Like `handle` for the result of one call, but without effects: the caller must deliver the result.
+        """Record the result of a single call, as `handle` would. This method produces no effects, so the caller must
+        deliver the result itself.
 
-        Returns the time by which the state machine needs its next timer event, or None if the result must go through
-        `handle`. The caller must call `finish_bookkeeping` before the next event.
+        Returns the time by which the state machine needs its next timer event, or None if the caller must pass the
+        result to `handle` instead. The caller must call `finish_bookkeeping` before the state machine handles its next
+        event.
         """
         header = batch.header
         plan = self.plans.get(header.job.number)
@@ -211,8 +219,9 @@ class ClientFastPath:
         return self._policy.deadline or NEVER_NS
 
     def _end(self, job: JobState, peer: Peer, batch: Batch, now: int) -> Link | None:
-        """End the message whose result is in `batch`, and return the link that the result arrived on. Returns None, and
-        changes nothing, if the result needs the general code.
+        """End the message whose result is in `batch`, and return the connection on which the result arrived. Returns
+        None, and changes nothing, if the fast path cannot handle the result and the client's main state machine must do
+        so.
         """
         header, link = batch.header, self._links.get(peer)
         if batch.statuses is not None or header.parts or not header.is_result or job.id != header.job:

@@ -111,8 +111,8 @@ class Reduction:
         self._stops: dict[int, _Range] = {}
         """The ranges of finished messages, keyed by the sequence number just past their end."""
         self._changed: dict[_Range, None] = {}
-        """The ranges of finished messages that have changed since they were last checked for partial results to
-        merge.
+        """The ranges of finished messages that have changed recently, and so must be checked again for partial results
+        that can be merged.
         """
 
     def fits(self, span: Span) -> bool:

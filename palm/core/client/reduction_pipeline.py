@@ -257,7 +257,7 @@ class ReductionPipeline:
 
     def _on_results_finished(self, job: JobState, sequences: Sequence[int], statuses: Sequence[int]) -> list[Effect]:
         """Record that these reduction results have passed through the rest of the route. Once all results of a group of
-        input messages have done so, the group's messages are finished too.
+        input messages have reached the end of the route, those input messages count as finished too.
         """
         assert job.phase is not None, "a job with a next phase has a phase"
         effects: list[Effect] = []

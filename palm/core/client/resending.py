@@ -64,8 +64,9 @@ class Resender:
         self._record_outcomes = outcomes
         self._end_messages = end
         self._without_notices: set[str] = set()
-        """The servers that have had an instance which, because of its kind or its release, does not notify clients
-        before running a suspected poison message in isolation.
+        """The servers that cannot be relied on to notify clients before they run a suspected poison message in
+        isolation. A server is added when the client sees an instance of it whose kind of server or release sends no
+        such notices.
         """
 
     def on_instance(self, instance: Instance) -> None:

@@ -11,8 +11,8 @@ from palm.core.client.flights import Flight, OpenMessages
 
 RESEND_AFTER = Backoff(first_ns=5_000_000_000, max_ns=20_000_000_000)
 RETRY_LEVELS = 3
-"""The number of different timeouts for a reply. The timeout doubles with each attempt to send a message: 5 s, then 10
-s, and 20 s from then on.
+"""The number of different durations that a message's reply timeout can have. The timeout doubles with each attempt to
+send a message: 5 s, then 10 s, and 20 s from then on.
 """
 
 RECHECK_DELAY_NS = 1_000_000_000

@@ -22,8 +22,9 @@ messages that an instance can hold, so that two jobs fit on one instance.
 SLOW_START_INTERVAL_NS = 50_000_000
 
 FAST_WINDOW_NS = 25_000_000
-"""A job's limit on messages in flight doubles if that many messages finish within this time. The job's limit returns to
-its initial value if the messages take four times as long as this threshold.
+"""The speed threshold for growing a job's window (its limit on messages in flight). The window doubles if a full window
+of messages finishes within this time. The window returns to its initial size if a full window of messages takes four
+times as long.
 """
 
 
@@ -65,9 +66,11 @@ class Window:
         self._started_at: int | None = None
         """The time at which the job's first payloads arrived."""
         self._consumed_at_resize = 0
-        """The number of messages that had finished when resizing the window was last considered."""
+        """The total number of messages that had finished at the time of the last check for whether to resize the
+        window.
+        """
         self._resized_at = 0
-        """The time at which resizing the window was last considered."""
+        """The time of the last check for whether to resize the window."""
 
     def free_slots(self, messages: int, used_bytes: int, demanded: int = 0) -> int:
         """Return how many more messages fit into the window, given that `messages` messages are in flight and use

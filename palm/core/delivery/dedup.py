@@ -88,8 +88,8 @@ class DedupTable:
         return self._destination_by_id
 
     def _outcomes_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
-        """Return the dict that has one entry per message, after converting any ranges that contain `sequences` into
-        such entries.
+        """Return the dict that maps individual messages to their outcomes. If any of the messages in `sequences` are
+        stored as part of a range, those ranges are first expanded into one dict entry per message.
         """
         if self._ranges.ranges and sequences:
             self._expand_ranges(sequences)
@@ -218,7 +218,9 @@ class DedupTable:
         _drop(self._outcomes, sequences)
 
     def evict(self, sequence: int) -> None:
-        """Evict a cached result. If the client resends the message, the function runs again."""
+        """Evict a message's result from the cache. If the client later resends the message, the user's function runs on
+        the message again.
+        """
         if isinstance(self._outcomes.get(sequence), bytes):
             del self._outcomes[sequence]
 
@@ -353,8 +355,8 @@ class DedupTable:
         return sorted({int(item) for item, destination in self._destinations.items() if destination == peer})
 
     def pop_moved(self, peer: Peer) -> list[int]:
-        """Remove and return the messages whose results were sent to `peer`, which has died, and were later resent to
-        another instance.
+        """Remove and return the messages whose results were first sent to the now dead instance `peer` and were later
+        resent to another instance.
         """
         earlier = self._earlier_destinations.pop(peer, set()).difference(self.messages_at(peer))
         return sorted(sequence for sequence in earlier if sequence >= self.floor)

@@ -1,9 +1,10 @@
 """The rule for retrying messages that may have crashed a process.
 
 A *suspect* is a message that a process held when the process died. Messages that were involved in one crash are retried
-in small groups, and a message that was involved in two crashes is retried alone. A poison message therefore causes its
-third crash alone, and is dead-lettered without any harmless message reaching three crashes. Clients, leaders, server
-instances and child-process queues all take their limits from this module.
+in small groups, and a message that was involved in two crashes is retried alone. A poison message is therefore running
+alone when it causes its third crash, after which it is dead-lettered. Because no other message is involved in that
+third crash, harmless messages are not dead-lettered along with the poison message. Clients, leaders, server instances
+and child-process queues all take their limits from this module.
 """
 
 from __future__ import annotations
@@ -59,7 +60,9 @@ def is_poison(deaths: Sequence[object]) -> bool:
 
 
 def needs_isolation(deaths: Sequence[object]) -> bool:
-    """Whether a message that was involved in these crashes must be retried alone, because one more would be fatal."""
+    """Whether a message that was involved in these crashes must be retried alone, because one more crash would send it
+    to the dead-letter queue.
+    """
     return len(deaths) >= ISOLATE_AT_DEATHS
 
 

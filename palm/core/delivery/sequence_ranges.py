@@ -15,8 +15,10 @@ Location = TypeVar("Location")
 
 class SequenceRange(Generic[Location]):
     """A range of consecutive messages that share one value of `location`, such as the instance that they were sent to.
-    `payloads` is either empty or has one item per message. Unlike a `Batch`, a range has no header and is never sent:
-    it is an entry of a sorted index, and is cut in place.
+
+    `payloads` is either empty or has one item per message. Unlike a `Batch`, a range has no header and is never sent
+    over the network. A range is an entry of a sorted index (`SequenceRanges`), and splitting a range modifies it in
+    place.
     """
 
     __slots__ = ("start", "stop", "payloads", "location")
@@ -50,7 +52,7 @@ class SequenceRanges(Generic[Location]):
 
     def __init__(self) -> None:
         self.ranges: list[SequenceRange[Location]] = []
-        """Sorted by start. No range is empty."""
+        """The ranges, sorted by their first sequence number. Every range contains at least one message."""
 
     def __len__(self) -> int:
         return len(self.ranges)
@@ -59,7 +61,7 @@ class SequenceRanges(Generic[Location]):
         return iter(self.ranges)
 
     def add(self, span: SequenceRange[Location]) -> bool:
-        """Add the range. Returns False, and adds nothing, if it overlaps another one."""
+        """Add the range `span`. Returns False, and adds nothing, if `span` overlaps a range that is already stored."""
         index = bisect_right(self.ranges, span.start, key=_start)
         if index and self.ranges[index - 1].stop > span.start:
             return False

@@ -36,12 +36,12 @@ class Assignments(NamedTuple):
 
 
 class Assigner:
-    """Moves messages from the queues of `table` to those of `workers` that have spare capacity.
+    """Assigns the messages that are queued in `table` to the workers that have spare capacity.
 
-    `slots` maps each function name to the number of messages that a worker needs in order to stay busy. For a function
-    that is not listed in `slots`, the number of messages per worker is not limited in this way. `is_concurrent` is true
-    if a worker's functions run concurrently and may wait for one another. When functions run concurrently, each
-    function may use a worker's whole capacity instead of sharing it.
+    `slots` maps each function name to the number of messages that a worker needs in order to stay busy. If a function
+    is not listed in `slots`, only the worker's overall capacity and flow control limit how many of its messages a
+    worker gets. `is_concurrent` is true if a worker's functions run concurrently and may wait for one another. When
+    functions run concurrently, each function may use a worker's whole capacity instead of sharing it.
     """
 
     def __init__(

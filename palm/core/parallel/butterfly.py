@@ -127,8 +127,8 @@ class ButterflyNode:
         """
         self._published_role = PublishRole("worker", 0)
         self._server_has_drained = False
-        """Whether the wrapped `ServerNode` has finished its graceful shutdown. The instance as a whole has finished
-        once no user code is running either.
+        """Whether the wrapped `ServerNode` has finished its graceful shutdown. The shutdown of the whole instance is
+        complete when this flag is true and no user code is still running.
         """
         self._has_drained = False
         """Whether this instance has already reported, with a `Drained` effect, that its graceful shutdown is
@@ -243,7 +243,9 @@ class ButterflyNode:
         return self.server.counters
 
     def is_drain_confirmed(self, announced_at: int) -> bool:
-        """Whether all peers, including this worker's leader, have acknowledged the latest `DrainRequested` event."""
+        """Whether all peers, including this worker's leader, have acknowledged this instance's latest announcement that
+        it is shutting down (draining).
+        """
         return self.server.is_drain_confirmed(announced_at) and self.leader_link.has_confirmed(announced_at)
 
     def pong(self, number: int, now: int) -> Pong:

@@ -36,8 +36,8 @@ least this long ago.
 """
 
 LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
-"""An at-most-once message counts as lost if its worker is still idle this long (ns) after it was sent. A large payload
-may need many seconds to arrive.
+"""An at-most-once message counts as lost if its worker is still idle this many nanoseconds after the message was sent.
+The timeout is long because a large payload may need many seconds to arrive.
 """
 
 WORKER_WAIT_NS = 3_000_000_000
@@ -344,7 +344,7 @@ class LeaderState:
         again.
 
         If the batch was a retransmission, the original may have reached the worker and crashed it. Retransmitted
-        messages stay assigned to the worker until it is declared lost.
+        messages are therefore not requeued, but stay assigned to the worker until the leader declares the worker lost.
         """
         worker_state = self.dispatch.workers.get(worker)
         if worker_state is not None:

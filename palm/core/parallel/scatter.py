@@ -29,7 +29,9 @@ a message's parts are sent to the `gather` function as one payload.
 """
 
 FAILED_BYTES = 1_024
-"""The maximum number of bytes that the error text of a failed part counts towards the `GATHER_BYTES` size limit."""
+"""When a part fails, its error text counts towards the size limit on a message's gathered results (`GATHER_BYTES`), but
+with at most this many bytes.
+"""
 
 MAX_STALE_DEADLINES = 256
 """The number of entries for finished messages that may accumulate in the queue of timeouts before the queue is
@@ -126,8 +128,8 @@ class OpenMessage:
         self.parts: list[int] = []
         """The ids of the parts queued so far, in order."""
         self.parts_deadline: int | None = None
-        """The time by which the message's parts must finish, or None unless that time is earlier than the deadline of
-        the whole message.
+        """The time by which the message's parts must finish. The value is None if the parts have no time limit, or if
+        the deadline of the whole message would be reached no later than the parts' limit.
         """
         self.results: dict[int, bytes | None | PartFailed] = {}
         """The results received so far, by part index. The value is None for a part that produced no result."""
@@ -219,8 +221,8 @@ class Scatter:
         return update
 
     def tick(self, now: int) -> ScatterUpdate:
-        """Fail the message parts that have timed out, and queue the next chunk of parts that are waiting to be
-        queued.
+        """Fail the message parts that have timed out. If a split message still has parts that are not in the work
+        queue, also queue the next chunk of those parts.
         """
         update = ScatterUpdate()
         while self._timeouts and self._timeouts[0][0] <= now:

@@ -94,7 +94,9 @@ class UnitTable:
             self.queue.appendleft(unit)
 
     def requeue_at(self, unit: WorkUnit, time: int) -> None:
-        """Hold a unit back until `requeue_due` is called at or after `time`."""
+        """Delay the retry of a work unit until `time`. The first call of `requeue_due` at or after that time puts the
+        unit back into the queue.
+        """
         self.unit_of[unit.header].update((sequence, unit) for sequence in unit.messages.sequences)
         self._delay_counter += 1
         heappush(self.delayed, (time, self._delay_counter, unit))

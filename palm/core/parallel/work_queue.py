@@ -138,7 +138,9 @@ class Backlog:
         self._deque_for(rest).appendleft(rest)
 
     def _deque_for(self, unit: WorkUnit) -> deque[WorkUnit]:
-        """Add a work unit's messages to the counts, and return the deque into which the caller must insert the unit."""
+        """Add a work unit's messages to the counts of queued messages, and return the deque into which the caller must
+        insert the unit.
+        """
         self.count += unit.unfinished
         self.counts[unit.flow] = self.counts.get(unit.flow, 0) + unit.unfinished
         if unit.flow not in self._queues:

@@ -20,7 +20,8 @@ of messages at a worker far below this maximum.
 
 LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
 """The maximum number of messages that a worker accepts at a time from a leader running release 0.2.0 or earlier. The
-limits are low because a leader from an old release always sends as many messages as the worker allows.
+second value applies to a worker whose functions run concurrently. Both values are low because a leader from an old
+release always sends as many messages as the worker allows.
 """
 
 ANSWER_DELAY_NS = 15_000_000
@@ -106,7 +107,9 @@ class LeaderLink:
         return self._request_work(now) + self._links.announce_drain(now)
 
     def has_confirmed(self, left_at: int) -> bool:
-        """Whether the leader has received everything that was sent up to the call of `leave` at the time `left_at`."""
+        """Whether the leader has received everything that this worker sent before asking for no more work. `left_at` is
+        the time at which the worker asked, by calling `leave`.
+        """
         return self._links.has_confirmed(left_at)
 
     def set_able(self, able: bool, now: int) -> list[Effect]:

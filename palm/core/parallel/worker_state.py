@@ -58,7 +58,9 @@ class Worker:
         return window
 
     def is_settled_since(self, since: int) -> bool:
-        """Whether the worker has no messages, or was assigned none after the time `since`."""
+        """Whether the worker either has no unfinished messages or has not been assigned any new message after the time
+        `since`.
+        """
         return not self.unfinished or self.last_assigned_at <= since
 
     def record_assigned(self, unit: WorkUnit, window: SendWindow, now: int) -> None:

@@ -20,8 +20,8 @@ instances instead. If the round-trip time to the instance is known, the sender w
 """
 
 ROTATION_WAIT_NS = 10_000_000
-"""How long a sender waits for the instance that is next in rotation to finish connecting, when another instance has
-already responded.
+"""How long a sender delays a message for an instance whose turn it is to receive the message but which is still
+connecting. After this time, the sender uses another instance that has already responded.
 """
 
 BLOCKED_AFTER_US = 1_000_000
@@ -40,8 +40,8 @@ MAX_IN_TRANSIT_BYTES = 16 << 20
 """The highest value to which the limit on bytes in transit to one instance can grow on a fast network."""
 
 FAST_ARRIVAL_NS, SLOW_ARRIVAL_NS = 100_000_000, 250_000_000
-"""The limit on bytes in transit doubles if data arrives within `FAST_ARRIVAL_NS`, and resets if it takes longer than
-`SLOW_ARRIVAL_NS`.
+"""Thresholds for adjusting the limit on bytes in transit to one instance. The limit doubles if sent data arrives within
+`FAST_ARRIVAL_NS`, and returns to its initial value if the data takes longer than `SLOW_ARRIVAL_NS` to arrive.
 """
 
 SLOW_LINK_NS = 1_000_000_000
@@ -67,8 +67,8 @@ class _PendingPing(NamedTuple):
     sent_at: int
     bytes_sent_before: int
     messages_sent: dict[int, int]
-    """The total number of messages sent before this ping, for each flow control window that has messages in progress
-    and is updated by the peer's `Done` reports.
+    """For each flow control window, the total number of messages that had been sent before this ping. A window is
+    included only if it has messages in progress and relies on the peer's `Done` reports to learn when they finish.
     """
 
 

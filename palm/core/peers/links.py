@@ -180,8 +180,8 @@ class Links:
         return became_responsive
 
     def on_done(self, peer: Peer, done: Done, now: int) -> bool:
-        """Handle a completion report, in place of calling both `on_message` and `on_control`. Returns True if the peer
-        had been unresponsive or had never responded.
+        """Handle a peer's report of finished messages (`Done`). This method is a shortcut for calling `on_message` and
+        then `on_control`. Returns True if the peer had been unresponsive or had never responded.
         """
         became_responsive = self.on_message(peer, now)
         if (link := self._open.get(peer)) is not None:

@@ -31,8 +31,8 @@ CLOSE_REFERRED_AFTER_NS = 2_000_000_000
 """How long a client keeps a connection open after the last notice that its messages were forwarded to that instance."""
 
 MAX_UNKNOWN_REFERRALS = 1_024
-"""The maximum number of instances to remember that have reportedly been forwarded this client's messages, but that the
-registry has not listed yet.
+"""The maximum number of unknown instances that a client remembers in order to connect to them later. An instance is
+unknown if a server has reported forwarding the client's messages to it, but the registry has not listed it yet.
 """
 
 
@@ -182,8 +182,8 @@ class LinkPool:
         return [] if subset is None else able_to_run(stage.function, subset.members)
 
     def stable_links(self, stage: Stage) -> list[Link]:
-        """Return the result of `available()` if those instances have all responded and `prepare()` has no reason to
-        replace any of them. Otherwise return an empty list.
+        """Return the instances that can accept messages for the stage (see `available()`), provided that all of them
+        have responded and none needs to be replaced. Otherwise return an empty list.
         """
         server = self._servers.get(stage.server)
         subset = None if server is None else server.subsets.get(stage.function)
@@ -258,9 +258,10 @@ class LinkPool:
     def connect_for_job_end(self, servers: Container[str], since: int, now: int) -> None:
         """Stay briefly connected to the instances that may have state for a job that has just ended.
 
-        `servers` are the servers on the job's route, and `since` is the time at which the job was opened. Connections
-        stay open for another heartbeat, which repeats the end of the job if the first notice is lost. Connections that
-        were closed during the job are reopened, unless the instance has already discarded this sender's state.
+        `servers` are the servers on the job's route, and `since` is the time at which the job was opened. The
+        connections stay open until one more heartbeat has been sent, so that an instance learns from the heartbeat that
+        the job has ended even if the end-of-job message is lost. Connections that were closed during the job are
+        reopened, unless the instance has already discarded this sender's state.
         """
         for open_link in self.links.open_links():
             name = open_link.instance.server

@@ -86,8 +86,9 @@ class Subset:
         )
 
     def keeps_members(self, now: int) -> bool:
-        """Whether one more message can be sent without the steady subset having to grow, shrink or rotate. When this
-        method returns True, it has done the work of `resize()` and `refill()` for the message.
+        """Whether one more message can be sent without adding, removing or replacing any instance in the subset. Call
+        this method only while `is_steady()` is true. If this method returns True, the caller need not call `resize()`
+        or `refill()` before sending the message.
         """
         wanted, members = self._needed_for(1), self.members
         is_due = self.sends >= (2 * SENDS_PER_STEP if members[0].destination.in_flight else SENDS_PER_STEP)

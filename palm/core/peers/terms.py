@@ -28,8 +28,8 @@ LEASE_MARGIN_NS = 500_000_000
 """The safety margin by which a leader stops leading before its registry lease can expire."""
 
 STEP_DOWN_DELAY_NS = 2_000_000_000
-"""When a registry outage ends, the time that a leader has to renew its lease, counted from when another instance first
-reaches the registry again.
+"""The time that a leader has to renew its lease after a registry outage. The period starts when any other instance
+first reaches the registry again.
 """
 
 WAKE_UP_GRACE_NS = 1_000_000_000

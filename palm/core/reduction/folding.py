@@ -257,7 +257,10 @@ def _too_large(header: Header, size_bytes: int) -> Failure:
 
 
 def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
-    """Return the header and sequence numbers under which the leader dispatched these messages to its workers."""
+    """Return the header and sequence numbers that the leader used when it sent these messages to its workers. The
+    header and numbers differ from the batch's own only in a reduce server, whose leader packs all parts of a split
+    message into one message.
+    """
     if not (reduces and batch.header.parts):
         return batch.header, batch.sequences
     return batch.header.for_item(0).with_form(PayloadForm.PARTS), list(dict.fromkeys(map(int, batch.sequences)))

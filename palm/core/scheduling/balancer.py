@@ -69,8 +69,12 @@ class Balancer:
         return chosen
 
     def choose_idle(self, header: Header, windows: Sequence[SendWindow], now: int) -> SendWindow | None:
-        """A faster `choose` for one message, which requires that all windows are `SendWindow.is_steady`. Returns None
-        if the best window is not empty, in which case the caller must use `choose`.
+        """Choose an instance for a single message, more cheaply than `choose` does, and return the instance's send
+        window.
+
+        Call this method only if `SendWindow.is_steady` is true for all of `windows`, meaning that all instances are
+        healthy. Returns None if even the least loaded instance has unfinished messages in its window, in which case the
+        caller must use `choose`.
         """
         best = windows[0] if len(windows) == 1 else min(windows, key=_STEADY_LOAD)
         if best.in_flight:

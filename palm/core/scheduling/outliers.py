@@ -22,8 +22,9 @@ that a healthy instance fails as many times in a row must be below this value.
 
 PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)
 PROBE_SPACING = 32
-"""An instance that was ejected from load balancing gets its next probe message only after other instances have finished
-up to this many messages. The spacing keeps the share of messages that fail as probes small.
+"""The maximum spacing between two probe messages to an instance that was ejected from load balancing. The spacing is
+the number of messages that the other instances must finish between one probe and the next, and doubles with each probe
+up to this maximum. Spacing out the probes ensures that only a small share of all messages fail on the ejected instance.
 """
 
 MAX_PROBE_INTERVAL_NS = 60_000_000_000

@@ -184,8 +184,8 @@ class SendWindow:
         return free if 0 < free >= ((limit - self.slots) // 4 if self.slots else limit // 16) else 0
 
     def is_steady(self, now: int) -> bool:
-        """Whether the instance is healthy and responsive. A steady window has room whenever it is empty, and stays
-        steady when a message succeeds.
+        """Whether the window is in a steady state, in which its instance is healthy and responsive. In the steady
+        state, an empty window always has room for a message, and a successful message does not end the steady state.
         """
         is_growing = not self.slots and self.limit < MAX_IN_FLIGHT
         return not (self.health.failures or self.destination.busy_ns or now < self.paused_until or is_growing)

@@ -42,7 +42,7 @@ class LargeResults:
 
 def table_key(header: Header) -> TableKey:
     """Return the key of the deduplication table for messages with this header. The key consists of the job, the stage
-    and the task that a leader assigned.
+    and the kind of task (`TaskKind`) to be performed on the messages.
     """
     return header.job, header.stage, header.task
 

@@ -80,10 +80,12 @@ class DoneReporter:
         self._by_sender.pop(sender, None)
 
     def has_due_reports(self, changed: DoneCounter | None, now: int) -> bool:
-        """Return whether `due_reports` has anything to send, and otherwise update `deadline` as that method would.
+        """Return whether any report of finished messages is due, more cheaply than by calling `due_reports`. If no
+        report is due, update `deadline` to the time of the next report.
 
-        Since the last call of `due_reports`, the instance must have had no backlog of results, and only the counter
-        `changed` may have gained finished messages.
+        The answer is valid only if two conditions have held since the last call of `due_reports`. First, the instance
+        has had no backlog of results. Second, finished messages have been added to no counter except the one passed as
+        `changed`.
         """
         deadline = self.deadline
         if changed is not None:

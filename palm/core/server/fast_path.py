@@ -87,8 +87,8 @@ class ServerFastPath:
         return self._wake_at
 
     def is_busy(self) -> bool:
-        """Whether the instance may have follow-up work after any event, such as sending buffered results, so that the
-        fast path must not be used.
+        """Whether the fast path must not be used at the moment, because any event could trigger extra work, such as
+        sending buffered results.
         """
         return self._joins or self._state.draining or self._replies.count + self._forwarder.outbox.count > 0
 
@@ -164,7 +164,9 @@ class ServerFastPath:
     def _after_result(
         self, effects: list[Effect], header: Header, done_counter: DoneCounter | None, now: int
     ) -> list[Effect]:
-        """Add the follow-up work to the `effects` that send a result: new connections and reports to the sender."""
+        """Extend `effects`, the I/O actions that send a result, with any follow-up actions: opening new connections,
+        and reporting finished messages to their sender.
+        """
         forwarder, reporter = self._forwarder, self._done_reporter
         self._wake_at = NEVER_NS
         if self._replies.count:
@@ -197,11 +199,11 @@ class ServerFastPath:
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
 
     def plan_unrecorded(self, header: Header) -> tuple[DedupTable, Header] | None:
-        """Check whether a message with this header may run before it is recorded in the server's state. If the message
-        may run, return its deduplication table and the header for its result.
+        """Check whether a message with this header may start running immediately, with the server's bookkeeping for the
+        message deferred until later. If so, return the message's deduplication table and the header for its result.
 
-        A message may run before it is recorded only if the instance is idle and needs no new timer. The returned value
-        is valid until the state machine handles an event other than a `Done` report, or until `is_busy()` is true.
+        The bookkeeping may be deferred only if the instance is idle and needs no new timer. The returned value is valid
+        until the state machine handles an event other than a `Done` report, or until `is_busy()` is true.
         """
         if self._in_flight.count or self._presence.deadline is None or self.is_busy():
             return None
@@ -211,12 +213,13 @@ class ServerFastPath:
         return None if table is None else (table, self._results.next_header(header))
 
     def begin_unrecorded(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
-        """Prepare to run a single message before it is recorded in the server's state, and return the id that its
-        `Invoke` request will have. Return None if the message cannot skip the usual admission checks.
+        """Prepare to run a single message with the server's bookkeeping for it deferred, and return the id that the
+        message's `Invoke` request will have. Return None if the message cannot skip the usual admission checks.
 
-        The caller must call `record_running` before the state machine handles any event other than a `Done` report. If
-        the message succeeds before that, the caller must pass its `Finished` event to `handle`. On a route with one
-        stage, the caller may instead send the result itself and call `end_unrecorded`.
+        The caller must call `record_running`, which does the deferred bookkeeping, before the state machine handles any
+        event other than a `Done` report. If the message succeeds before `record_running` has been called, the caller
+        must pass the message's `Finished` event to `handle`. On a route with one stage, the caller may instead send the
+        result itself and call `end_unrecorded`.
         """
         sequence, reporter = batch.sequences[0], self._done_reporter
         if batch.remaining == 0 or sequence < batch.watermark:

@@ -73,8 +73,10 @@ class Forwarder:
         self._max_in_flight = max_in_flight
         self._balancer = Balancer(self._windows_of)
         self._stable: dict[int, tuple[list[SendWindow], Subset | None]] = {}
-        """The send windows and the subset of the next stage, cached by `Header.flow` while all of its instances are
-        connected and healthy. The cache is cleared by everything that could change the choice of instances.
+        """A cache of the next stage's flow-control windows and of the subset of its instances that receives results.
+        The key is the id of the results' route, stage and priority (`Header.flow`). An entry exists only while all of
+        the chosen instances are connected and healthy. Any event that could change the choice of instances clears the
+        cache.
         """
         self._watched: set[str] = set()
         """The names of the servers whose instances are being watched in the registry."""
@@ -138,8 +140,8 @@ class Forwarder:
         return effects
 
     def _send_single(self, table: DedupTable, batch: Batch, now: int) -> Send | None:
-        """A fast path for `send`, for one result that needs no queueing and no new connection. Returns None if the
-        batch needs the general code.
+        """A fast path for `send`, for one result that needs no queueing and no new connection. Returns None if the fast
+        path does not apply, in which case `send` handles the batch in the normal way.
         """
         header = batch.header
         if len(batch.sequences) != 1 or self.outbox.count or header.at_most_once:
@@ -168,8 +170,8 @@ class Forwarder:
     def _excessive_wait(
         self, key: ResultQueueKey, queued: QueuedBatch, windows: list[SendWindow], now: int
     ) -> int | None:
-        """If the results belong to calls that would miss their deadline at the next stage, return the expected wait
-        (ns).
+        """If the results belong to calls that would miss their deadline while waiting for the next stage, return the
+        expected wait in nanoseconds. Otherwise return None.
         """
         queue, header = self.outbox.queues.get(key), queued.batch.header
         if not header.is_call or queued.expires is None or queue is None or queue.throughput is None:
@@ -220,8 +222,9 @@ class Forwarder:
     def _without_connecting(self, windows: list[SendWindow], now: int) -> list[SendWindow]:
         """Return the send windows of the instances that have responded since their connection was opened.
 
-        While some connections are still opening, each instance that has responded gets at most one share of the
-        results. The remaining results are left for the instances that are still connecting.
+        While the forwarder is still waiting for some connections to open, an instance that has responded gets more
+        results only if its send window is empty. The remaining results are left for the instances that are still
+        connecting.
         """
         links = [self._links[window.destination.peer] for window in windows]
         if all(link.has_responded for link in links):

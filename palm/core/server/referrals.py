@@ -35,8 +35,8 @@ class Referrals:
         return is_new
 
     def on_hello(self, client: Peer) -> list[Effect]:
-        """Tell a client that has just connected to which instances its messages were forwarded while it was not
-        connected.
+        """Send a client that has just connected the list of instances that received its forwarded messages while it was
+        not connected.
         """
         return self.announce(client, tuple(self._sent_at.get(client, ())))
 

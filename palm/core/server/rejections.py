@@ -42,7 +42,9 @@ class Rejections:
         self._replies = replies
 
     def applies_to(self, header: Header) -> bool:
-        """Whether all new messages with this header must be rejected, however much room there is."""
+        """Whether all new messages with this header must be rejected even if the instance has free capacity, for
+        example because it is draining.
+        """
         # A worker ignores whether the client is connected and reading, because its leader may still be connected to the
         # client. The client's state is also ignored for at-most-once messages, because rejecting one would make the
         # client send it again.

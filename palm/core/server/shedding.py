@@ -33,8 +33,8 @@ class Shedder:
 
     def __init__(self, slots: Mapping[str, int]) -> None:
         self.workers = 1
-        """The number of instances that run this instance's messages. The number of instances is above 1 only for a
-        leader with several workers.
+        """The number of instances that share the work of running the messages that this instance accepts. The number is
+        greater than 1 only if this instance is a leader with several workers.
         """
         self._slots = slots
         self._flows: dict[int, _Calls] = {}

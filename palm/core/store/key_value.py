@@ -62,8 +62,8 @@ Each remembered increment takes about 500 bytes, and the oldest is forgotten fir
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
-"""The job number that marks rows about writes made by server functions, as opposed to writes made by clients. Real job
-numbers never get this high.
+"""A reserved job number for the metadata rows that track writes made by server functions, to distinguish those rows
+from the ones that track clients' writes. Real job numbers never get this high.
 """
 
 
@@ -115,7 +115,9 @@ class StoreContent:
         self.items.add(keys, items)
 
     def finish_loading(self) -> None:
-        """Finish loading the store: restore the order in which jobs last wrote, and start the log of recent changes."""
+        """Finish loading the store: sort the per-job records by the version of each job's last write, and start the log
+        of recent changes.
+        """
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
         self._increments = OrderedDict(sorted(self._increments.items(), key=lambda pair: pair[1]))
         self._change_log.begin(self.position)
@@ -464,7 +466,8 @@ def _job_of(origin: Origin) -> JobId:
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
     """Return a sort key that puts jobs in the same order in which `StoreContent.apply` stores them.
 
-    Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs,
-    and the job that sent the store request sorts before the job that the function was processing.
+    Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs:
+    the job that carried the request to the store, and the job whose message the function was processing. Both jobs then
+    have the same version, and the job that carried the request sorts first.
     """
     return caller.version, caller.job.number == _ORIGIN

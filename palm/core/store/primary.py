@@ -164,7 +164,9 @@ class Primary:
         return min(self._next_timeout_check, self.backups.links.deadline or _NEVER_NS)
 
     def on_request(self, pending: PendingRequest) -> None:
-        """Handle a client's request. The reply will appear in `requests.responses`."""
+        """Handle a client's request. When the reply is ready, it is appended to the list `self.requests.responses`,
+        from which the caller must send it.
+        """
         self.is_used = True
         self.requests.on_request(
             pending, is_serving=not self.requests.has_queued and self._prepare_to_serve(pending.received_at)

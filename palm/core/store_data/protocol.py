@@ -53,8 +53,8 @@ class Origin(NamedTuple):
     """Identifies the message that a server function was processing when it wrote to the store."""
 
     scope: str
-    """A string, formatted like a peer ID, that identifies the message's job and the pipeline stage that is processing
-    it.
+    """A string that identifies the job and the pipeline stage of the message that caused the write. The string has the
+    same format as a peer ID.
     """
     sequence: int
     watermark: int

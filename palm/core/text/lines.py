@@ -15,8 +15,8 @@ from palm.errors import BadRequest
 
 _BYTE_ORDER_MARKS = {codecs.BOM_UTF8: "utf-8", codecs.BOM_UTF16_LE: "utf-16-le", codecs.BOM_UTF16_BE: "utf-16-be"}
 _TEXT_BYTES = bytes({7, 8, 9, 10, 12, 13, 27, *range(32, 127), *range(128, 256)})
-"""The byte values that the Unix `file` command accepts in a text file: everything except control characters, apart from
-those used for layout and colour.
+"""The byte values that the Unix `file` command accepts in a text file. These are all non-control bytes, plus the
+control characters used for layout and colour, such as tab, newline and escape.
 """
 
 MAX_LINE_BYTES = 1 << 32

@@ -26,5 +26,7 @@ def check_name(kind: str, text: object) -> str:
     of name was expected.
     """
     if not isinstance(text, str) or _NAME.fullmatch(text) is None:
-        raise BadName(f"{kind} {text!r:.200} is not a name: 1 to {MAX_NAME_LENGTH} ASCII letters, digits, '_' and '-'")
+        raise BadName(
+            f"{kind} {text!r:.200} is not a name: use 1 to {MAX_NAME_LENGTH} ASCII letters, digits, '_' and '-'"
+        )
     return text
