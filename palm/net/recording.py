@@ -293,7 +293,7 @@ class RecordedSteps:
         """Do nothing; `RecordedExecutor` times the calls."""
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        """Do nothing; calls to `self.checksum` matter only in test scenarios."""
+        """Do nothing, because calls to `self.mark` in user code matter only in test scenarios."""
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         tape = self._tape

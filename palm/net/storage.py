@@ -49,7 +49,9 @@ size. For a smaller batch, copying the file would take longer than writing the b
 """
 
 TRANSACTION_BYTES = 16 << 20
-"""The size of each transaction within a large batch."""
+"""The number of bytes written in each LMDB transaction when a large batch of changes is split into several
+transactions.
+"""
 
 PRIMARY = "primary"
 """The name of an empty marker file in a replica's directory. The file's modification time is when that replica was last
@@ -82,7 +84,9 @@ class LmdbStorage:
         except OSError as error:
             raise StorageError(f"the store of {server!r} cannot use {base}: {_reason(error)} ({_REMEDY})") from error
         self._staging = self.path / "next"
-        """The staging directory for a large batch. Anything that a killed process left there is discarded."""
+        """The directory in which a large batch of changes is applied to a copy of the data file. Any files that a
+        killed process left in this directory are deleted.
+        """
         try:
             shutil.rmtree(self._staging, ignore_errors=True)
             self._env = self._open()
@@ -159,7 +163,7 @@ class LmdbStorage:
             done(error)
 
     def _write(self, changes: Changes) -> str:
-        """Write one batch. Return "" on success, or the reason for the failure."""
+        """Write one batch of changes to disk. Return "" on success, or the reason for the failure."""
         try:
             large_bytes = LARGE_BATCH_BYTES
             first, rest, size = deque[tuple[bytes, bytes | None]](), iter(changes), 0
@@ -257,8 +261,8 @@ def _reason(error: BaseException) -> str:
 
 
 def _reserve(lock: Path) -> None:
-    """Allocate LMDB's whole lock file before it is mapped. On a full disk, touching a sparse page would raise
-    SIGBUS.
+    """Allocate disk space for LMDB's whole lock file before the file is memory-mapped. If the file were sparse and the
+    disk full, writing to an unallocated page would kill the process with SIGBUS.
     """
     with open(lock, "ab") as file:
         file.write(bytes(max(0, LOCK_BYTES - file.tell())))

@@ -16,7 +16,9 @@ from palm.ports.transport import Transport
 
 class Timer(Protocol):
     def cancel(self) -> None:
-        """Cancel the callback. Does nothing if it has already run."""
+        """Cancel the timer, so that its callback does not run. This method does nothing if the callback has already
+        run.
+        """
         ...
 
 

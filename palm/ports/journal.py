@@ -14,10 +14,11 @@ Row = tuple[Any, ...]
 
 
 class Transaction(Protocol):
-    """An open transaction. It belongs to the thread that opened it.
+    """An open transaction on the journal database. Only the thread that opened the transaction may use it.
 
-    Statements use `?` placeholders. Parameters and the values of rows are None, int, float, str or bytes. Text must not
-    contain NUL, which PostgreSQL cannot store. To continue after a statement has failed, roll back to a `SAVEPOINT`.
+    SQL statements use `?` as the placeholder for parameters. Each parameter, and each value in a returned row, is None,
+    int, float, str or bytes. Text must not contain NUL, which PostgreSQL cannot store. To continue after a statement
+    has failed, roll back to a `SAVEPOINT`.
     """
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:

@@ -43,7 +43,9 @@ class Listing:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:
-    """A granted lease. `ttl_s` is chosen by the registry and may be longer than requested."""
+    """A lease that the registry has granted. The registry chooses the time to live `ttl_s`, which may be longer than
+    the one requested.
+    """
 
     id: LeaseId
     ttl_s: int
@@ -113,7 +115,9 @@ class Delete:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Get:
-    """A read inside a transaction. It reads one key or, if `prefix` is true, all keys that start with `key`."""
+    """A read operation inside an etcd transaction. The operation reads the key `key` or, if `prefix` is true, all keys
+    that start with `key`.
+    """
 
     key: str
     prefix: bool = False
@@ -135,14 +139,15 @@ class Committed:
 
 
 class Watch(Protocol):
-    """A stream of changes. Iterate over it from a single task, and end it with `aclose`.
+    """A stream of changes to registry keys. Iterate over the watch from a single task, and end it with `aclose`.
 
-    Each item contains one or more complete revisions. Every change after the start revision is delivered exactly once
-    and in revision order, despite lost connections, registry restarts and fragmented responses. The adapter reconnects
-    indefinitely until the watch is closed.
+    Each item that the watch yields contains all the events of one or more etcd revisions. Every change after the start
+    revision is delivered exactly once and in revision order, despite lost connections, registry restarts and fragmented
+    responses. The watch keeps reconnecting to the registry until it is closed.
 
-    Iteration raises `Compacted` if the revision to resume from has been compacted; list the keys again and watch for
-    changes after the listing's revision. It raises `AuthRefused` if the registry denies access.
+    Iteration raises `Compacted` if the revision to resume from has been compacted. The caller must then list the keys
+    again, and watch for changes after the listing's revision. Iteration raises `AuthRefused` if the registry denies
+    access.
     """
 
     def __aiter__(self) -> AsyncIterator[tuple[WatchEvent, ...]]: ...
@@ -158,7 +163,7 @@ class Registry(Protocol):
     """
 
     async def grant(self, ttl_s: int) -> Lease:
-        """Create a lease. The registry chooses its ID."""
+        """Create a lease with a time to live of at least `ttl_s` seconds. The registry chooses the lease's ID."""
         ...
 
     async def keep_alive(self, lease: LeaseId) -> int:

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
     from palm.net.children.external import StartedWorker
 
 _IMPORTED_LATE = ("encodings.idna", "shutil")
-"""Modules that the standard library imports lazily."""
+"""Modules that the standard library imports only on first use. PALM imports them in advance, so that a user's file with
+the same name cannot shadow them.
+"""
 
 _MAIN_TESTS = ("__name__ == '__main__'", "'__main__' == __name__")
 

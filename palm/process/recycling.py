@@ -12,7 +12,9 @@ MIB = 1 << 20
 
 MESSAGES_POLL_S = 0.05
 IDLE_POLL_S = 1.0
-"""While a worker handles no messages, the interval between checks of its count grows to this."""
+"""The longest interval between two checks of how many messages a worker has handled. The interval grows to this value
+while the worker is idle.
+"""
 MEMORY_POLL_S = 1.0
 
 MIN_UPTIME_S = 60.0

@@ -89,8 +89,9 @@ class Replacement:
             task.cancel()
 
     def replace_when(self, reason: Callable[[], Awaitable[str]], *, is_strict: bool = True) -> None:
-        """Await `reason()`, which returns when this process should be replaced, and then request a replacement. The
-        request is repeated for as long as the new process fails to start.
+        """Request a replacement for this process when the coroutine `reason()` returns. The coroutine must wait until
+        the process needs to be replaced, and return the reason. The request is repeated for as long as the new process
+        fails to start.
         """
 
         async def replace() -> None:

@@ -53,7 +53,7 @@ class Worker:
 
     @classmethod
     def start(cls, launch: Launch, *, role: str = "worker", dies_with_thread: bool = True) -> Worker:
-        """Start a worker process. Raises OSError if it cannot be started.
+        """Start a worker process, or raise OSError if the process cannot be started.
 
         A worker shuts down gracefully when its connection to the supervisor closes. If `dies_with_thread` is true, the
         kernel also sends the worker SIGTERM when the calling thread ends, which stops even a worker that is still

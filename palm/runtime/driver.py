@@ -107,8 +107,8 @@ class Driver:
         returns False if the message must go through the state machine instead.
         """
         self.before_step: Callable[[Sequence[Event]], object] | None = None
-        """Called with the waiting events before the state machine receives them, so that a fast path can bring its
-        state up to date.
+        """A callback that receives the queued events just before the state machine does. Code that has handled messages
+        without the state machine (a fast path) uses this callback to bring the state machine up to date first.
         """
         self.may_send: Callable[[Peer, Header | Control], bool] | None = None
         """An authorization check that returns whether a peer is allowed to send a given message. If no check is set,
@@ -152,7 +152,9 @@ class Driver:
             self._host.transport.send(peer, frame)
 
     def wake_by(self, wake_at: int, now: int) -> None:
-        """Make sure that the timer fires in time, after a fast path has given the state machine a new deadline."""
+        """Make sure that the driver's timer fires no later than `wake_at`. Code that bypasses the driver's event queue
+        (a fast path) calls this method after it has given the state machine a new deadline.
+        """
         if self._timer is None or wake_at < self._timer_at:
             self._set_timer(now)
 

@@ -39,11 +39,15 @@ class _Plan(Struct):
     cost: CostEstimate
     stats: FunctionStats
     prepared: _Prepared | None = None
-    """The objects for the next message. They are created in advance, while the previous result is on its way."""
+    """The call object and callbacks for running the next message. They are created in advance, just after the previous
+    result has been sent, so that creating them adds no latency.
+    """
 
 
 _Prepared = tuple[DirectCall, Callable[[int], Any], Callable[[list[Any]], None]]
-"""A call without its message, and the executor's `run` and `done` callbacks for that call."""
+"""A `DirectCall` object whose message has not been filled in yet, and the `run` and `done` callbacks to pass to the
+executor for that call.
+"""
 
 
 class IdleFastPath:
@@ -65,7 +69,9 @@ class IdleFastPath:
         self._unrecorded: DirectCall | None = None
         """The running call that the state machine and the scheduler have not been told about yet, if there is one."""
         self._finished: Finished | None = None
-        """The event with which the result of such a call is being passed to the state machine."""
+        """The `Finished` event of a call that bypassed the state machine, while that event is being passed to the state
+        machine. None at all other times.
+        """
 
     def try_handle(self, peer: Peer, batch: Batch) -> bool:
         """Start running a message. Returns False if the message must go through the state machine instead."""
@@ -136,8 +142,9 @@ class IdleFastPath:
         plan.run_queue.record_direct_run(plan.cost, now - call.started_at, now)
 
     def record_running(self, events: Sequence[Event] = ()) -> None:
-        """Record the running message, if there is one, in the state machine and the scheduler. `events` are the events
-        that the state machine is about to handle. Nothing is recorded if their handling does not depend on it.
+        """If a message that bypassed the state machine and the scheduler is running, record it in both of them.
+        `events` are the events that the state machine is about to handle. The message is not recorded if the state
+        machine can handle those events without knowing about it.
         """
         if len(events) == 1:
             event = events[0]

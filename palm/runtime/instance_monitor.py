@@ -70,7 +70,9 @@ class InstanceMonitor:
         self.unhealthy: Callable[[], str] = lambda: ""
         """Returns the reason why the instance is unhealthy, or ""."""
         self.backlog: Callable[[], Mapping[str, int]] = dict
-        """Returns how many messages wait in this instance for each server."""
+        """A callback that returns, for each server name, how many messages are waiting in this instance to be sent to
+        that server.
+        """
         self._host = host
         self._stats = stats
         self._ring = ring
@@ -145,5 +147,5 @@ class InstanceMonitor:
 
 
 def _encodable(text: str) -> str:
-    """Escape lone surrogates, which users' text may contain and UTF-8 cannot."""
+    """Escape lone Unicode surrogates, which text from user code may contain but which cannot be encoded as UTF-8."""
     return text.encode(errors="backslashreplace").decode()

@@ -21,8 +21,8 @@ from palm.core.scheduling.send_window import TARGET_NS
 from palm.runtime.user_code.capacity import Capacity
 
 QUANTUM_NS = 10_000_000
-"""The amount of work (ns) given to each thread, coroutine or child process at a time, unless one message takes
-longer.
+"""The amount of work, measured as estimated run time (ns), that is given to each thread, coroutine or child process at
+a time. A message that takes longer than this is given out on its own.
 """
 
 MAX_PREFETCH_NS = 50_000_000
@@ -52,7 +52,7 @@ class CostEstimate:
 
     def __init__(self) -> None:
         self.per_message_ns = float(QUANTUM_NS)
-        """The estimated run time of each further message (ns), capped at `QUANTUM_NS`."""
+        """The estimated run time (ns) of one message, capped at `QUANTUM_NS`."""
         self._total_ns = 0.0
         self._weight = 0.0
         self._samples = 0
@@ -252,9 +252,10 @@ class RunQueue:
     def batches_to_preempt(self, priority: int) -> list[AcceptedBatch]:
         """Return the batches to preempt so that a new message with priority `priority` can run next.
 
-        A single thread is given its next message in advance, and that next message is preempted only if the running
-        message also has a lower priority than the new one. Without that condition, a stream of high-priority messages
-        could starve the preempted message.
+        A function that runs on a single thread is given its next message while the current one is still running. That
+        next message is preempted only if both it and the running message have a lower priority than the new message. If
+        the running message's priority were ignored, a stream of high-priority messages could starve the preempted
+        message.
         """
         if (
             self.capacity.calls != 1

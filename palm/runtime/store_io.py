@@ -18,7 +18,7 @@ from palm.runtime.registry.election import Election
 from palm.wire.store import DiskReader, decode_store, disk_changes, encode_store
 
 RETRY_DELAY_NS = 200_000_000
-"""The delay after a failed registry request."""
+"""How long to wait before retrying a failed registry request."""
 
 YOUNG_REGISTRY_MS = 10_000
 """If the registry has been running for less than this time, it may have just restarted and lost its data."""
@@ -57,7 +57,9 @@ class StoreIO:
         self._log = log
         self._warn = warn
         self._revision = 0
-        """The revision of the store's record when it was last read or written, or 0 if there is no record."""
+        """The etcd revision of the registry record that lists the store's replicas, as of the last read or write, or 0
+        if that record does not exist.
+        """
         self._tasks: list[Task] = []
         self.on_replicas_written: Callable[[], None] = lambda: None
         """Called each time that this instance, as the store's primary, has written a list of replicas that includes its

@@ -49,8 +49,8 @@ from palm.wire.worker_messages import (
 READ_BYTES = 1 << 20
 
 BEGIN_TIMEOUT_S = 5.0
-"""How many seconds a slow child process is given to begin a call before its calls can be withdrawn again. The grace
-period applies only if all of the previous calls were withdrawn before the child began any of them.
+"""How many seconds a slow child process is given to begin a call before the parent may withdraw its calls again. This
+delay applies only if the parent withdrew all of the child's previous calls before the child had begun any of them.
 """
 
 

@@ -56,7 +56,7 @@ class ForkedProcess:
         return code
 
     def send_signal(self, number: int) -> None:
-        """Send a signal. Does nothing if the process has exited."""
+        """Send a signal to the process, unless the process has already exited."""
         if self.poll() is None:
             os.kill(self.pid, number)
 

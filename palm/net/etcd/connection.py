@@ -20,8 +20,8 @@ from palm.runtime.etcd.failures import CONNECTION_LOST, TIMED_OUT, Failure, Fate
 from palm.wire import etcd as wire
 
 DEADLINE_MARGIN_S = 0.25
-"""How much later than gRPC's deadline PALM's own timeout expires. The extra timeout is needed because gRPC never wakes
-a call that is writing when its channel closes.
+"""Each request has both a gRPC deadline and a timeout of PALM's own, which expires this many seconds later. The extra
+timeout is needed because a gRPC call hangs forever if its channel closes while the call is writing.
 """
 GRACE_ITERATIONS = 16
 """How many extra event loop iterations an etcd request is given to complete after its timeout. Renewing a lease on a

@@ -62,8 +62,9 @@ def register_addresses(*addresses: int | str) -> None:
 
 
 def register_fd(fd: int) -> None:
-    """Register a file descriptor that forked children must close. Another process detects this process's exit by the
-    descriptor closing, which would not happen while a child held a copy.
+    """Register a file descriptor that forked children must close. Use this function for a descriptor whose closing
+    tells another process that this process has exited. A copy in a forked child would keep the descriptor open, and so
+    hide the exit.
     """
     _fds.add(fd)
 
@@ -88,7 +89,9 @@ def flush_and_exit(code: int) -> NoReturn:
 
 
 def _exit_code(failure: Failure) -> int:
-    """Return the exit code of a program that ends with this exception, and print what such a program would print."""
+    """Return the exit code that Python would use if this exception were not caught, and print the traceback or exit
+    message that Python would print.
+    """
     if failure.kind != "SystemExit":
         sys.stderr.write(failure.remote_traceback)
         return 1

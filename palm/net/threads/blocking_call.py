@@ -19,8 +19,8 @@ from palm.net.host import NetSignal
 from palm.net.threads.shared_loop import SharedLoop
 
 MAX_LISTEN_S: Final = 1.0
-"""The longest time that a calling thread blocks on the sockets at once. If the thread has not resumed reading by then,
-the event loop's own thread takes over the sockets again.
+"""The maximum duration of one wait for incoming messages by a thread that has taken over the event loop. If that thread
+has not started another wait after this time, the event loop's own thread reads the sockets again.
 """
 
 _SIGINT: Final = int(signal.SIGINT)
@@ -97,7 +97,7 @@ class BlockingCall:
             if self._is_set:
                 break
             if shared.is_closed:
-                raise ClientClosed("the client was closed while it waited")
+                raise ClientClosed("the client was closed while this call was waiting for a reply")
             if timeout_s is not None:
                 remaining_s = until - monotonic()
         self._is_set = False

@@ -19,7 +19,9 @@ class CallersLoop:
         self.is_closed = False
         self.loop = asyncio.get_running_loop()
         self.borrower = get_ident()
-        """The id of the loop's thread, which may use the client's engine between callbacks (see `SharedLoop`)."""
+        """The id of the thread that runs the event loop. That thread may use the client's engine directly, like a
+        thread that has borrowed a `SharedLoop`.
+        """
 
     def submit(self, callback: Callable[[], None]) -> None:
         """Schedule a callback on the event loop, from any thread. Raises RuntimeError if the client or the loop is

@@ -62,8 +62,8 @@ INLINE_CHUNK_CALLS = 256
 """How many fast function calls run directly on the event loop between two checks of the time budget."""
 
 INLINE_BLOCKED_NS = 20_000_000
-"""A function stops running directly on the event loop after it has blocked the loop for this long INLINE_MAX_SLOW_CALLS
-times. A single long call is tolerated, because it could be caused by a garbage collection.
+"""A function stops running directly on the event loop once INLINE_MAX_SLOW_CALLS of its calls have each blocked the
+loop for this long. A single long call is tolerated, because it could be caused by a garbage collection.
 """
 
 
@@ -109,7 +109,9 @@ class _Batch(Struct):
     items: Sequence[Any]
     done: Callable[[list[Any]], None]
     outcomes: deque[Any] | None = None
-    """For a batch of several items: the outcomes that the worker thread has added and the loop has not removed."""
+    """The outcomes that the worker thread has produced and the event loop has not collected yet. This attribute is used
+    only if the batch has several items.
+    """
 
     def deliver(self) -> None:
         """Pass the outcomes that have finished so far to the batch's `done` callback. This method runs on the event
@@ -261,9 +263,9 @@ class ThreadExecutor:
             self._keep_listening(self._shared)
 
     def _keep_listening(self, shared: SharedLoop) -> None:
-        """Have the worker thread read the sockets while single messages keep arriving, because it does that with less
-        overhead than the event loop. The worker thread starts reading after any single item, so an empty task is
-        enough.
+        """Have the worker thread read the sockets while messages keep arriving one at a time, because it does that with
+        less overhead than the event loop. The worker thread starts reading the sockets whenever it finishes a batch of
+        one item, so this method sends it one item that does nothing.
         """
         now = monotonic()
         if now < self._listen_until and not shared.borrower and not self._worker_batches and shared.can_listen:
@@ -325,7 +327,9 @@ class ThreadExecutor:
             remaining_s = self._listen_until - monotonic()
 
     def _finish(self, batch: _Batch, outcomes: list[Any] | None, cpu_ns: int | None) -> None:
-        """Report a batch that the worker thread has finished. `outcomes` is given for a batch of one item."""
+        """Report a batch that the worker thread has finished. `outcomes` holds the outcome if the batch has only one
+        item, and is None if the outcomes are stored in the batch itself.
+        """
         self._worker_batches -= 1
         if cpu_ns is not None:
             batch.timing.record(len(batch.items), cpu_ns)

@@ -1,11 +1,14 @@
-"""An event loop that other threads may borrow while it sleeps.
+"""An event loop that other threads may take over temporarily (borrow) while the loop's own thread is waiting for I/O.
 
-Handing a message to another thread costs about as much as the rest of a call. So a caller sends its request and reads
-the reply itself, and so does the thread that runs a server's functions. One lock protects the loop's state. The loop's
-own thread holds that lock except while it waits for I/O, and it continues to run all timers and tasks.
+Passing a message to another thread takes about as long as all the other steps of a remote call together. To avoid that
+cost, a calling thread borrows the loop to send its request and read the reply itself. The thread that runs a server's
+functions borrows the loop in the same way, to send a result and read the next request. One lock protects the loop's
+state. The loop's own thread holds that lock except while it waits for I/O, and it continues to run all timers and
+tasks.
 
-On Linux, the sockets that carry messages are in an epoll set of their own. One borrower at a time, the *listener*,
-waits on that set in place of the loop. Elsewhere, borrowers only send, and the loop's thread does all the reading.
+On Linux, the sockets that carry messages are in an epoll set of their own. One borrowing thread at a time, called the
+*listener*, waits on that epoll set instead of the loop's own thread. On other operating systems, borrowing threads only
+send, and the loop's own thread does all the reading.
 """
 
 from __future__ import annotations
@@ -22,7 +25,9 @@ from time import monotonic
 from typing import Any, Callable, Coroutine, Final, TypeVarTuple
 
 MAX_READY_SOCKETS: Final = 64
-"""The most sockets that are read in one pass. Any others are read next time."""
+"""The maximum number of ready sockets that are read after one poll. Any further ready sockets are read after the next
+poll.
+"""
 
 _READABLE: Final = 1  # `select.EPOLLIN`, which exists only on Linux
 
@@ -34,9 +39,11 @@ Arguments = TypeVarTuple("Arguments")
 
 
 class SharedLoop:
-    """An event loop that other threads can borrow. Create it on the thread that will run it.
+    """An event loop that other threads can take over temporarily (borrow). Create this object on the thread that will
+    run the loop.
 
-    A borrower calls `borrow`, then `call` and `listen` any number of times, and finally `give_back`.
+    A thread that borrows the loop calls `borrow`, then `call` and `listen` any number of times, and finally
+    `give_back`.
     """
 
     def __init__(self) -> None:
@@ -46,21 +53,29 @@ class SharedLoop:
         self.listener = 0
         """The id of the borrowing thread that reads the sockets, or 0 if the loop's own thread reads them."""
         self.has_new_work = False
-        """Whether the borrower has scheduled a callback, so that the loop's thread must be woken."""
+        """Whether the thread that has borrowed the loop has scheduled a callback, in which case the loop's own thread
+        must be woken to run it.
+        """
         self.main_thread = threading.main_thread().ident
         self._lock = threading.Lock()
         self._lock.acquire()
         self._turnstile = threading.RLock()  # a signal handler may borrow the loop while its thread waits
-        """Held while waiting for `_lock`, so that a thread that has just released it cannot take it again first."""
+        """A second lock that a thread holds while it waits for `_lock`. The second lock prevents a thread that has just
+        released `_lock` from acquiring it again ahead of the waiting thread.
+        """
         self._own_thread = get_ident()
         self._was_borrowed = False
         self.context = Context()
-        """The context of the callbacks that a borrower runs or schedules, which must not see its context variables."""
+        """The `contextvars.Context` for callbacks that a thread runs or schedules while it has borrowed the loop. A
+        separate context keeps the borrowing thread's own context variables hidden from those callbacks.
+        """
         self._submitted: deque[Callable[[], None]] = deque()
         self._is_wakeup_pending = False
         self._readers: dict[int, Callable[[], None]] = {}
         self._unread: list[Callable[[], None]] = []
-        """The readers of sockets that have messages, although their file descriptors may not be readable."""
+        """The read callbacks of sockets that still have unread messages. These callbacks must be called explicitly,
+        because the sockets' file descriptors may not be reported as readable.
+        """
         self._listens_until = 0.0
         selector = _Selector(self)
         self.loop = _Loop(selector, self)
@@ -76,7 +91,7 @@ class SharedLoop:
     # -- the loop's own thread ----------------------------------------------------------------------------------------
 
     def run(self, main: Coroutine[Any, Any, None]) -> None:
-        """Run `main` to completion, and close the loop. Its exception is propagated."""
+        """Run the coroutine `main` to completion, and close the event loop. Any exception from `main` is propagated."""
         with asyncio.Runner(loop_factory=lambda: self.loop) as runner:
             try:
                 runner.run(main)
@@ -128,7 +143,9 @@ class SharedLoop:
     # -- the thread that holds the lock -------------------------------------------------------------------------------
 
     def add_reader(self, fd: int, reader: Callable[[], None]) -> None:
-        """Like `loop.add_reader`, for a socket that a listener may read. `reader` must tolerate spurious calls."""
+        """Register a read callback for a socket, like `loop.add_reader`, but allow a thread that has borrowed the loop
+        to call it too. `reader` must tolerate being called when there is nothing to read.
+        """
         if self._sockets is None:
             self.loop.add_reader(fd, reader)
         else:
@@ -142,22 +159,24 @@ class SharedLoop:
             self._sockets.remove(fd)
 
     def read_soon(self, reader: Callable[[], None]) -> None:
-        """Like `loop.call_soon`, but if the listener calls this, it runs `reader` itself when it next listens."""
+        """Schedule the read callback `reader`, like `loop.call_soon`. If the calling thread has borrowed the loop and
+        is the one that reads the sockets, that thread runs `reader` itself in its next call to `listen`.
+        """
         if self.listener and self.borrower == self.listener:
             self._unread.append(reader)
         else:
             self.loop.call_soon(reader)
 
     def wake_listener(self) -> None:
-        """Make the listener's current or next `listen` return at once."""
+        """Wake the thread that reads the sockets, so that its current or next call to `listen` returns immediately."""
         if self.listener and self._sockets is not None and not self.is_closed:
             self._sockets.wake()
 
     # -- any thread ---------------------------------------------------------------------------------------------------
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Run a callback on the loop, immediately if this thread has borrowed it. Raises RuntimeError if the loop is
-        closed.
+        """Run a callback on the event loop. If the calling thread has borrowed the loop, the callback runs immediately.
+        Raises RuntimeError if the loop is closed.
         """
         if self.is_closed:
             raise RuntimeError("the loop is closed")
@@ -174,9 +193,10 @@ class SharedLoop:
                 raise
 
     def borrow(self) -> bool:
-        """Wait until the loop is asleep, and take it over. The thread also becomes the listener, if there is none.
+        """Wait until the event loop's own thread is waiting for I/O, and then take over the loop on the calling thread.
+        The calling thread also takes over reading the sockets, unless another borrowing thread already does that.
 
-        Returns False if the loop is closed, or if this thread is already running or borrowing it.
+        Returns False if the loop is closed, or if the calling thread is already running or borrowing it.
         """
         thread = get_ident()
         if thread == self.borrower or thread == self.listener or thread == self._own_thread or not self._is_lendable:
@@ -196,7 +216,9 @@ class SharedLoop:
     # -- the borrower -------------------------------------------------------------------------------------------------
 
     def call(self, callback: Callable[[*Arguments], object], *args: *Arguments) -> None:
-        """Run a callback as the loop would: an exception goes to the loop's exception handler."""
+        """Run a callback on the calling thread as if the event loop were running it. An exception from the callback is
+        passed to the loop's exception handler.
+        """
         before = asyncio._get_running_loop()
         try:
             asyncio._set_running_loop(self.loop)  # asyncio exports this function for event loop implementations
@@ -207,7 +229,8 @@ class SharedLoop:
             asyncio._set_running_loop(before)
 
     def listen(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for incoming messages, and handle them. Only the listener may call this.
+        """Wait up to `timeout_s` for incoming messages, and handle them. Only the thread that has taken over reading
+        the sockets (`self.listener`) may call this method.
 
         Other threads can use the loop during the wait.
         """
@@ -231,7 +254,7 @@ class SharedLoop:
             self.call(self._read, ready)
 
     def give_back(self) -> None:
-        """Return the loop to its own thread."""
+        """Stop borrowing the event loop, so that the thread that normally runs the loop can continue."""
         thread, sockets = get_ident(), self._sockets
         if self.borrower != thread:  # a signal handler has raised while `listen` waited for the lock
             with self._turnstile:
@@ -261,14 +284,18 @@ def shared_loop_of(loop: asyncio.AbstractEventLoop) -> SharedLoop | None:
 
 
 class _SocketSet:
-    """An epoll set of sockets, nested in the event loop's own epoll set `outer_fd`. `wakeup_fd` ends a wait early."""
+    """An epoll set of sockets, nested in the event loop's own epoll set `outer_fd`. Writing to the eventfd `wakeup_fd`
+    wakes a thread that is waiting on the set.
+    """
 
     def __init__(self, outer_fd: int) -> None:
         self._outer = _select.epoll.fromfd(os.dup(outer_fd))
         self._inner = _select.epoll()
         self.fd: int = self._inner.fileno()
         self.watch = self._outer.modify
-        """Sets the events on `fd` that wake the event loop: `_READABLE`, or 0 for none."""
+        """A function that sets which events on the nested epoll set `fd` wake the event loop. Pass `_READABLE` to wake
+        the loop for incoming data, or 0 to never wake it.
+        """
         self.poll = self._inner.poll
         self.remove = self._inner.unregister
         self.wakeup_fd: int = _os.eventfd(0, _os.EFD_NONBLOCK | _os.EFD_CLOEXEC)
@@ -302,13 +329,15 @@ class _Selector(selectors.DefaultSelector):
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """The event loop of a `SharedLoop`. It notices when a borrower schedules work, and has two workarounds.
+    """The asyncio event loop inside a `SharedLoop`. This subclass records when a thread that has borrowed the loop
+    schedules a callback, and works around two problems with forks and gRPC.
 
-    A forked child shares its selector with the parent, so closing the loop there would unregister the parent's sockets.
-    `close` therefore does nothing in a child.
+    A forked child shares its selector with the parent, so closing the loop in the child would unregister the parent's
+    sockets. `close` therefore does nothing in a child.
 
-    gRPC has one event queue per process, and the loop that reads it schedules callbacks on the others. If one of those
-    is closed, the error would strand the remaining events, so it is suppressed.
+    gRPC has one event queue per process, and the event loop that reads that queue schedules callbacks on the process's
+    other event loops. Scheduling a gRPC callback on a closed loop would raise an error that leaves the remaining events
+    unhandled, so this class suppresses the error.
     """
 
     def __init__(self, selector: _Selector, shared: SharedLoop) -> None:

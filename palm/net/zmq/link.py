@@ -27,12 +27,14 @@ from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, can_reassemble
 
 EXPIRY_BATCH_S: Final = 0.02
-"""Frames that time out within this period are returned to the sender together, so a timeout can be this much late but
-never early.
+"""Queued frames whose timeouts fall within this many seconds of each other are reported as undeliverable together. A
+frame can therefore time out up to this much late, but never early.
 """
 
 _monitors = count()
-"""Makes monitor names unique in the process, because ZeroMQ keeps a closed monitor's name reserved for a while."""
+"""A counter that gives each ZeroMQ socket monitor in this process a unique name. Names cannot be reused, because ZeroMQ
+keeps a closed monitor's name reserved for a while.
+"""
 
 _BROKEN: Final = zmq.EVENT_DISCONNECTED | zmq.EVENT_CONNECT_RETRIED
 
@@ -124,7 +126,10 @@ class ZmqLink:
         return self._up
 
     def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
-        """Send a frame of one part if that needs no queueing or tracking. If this returns False, use `send`."""
+        """Try to send a small frame that consists of one ZeroMQ message part, and return whether it was sent. The frame
+        is not sent if it would have to be queued, or tracked to estimate the size of ZeroMQ's send queue. If this
+        method returns False, the caller must use `send` instead.
+        """
         return not self.queue and self._backlog.try_add_small(size) and self._channel.try_send_small(b"", envelope)
 
     def send(self, frame: Frame, frame_bytes: int) -> None:

@@ -32,7 +32,9 @@ POLL_INTERVAL_S: Final = 1.0
 """How often to check whether the process has free descriptors."""
 
 IDLE_POLL_INTERVAL_S: Final = 10.0
-"""How often to check while the listener has no connections and descriptors are plentiful."""
+"""How often to check for free file descriptors while the listener has no connections and plenty of descriptors are
+free.
+"""
 
 
 class Listener:

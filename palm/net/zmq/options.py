@@ -56,7 +56,9 @@ class TransportSettings:
 
     def __post_init__(self) -> None:
         if self.bind_host in WILDCARDS and self.advertise_host is None:
-            raise BadRequest(f"bind_host {self.bind_host!r} cannot be dialed (set advertise_host, too)")
+            raise BadRequest(
+                f"bind_host {self.bind_host!r} is a wildcard that peers cannot connect to (set advertise_host, too)"
+            )
 
 
 class Context(zmq.Context[zmq.Socket[bytes]]):

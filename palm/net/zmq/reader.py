@@ -1,8 +1,8 @@
 """Reads whole frames from a ZeroMQ socket, and tolerates malformed messages.
 
 ZeroMQ delivers a message one part at a time, and a message can have any number of parts. The reader always tracks
-whether the next part starts a new message, so that no peer can make it mistake another peer's routing ID for an
-envelope.
+whether the next part starts a new message. Otherwise a malformed message from one peer could make the reader treat the
+routing ID that starts another peer's message as frame data.
 """
 
 from __future__ import annotations
@@ -157,7 +157,9 @@ class FrameReader:
         return (envelope, payload)
 
     def _payload(self, max_bytes: int) -> bytes | None:
-        """Read a payload, with one copy even if it is fragmented. ZeroMQ delivers all parts of a message together."""
+        """Read a frame's payload, copying it only once even if it is split over several ZeroMQ message parts. The read
+        never has to wait for a part, because ZeroMQ delivers all parts of a message together.
+        """
         parts: list[Any] = [self._recv(_NOBLOCK, False)]
         size = len(parts[0])
         while parts[-1].more:

@@ -80,7 +80,10 @@ class RouterSocket:
         self.channel = ZmqChannel(self._socket, reader, settings.drain, sink, pressure.after_read)
 
     def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
-        """Send a frame of one part if that needs no tracking. If this returns False, use `send`."""
+        """Try to send a small frame that consists of one ZeroMQ message part, and return whether it was sent. The frame
+        is not sent if it would have to be tracked to estimate the size of ZeroMQ's send queue. If this method returns
+        False, the caller must use `send` instead.
+        """
         state = self._send_state.get(peer)
         if self._may_join is None:
             route: bytes | None = peer.encode()
@@ -91,7 +94,7 @@ class RouterSocket:
         return state[0].try_add_small(size) and self.channel.try_send_small(route, envelope)
 
     def send(self, peer: Peer, frame: Frame, frame_bytes: int) -> Literal["unknown", "full"] | None:
-        """Send a frame. Return None on success, or the reason why it was not accepted."""
+        """Send a frame to `peer`. Return None on success, or the reason why the socket did not accept the frame."""
         state = self._send_state.get(peer)
         is_member = self._may_join is None or self._may_join(peer)
         route = peer.encode("ascii") if self._may_join is None else self._routes.get(peer)

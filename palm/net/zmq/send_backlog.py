@@ -17,9 +17,9 @@ import zmq
 from palm.core.limits import STALLED_AFTER_NS, STALLED_QUEUE_BYTES
 
 TRACKED_PARTS: Final = 128
-"""The number of message parts whose sending is tracked in a full queue. With 128 tracked parts, the queue's size is
-known to within 1/128 of its limit plus one frame. Tracked parts must be less than `STALLED_QUEUE_BYTES` apart, because
-data after the last tracked part always counts as unsent.
+"""The number of message parts in a full send queue that are tracked, which means that ZeroMQ reports when it has sent
+them. With 128 tracked parts, the queue's size is known to within 1/128 of its limit plus one frame. Tracked parts must
+be less than `STALLED_QUEUE_BYTES` apart, because data after the last tracked part always counts as unsent.
 """
 
 
@@ -69,7 +69,9 @@ class SendBacklog:
         if the queue is shorter.
         """
         self._small_until = 0
-        """The value of `_accepted_bytes` up to which frames need neither tracking nor a check of the queue length."""
+        """Until `_accepted_bytes` reaches this value, frames can be passed to ZeroMQ without checking the queue length
+        and without tracking when they are sent.
+        """
         self._update_small_limit()
 
     def has_room(self, frame_bytes: int, queued_bytes: int = 0) -> bool:

@@ -46,7 +46,8 @@ _Reason = Literal["unknown", "unreachable", "full", "closed"]
 
 
 class ZmqTransport:
-    """Implements `palm.ports.transport.GuardedTransport`. `peer` must be an ID that no other process has used.
+    """Implements `palm.ports.transport.GuardedTransport` with ZeroMQ. The transport's own ID, `peer`, must not have
+    been used by any other process.
 
     No socket is opened before `start`. `bind` and `connect` raise OSError if the process is out of file descriptors.
     """

@@ -23,7 +23,7 @@ from palm.runtime.children.concurrent_call import ConcurrentCall
 from palm.runtime.user_code.results import ResultStream
 
 RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
-"""The delay before replacing a process that keeps dying."""
+"""The backoff delay before starting another child process when child processes keep dying."""
 
 START_TIMEOUT_NS = 30_000_000_000
 START_TIMEOUT_FACTOR = 3

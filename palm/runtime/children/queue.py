@@ -1,9 +1,9 @@
 """The queue of a function with `process=True`, which sends its messages to child processes.
 
-Each transfer to a child process has a fixed cost equal to that of about a hundred messages, so messages are sent in
-batches that take about two milliseconds to run. A batch is stored as one list per field instead of one object per
-message, which keeps the cost per message low. If a child process dies, only the message that it was running is
-suspected of causing the crash.
+Each transfer to a child process has a fixed overhead, which is as large as the cost of transferring about a hundred
+more messages. Messages are therefore sent in batches that take about two milliseconds to run. A batch is stored as one
+list per field instead of one object per message, which keeps the cost per message low. If a child process dies, only
+the message that it was running is suspected of causing the crash.
 """
 
 from __future__ import annotations
@@ -33,8 +33,8 @@ TARGET_BATCH_NS = 2_000_000
 MAX_BATCH_CALLS = 2_048
 """The maximum number of calls that are sent to a child process in one batch."""
 MAX_ISOLATED_CALLS = 4
-"""The maximum number of messages that are retried at the same time, each in a process of its own, because they may have
-crashed a process that they shared with other calls.
+"""The maximum number of messages that are retried in isolation at the same time. A message is retried in isolation, in
+a child process of its own, if it may have crashed a process that it shared with other calls.
 """
 
 
@@ -125,8 +125,8 @@ class ChildQueue:
     def cancel_unstarted(self, invocation: Invocation) -> None:
         """Report the messages of `invocation` that are still queued as cancelled.
 
-        A message that was running when a child process crashed stays in the queue, so that its crash count is not lost.
-        A message involved in a crash is removed from the queue only if child processes can no longer be started.
+        A message that was running when a child process crashed normally stays in the queue, so that its crash count is
+        not lost. If child processes can no longer be started, such a message is cancelled too.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
         for group in waiting if self._children.is_unable else [group for group in waiting if not group.deaths]:

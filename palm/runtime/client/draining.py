@@ -16,7 +16,7 @@ from palm.wire.secure_record import operator_key
 
 POLL_INTERVAL_NS = 50_000_000
 RESEND_AFTER_NS = 500_000_000
-"""How often the request is repeated to an instance that has not confirmed it."""
+"""How often a drain request is sent again to an instance that has not confirmed it."""
 
 
 class Departure(NamedTuple):

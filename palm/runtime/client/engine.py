@@ -203,8 +203,9 @@ class ClientEngine:
         return f"this client is no longer a member of the secure cluster, because its record {key} was deleted"
 
     async def _register_permitted_role(self) -> None:
-        """Move this client's registry record to the key for operators or for a server's own calls, if its etcd user may
-        write such a key.
+        """Move this client's registry record to a key that grants more permissions, if the client's etcd user may write
+        that key. The operator key is tried first. If the client makes calls on behalf of a server, the key for that
+        server's callers is tried next.
         """
         peer = self.host.transport.peer
         keys = [operator_key(self.cluster, peer)]

@@ -17,7 +17,9 @@ from palm.runtime.driver import Driver
 
 
 class CallFastPath:
-    """Sends single calls and delivers their results. Use this class only where the `ClientEngine` may be used."""
+    """Sends single calls and delivers their results. Like `ClientEngine`, this class must be used only by the thread
+    that currently runs the client's event loop.
+    """
 
     def __init__(self, host: Host, driver: Driver, node: ClientFastPath) -> None:
         self.receivers: dict[int, Callable[[int, Any], None]] = {}

@@ -28,7 +28,8 @@ SECOND_NS = 1_000_000_000
 REPORT_INTERVAL_NS = SECOND_NS
 MAX_REPORT_INTERVAL_NS = 3 * SECOND_NS
 INTERVAL_PER_JOB_NS = 1_000_000
-"""The time between status reports, per open job. The interval grows with the number of jobs because building a report
+"""The interval between status reports is this time multiplied by the number of open jobs, clamped between
+`REPORT_INTERVAL_NS` and `MAX_REPORT_INTERVAL_NS`. The interval grows with the number of jobs because building a report
 iterates over all of them.
 """
 

@@ -19,11 +19,11 @@ from palm.wire.record import decode_instance, instances_prefix
 POLL_INTERVAL_NS = 100_000_000
 
 ANSWER_TIMEOUT_NS = 15_000_000_000
-"""How long an instance may take to confirm the request."""
+"""How long an instance may take to confirm that it has received a restart request."""
 
 EXIT_TIMEOUT_NS = 120_000_000_000
-"""The extra time to wait after the start timeout, either for a replacement that failed to be stopped or for the old
-instance to finish its work and exit.
+"""How much longer a restart may take than the replacement's start timeout. The extra time allows the old instance to
+finish its work and exit or, if the replacement has failed to start, allows the replacement to be stopped.
 """
 
 

@@ -10,7 +10,9 @@ from functools import lru_cache
 from palm.core.route import Branching, Route, Stage
 
 MAX_LENGTH = 300
-"""Longer routes are abbreviated, because the text becomes a metric label."""
+"""The maximum length of a route's text, in characters. Longer routes are abbreviated, because the text becomes a metric
+label.
+"""
 
 _TOKEN = re.compile(r"[\[|\]]|[^\s\[|\].]+\.[^\s\[|\].]+")
 

@@ -29,8 +29,8 @@ class Tally:
         self.totals: dict[int, int] = {}
         """The number of payloads in each job's iterable, if it has a length."""
         self.queues: dict[int, Sized] = {}
-        """The queue of calls that have not reached the client's state machine yet, for each internal job that is used
-        to send individual calls.
+        """The queues of calls that have not reached the client's state machine yet, by job number. Only the internal
+        jobs through which the client sends individual calls have such a queue.
         """
         self._jobs = jobs
         self._ledger_of = ledger_of

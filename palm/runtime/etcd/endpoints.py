@@ -15,8 +15,8 @@ from palm.runtime.etcd.failures import TIMED_OUT, Failure
 from palm.wire import etcd as wire
 
 MIN_SILENCE_NS = 250_000_000
-"""The minimum time that a request must go unanswered before its connection is considered dead. A request that was sent
-just before its deadline can time out sooner, even on a healthy connection.
+"""The minimum time that a request must go unanswered before its connection is considered dead. The minimum is needed
+because a request that is sent just before its deadline can time out even on a healthy connection.
 """
 CONNECT_TIMEOUT_NS = 2_000_000_000
 """How long a connection may keep failing to connect before it is replaced. A new connection resolves the host name
@@ -113,7 +113,8 @@ class Endpoints:
         """Periodically check that a connection is alive, for as long as it has watches. Ordinary requests need no
         periodic check, because they time out on a dead connection.
 
-        After a lease renewal, the check is postponed beyond the next renewal, which tests the connection just as well.
+        If `after_renewal` is true, a lease has just been renewed, and the check is postponed until after the next
+        renewal is due. A successful renewal shows that the connection is alive, which makes the check unnecessary.
         """
         if endpoint.probe_timer is not None:
             endpoint.probe_timer.cancel()

@@ -108,7 +108,7 @@ def _compare(guard: Compare) -> wire.Compare:
     message = wire.Compare(key=key_bytes(guard.key), target=_TARGETS[guard.target], result=_OPERATORS[guard.operator])
     if guard.target == "value":
         if not isinstance(guard.value, bytes):
-            raise TypeError(f"a value must be compared with bytes, not {guard.value!r}")
+            raise TypeError(f"a Compare of a key's value needs bytes to compare with, not {guard.value!r}")
         message.value = guard.value
         return message
     number = int64(guard.value, f"the operand of a {guard.target} comparison")

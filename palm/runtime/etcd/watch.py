@@ -143,7 +143,8 @@ class EtcdWatch:
             endpoint.responded_at = self._scheduler.now()
             if response.compact_revision:
                 raise self._compacted(
-                    f"etcd has compacted up to {response.compact_revision}", response.compact_revision
+                    f"etcd has compacted its history up to revision {response.compact_revision}",
+                    response.compact_revision,
                 )
             if response.canceled:
                 return classify("UNAVAILABLE", response.cancel_reason or "etcd cancelled the watch")
@@ -166,7 +167,9 @@ class EtcdWatch:
             request = wire.RangeRequest(key=self._key, range_end=self._range_end, count_only=True)
             header = (await self._calls.send(wire.RANGE, request)).header
         if header.revision < delivered or self._cluster_id not in (0, header.cluster_id):
-            raise self._compacted(f"another store answers now, at revision {header.revision}")
+            raise self._compacted(
+                f"etcd was reset or replaced: another store now answers, at revision {header.revision}"
+            )
         self._cluster_id = header.cluster_id
 
     def _compacted(self, reason: str, compact_revision: int = 0) -> Compacted:

@@ -93,7 +93,9 @@ class Election:
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
-        """Prepare the election. `latest` returns the highest term that this instance has seen."""
+        """Prepare to take part in leader elections. The `latest` callback returns the highest election term number that
+        this instance has seen.
+        """
         self.key = key
         self.leader = LeaderRecord()
         self.term_record = TermRecord()

@@ -19,8 +19,9 @@ from palm.wire.record import decode_instance, instances_prefix, kind_key, publis
 LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
 IDLE_AFTER_RENEWALS = 4
-"""A process is idle once it has sent and received no frame for this many renewals. An idle process renews its lease
-less often, at half of the TTL, because renewals are nearly all of its CPU time.
+"""A process counts as idle once it has sent and received no network frame during this many consecutive lease renewals.
+An idle process renews its lease less often, at half of the TTL, because renewals account for nearly all of its CPU
+time.
 """
 RETRY_DELAY_NS = 300_000_000
 RECONNECT_JITTER_NS = 1_000_000_000
@@ -60,8 +61,8 @@ class Registration:
         warn: Callable[[str], None] | None = None,
         claims: tuple[str, Instance] | None = None,
     ) -> None:
-        """Prepare the registration. `warn` reports the loss of the lease and the re-registration, and `log` reports
-        everything else.
+        """Prepare the registration. The `warn` callback receives the log messages about losing the lease and
+        registering again, and the `log` callback receives all other log messages.
         """
         self._claims = claims
         self.key = key
@@ -92,7 +93,9 @@ class Registration:
         self.may_idle: Callable[[], bool] = lambda: False
         """A callback that returns whether this process may renew its lease less often while it has no traffic."""
         self._quiet_renewals = 0
-        """The number of consecutive renewals without traffic."""
+        """The number of consecutive lease renewals between which this process has sent and received no network
+        frames.
+        """
         self._frames = 0
         """The number of frames that this process had sent and received at the last renewal."""
         self.on_reregistered: Callable[[], None] = lambda: None
@@ -132,7 +135,9 @@ class Registration:
 
     @property
     def is_idle(self) -> bool:
-        """Whether the process was idle at the last renewal; see `IDLE_AFTER_RENEWALS`."""
+        """Whether, at its last lease renewal, this process had had no network traffic for `IDLE_AFTER_RENEWALS`
+        renewals in a row.
+        """
         return self._quiet_renewals >= IDLE_AFTER_RENEWALS
 
     @property
@@ -159,7 +164,9 @@ class Registration:
         self._host.spawn(self.update(self.value), f"rewrite {self.key}")
 
     async def update(self, value: bytes) -> None:
-        """Change the record. If the registry is unavailable, the value is written once it is back."""
+        """Change the value of this process's registry record. If the registry is unavailable, the new value is written
+        once the registry is available again.
+        """
         self.value = value
         if self._lease is not None:
             try:
@@ -195,7 +202,9 @@ class Registration:
         return True
 
     async def aclose(self) -> None:
-        """Delete the record. If the registry is unavailable, the record expires with its lease."""
+        """Delete this process's registry record. If the registry is unavailable, the record remains until its lease
+        expires.
+        """
         if self._task is not None:
             self._task.cancel()
             self._task = None

@@ -17,7 +17,9 @@ from palm.runtime.user_code.reporter import Reporter
 from palm.runtime.user_code.runner import BeginCallback
 
 CANCEL_DELAY_NS = 1_000_000
-"""How long after its deadline a coroutine is cancelled, if it is handling one part of a scatter-gather message."""
+"""The delay between a message's deadline and the cancellation of the coroutine that is handling it. The delay applies
+only to the parts of a scatter-gather message.
+"""
 
 
 class CallQueue(Protocol):
@@ -28,7 +30,9 @@ class CallQueue(Protocol):
         ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Cancel the messages of these batches that have not started and are listed in their `Invocation.abandoned`."""
+        """Cancel each message of these batches that has not started and is listed in its batch's
+        `Invocation.abandoned`.
+        """
         ...
 
     def cancel_unstarted(self, invocation: Invocation) -> None:

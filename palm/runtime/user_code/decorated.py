@@ -50,9 +50,12 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
 
 
 def restore_wrapped(server_class: type) -> None:
-    """Apply `functools.wraps` for decorators that omit it, if they hide that a method is `async def` or has `rpc`.
+    """Repair the methods of `server_class` whose decorator does not use `functools.wraps`, by copying the wrapped
+    method's metadata to the wrapper. A method is repaired only if the wrapper hides that it is `async def` or uses
+    `@palm.rpc`.
 
-    Other methods are left alone: under such a decorator they take and return bytes, whatever their type hints say.
+    Any other method with such a decorator is left unchanged, and so takes and returns bytes regardless of its type
+    hints.
     """
     for name, wrapper in vars(server_class).items():
         if not inspect.isfunction(wrapper) or wrapper.__name__ == name or _runs_a_loop(wrapper):

@@ -13,7 +13,9 @@ from palm.core.message import Early, Header
 from palm.ports.host import Host
 
 SEND_INTERVAL_NS = 50_000_000
-"""The interval at which results are sent. Results produced within one interval are batched."""
+"""The interval at which a running generator's results are sent to the client. Results produced within one interval are
+batched.
+"""
 
 MAX_INTERVAL_BYTES = 64 * 1024
 """The maximum total size of the results sent in one interval, which limits a stream to 1.3 MB/s. If a single result is
@@ -38,7 +40,9 @@ class EarlyResults:
         self._waiting.append(result)
 
     def end(self) -> None:
-        """Stop streaming. Unsent results arrive with the final reply."""
+        """Stop streaming results. The client receives any results that have not been streamed yet in the message's
+        final reply.
+        """
         self._has_ended = True
 
     def _send(self) -> None:

@@ -2,7 +2,7 @@
 
 The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
 message that cannot be combined fails without affecting the other messages. When several messages are combined, the
-table is returned as the result of the first of them.
+table of partial results is reported as the result of the first of those messages.
 """
 
 from __future__ import annotations

@@ -79,8 +79,9 @@ class FunctionStats:
     def record_ends(
         self, payloads: Sequence[Payload], statuses: Sequence[int] | None, latency_ns: int, now: int
     ) -> None:
-        """Count messages that ended `total_latency_ns` ns after they arrived. `statuses` is None if all the messages
-        succeeded."""
+        """Count messages that have finished, each `latency_ns` nanoseconds after it arrived. `statuses` is None if all
+        the messages succeeded.
+        """
         count = len(payloads)
         self.in_flight -= count
         if statuses is not None:

@@ -146,7 +146,7 @@ def functions_of(server: object, names: Iterable[str]) -> dict[str, Function]:
         functions[name] = with_middleware(server, name, function)
     if not functions:
         raise BadRequest(
-            f"class {type(server).__name__} offers no function: define a public method, or list the methods"
+            f"class {type(server).__name__} offers no function: define a public method, or list the methods to serve"
         )
     return functions
 

@@ -64,7 +64,9 @@ def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
 
 
 def clear_caches() -> None:
-    """Release the cached methods. This must be called when the names in their hints may refer to other classes."""
+    """Clear the cached signatures, type hints and codecs of all methods. Call this function whenever a name in a type
+    hint may have come to mean a different class, as when the simulator replaces `datetime.date`.
+    """
     _method_signature.cache_clear()
     _method_hints.cache_clear()
     _codec.cache_clear()

@@ -187,7 +187,9 @@ class Invoker:
             self.queues[method_name_for(invocation.effect.batch.header)].cancel_unstarted(invocation)
 
     def resume_child_queues(self) -> None:
-        """Resume work once child processes can be started again."""
+        """Resume sending queued messages to child processes. This method is called when child processes can be started
+        again after a failure.
+        """
         for queue in self._child_queues.values():
             queue.pump()
 

@@ -64,7 +64,9 @@ class LifecycleRunner:
             self._invoker.run_on_term(self._hooks.on_term, term, on_end)
 
     def close(self) -> None:
-        """Stop logging failures. An async `on_term` that is still running is about to be cancelled."""
+        """Stop logging the failures of hooks. The instance is about to cancel any async `on_term` hook that is still
+        running, and that cancellation should not be logged as a failure.
+        """
         self._is_closed = True
 
     async def _run(self, hook: Hook, until: int | None) -> str | None:

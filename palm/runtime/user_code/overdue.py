@@ -25,8 +25,9 @@ CANCELLATION_NS = 1_000_000_000
 class OverdueCalls:
     """Tracks the calls of one function that are still running after their timeout.
 
-    A call counts as overdue `delay_ns` nanoseconds after its timeout. When the number of overdue calls reaches `slots`,
-    the functions named in `blocked` are reported as unavailable.
+    A call counts as overdue `delay_ns` nanoseconds after its timeout. When `slots` calls are overdue at the same time,
+    the functions named in `blocked` are reported as unavailable, because their messages would have to wait for those
+    calls.
     """
 
     def __init__(

@@ -116,7 +116,7 @@ class ProcessContext:
         return is_drained and not dispatcher.is_busy
 
     async def aclose(self, host: Host) -> None:
-        """Close all resources. Waits for two seconds at most."""
+        """Close all shared resources, and wait at most two seconds for them to finish closing."""
         resources = list(self._resources.values())
         stopped: list[bool] = []
         for resource in resources:
@@ -130,7 +130,8 @@ def bind(server: object, context: ProcessContext) -> None:
     """Attach the process context to a server object. This has no effect if the object's class uses `__slots__`."""
     if MEMORY_STORE in getattr(server, "__dict__", ()):  # the data in that store would be lost silently
         raise BadRequest(
-            f"{type(server).__name__} used its store before it was served: move that from __init__ to on_term"
+            f"{type(server).__name__} used its store before it was served: "
+            "move the code that uses the store from __init__ to on_term"
         )
     try:
         object.__setattr__(server, _ATTRIBUTE, context)

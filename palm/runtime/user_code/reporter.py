@@ -72,7 +72,7 @@ class Reporter:
 
     def record_serial_time(self, name: str, began: int) -> None:
         """Increase a function's total run time by the time that has passed since the executor last returned results. If
-        the function started after that, the time is counted from `started_at` instead.
+        the function's start time `began` is later, the time is counted from `began` instead.
 
         The executor runs one message at a time, so this measurement is accurate without reading the clock for every
         message.

@@ -98,7 +98,8 @@ class Parameters:
     """Converts between the arguments of an `rpc` method and their payload."""
 
     def __init__(self, method: Callable[..., Any], hints: list[Any], name: str) -> None:
-        """Create the converter. `hints` has the type of each argument that a caller passes, or None if it has no hint.
+        """Create the converter for `method`. `hints` has one entry for each argument that a caller passes: the
+        argument's type hint, or None if the argument has no hint.
 
         Raises BadRequest if JSON cannot represent one of the types.
         """
@@ -112,7 +113,8 @@ class Parameters:
             except TypeError as error:
                 raise BadRequest(
                     f"parameter {parameter!r} of function {name!r}: {error}; @palm.rpc sends arguments as JSON, so "
-                    "pass arrays, tables and protobuf messages as the only payload of a function without it"
+                    "pass arrays, tables and protobuf messages as the only payload of a function that does not use "
+                    "@palm.rpc"
                 ) from error
 
     def encode(self, arguments: Mapping[str, Any]) -> bytes:
@@ -135,7 +137,7 @@ class Parameters:
         try:
             encoded = _OBJECT.decode(payload or b"{}")
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise BadPayload(f"it must be a JSON object with the keys {list(self.hints)}: {error}") from error
+            raise BadPayload(f"the payload must be a JSON object with the keys {list(self.hints)}: {error}") from error
         arguments = {}
         for name, raw in encoded.items():
             if name not in self._codecs:

@@ -80,7 +80,9 @@ class Runner:
         self._options = options
         self._is_batched = options.batch is not None
         self._decode: Callable[[Any], Any] = getattr(self._function, DECODER_ATTRIBUTE, lambda payload: payload)
-        """Decodes one payload of a batch, so that a bad payload fails only its own message."""
+        """A function that decodes one payload of a batch. Payloads are decoded separately so that a bad payload fails
+        only its own message.
+        """
         self._begins = begins
         self._ring = ring
 

@@ -135,7 +135,7 @@ async def _entering_async(manager: AbstractAsyncContextManager[object]) -> Async
 
 @coroutine
 def _within(context: Context, step: Coroutine[Any, Any, Value]) -> Generator[Any, None, Value]:
-    """Await a coroutine in the current task, but in another context."""
+    """Await a coroutine in the current task, but run its code in the given `contextvars.Context`."""
     error: BaseException | None = None
     while True:
         try:

@@ -185,7 +185,9 @@ def hints_of(function: Function, name: str, codec_name: CodecName | None) -> tup
 
 
 def _items(hint: Any, name: str, codec_name: CodecName | None) -> list[Any]:
-    """Return the item hints of a list or tuple hint: one hint, or one per position for a fixed-length tuple."""
+    """Return the type hints of the items in a list or tuple hint. The result has one hint per position for a
+    fixed-length tuple, and otherwise a single hint for all items.
+    """
     if hint is None or hint is Any:
         return [None]
     items = items_hint(hint)
