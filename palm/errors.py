@@ -245,7 +245,9 @@ class JobCancelled(MessageFailed):
 
 
 class RegistryError(PalmError):
-    """A registry operation failed. The subclass says whether it may have taken effect."""
+    """An operation on the registry (etcd) failed. The subclass of the exception tells whether the operation may still
+    have taken effect.
+    """
 
     definite = False
 

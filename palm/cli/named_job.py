@@ -93,7 +93,10 @@ def _check(args: argparse.Namespace) -> None:
             "--errors raise and --timeout do not apply to a named job, which records failures and continues"
         )
     if args.ordered and (args.target != "-" or args.table):
-        raise BadRequest("a named job writes results as they arrive: for input order, redirect its standard output")
+        raise BadRequest(
+            "a named job writes results to --out or --table as they arrive: "
+            "to get them in input order, omit those options and redirect its standard output"
+        )
     if args.query and args.source != "-":
         raise BadRequest("--query and --in are both sources: give only one")
     if args.database and not (args.query or args.table):

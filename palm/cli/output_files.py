@@ -117,7 +117,9 @@ class ResultWriter:
 
 
 def _open(name: str) -> BinaryIO:
-    """Open the output. Stdout is buffered only if it is a regular file, so that pipes get each line at once."""
+    """Open the output file, or stdout if `name` is `-`. Stdout is buffered only if it is redirected to a regular file,
+    so that a pipe receives each line immediately.
+    """
     if name != "-":
         return open(name, "ab")
     buffering = -1 if stat.S_ISREG(os.fstat(1).st_mode) else 0

@@ -10,8 +10,8 @@ from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
 _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)
-"""Matches the arguments that are parsed as options even by a subcommand that accepts free text. These are all long
-options, and the short options that the subcommands share.
+"""Matches the arguments that are parsed as options even by a subcommand that accepts free text. The pattern matches
+every long option, and the short options that the subcommands share.
 """
 
 

@@ -38,7 +38,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         "--seeds",
         type=seeds_option,
         metavar="A..B",
-        help="report the median over these seeds (default: the first seed that the file pins)",
+        help="report the median over these seeds (default: the first seed listed in the scenario file)",
     )
     parser.add_argument(
         "--jobs", type=jobs_option, metavar="N", help="number of parallel processes (default: one per core)"

@@ -156,7 +156,9 @@ def _run_several(args: argparse.Namespace, launch: Launch) -> int:
     try:
         for option in ("name", "functions", "port", "advertise"):
             if getattr(args, option):
-                raise BadRequest(f"--{option} needs a single server, but {len(args.server)} were given: omit it")
+                raise BadRequest(
+                    f"--{option} needs a single server, but {len(args.server)} were given: omit --{option}"
+                )
         common = _with_registry(launch, args).without_arguments(*args.server)
         settings = SupervisorSettings(drain_s=args.drain, role="supervisor" if _needs_supervisor(args) else "worker")
         with DevRegistry(endpoints(args)) as dev_registry:

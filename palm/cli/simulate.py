@@ -32,7 +32,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument("scenario", nargs="+", help=f"scenario file (YAML); {scenario_help}")
     seed_group = parser.add_mutually_exclusive_group()
     seed_group.add_argument(
-        "--seed", type=_seed, metavar="N", help="random seed (default: the first seed that the file pins)"
+        "--seed", type=_seed, metavar="N", help="random seed (default: the first seed listed in the scenario file)"
     )
     seed_group.add_argument("--seeds", type=seeds_option, metavar="A..B", help="run every seed from A to B, inclusive")
     parser.add_argument("--base", metavar="COMMIT", help="derive new seeds from this commit id and the given seeds")

@@ -35,7 +35,7 @@ class AsyncCalls:
         self._core = core
         self._in_flight = 0
         self._timed: dict[_Waiter, None] = {}
-        """The calls that are waiting for the latest timer."""
+        """The calls whose timeouts share the most recently created timer."""
         self._timer_at = 0.0
 
     async def call(
@@ -100,7 +100,7 @@ class AsyncCalls:
             steps.close()
 
     def _timer_for(self, wait_s: float) -> dict[_Waiter, None]:
-        """Return the group of waiters for a timer that fires in `wait_s` seconds or slightly earlier."""
+        """Return the set of waiting calls that share a timer that fires in `wait_s` seconds, or slightly earlier."""
         until = self.loop.time() + wait_s
         if not 0 <= until - self._timer_at <= MAX_EARLY_S < wait_s / 10:
             self._timed, self._timer_at = {}, until
@@ -128,7 +128,7 @@ class _Waiter:
         self.is_woken = False
 
     def wake(self) -> None:
-        """Resume the call. Any thread may call this."""
+        """Resume the coroutine that is waiting for this call. This method is thread-safe."""
         calls = self._calls
         calls.woken.append(self)
         if get_ident() == calls.thread and calls.loop.is_running():

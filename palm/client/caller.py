@@ -137,8 +137,9 @@ class Caller:
 class Call(PendingCall):
     """One call, as the calling thread sees it. See `Client.call` for the arguments.
 
-    Call `send`, and wait up to `limits.first_wait_s` to be woken; if that wait raises an exception, call `cancel`. If
-    `answer` is then of type bytes, `result` returns the result. Otherwise, run `finish`.
+    To use this object, call `send` and then wait up to `limits.first_wait_s` seconds for the answer. If the wait raises
+    an exception, call `cancel`. If the attribute `answer` holds bytes after the wait, call `result` to decode them.
+    Otherwise, run `finish` to complete the call.
     """
 
     __slots__ = ("limits", "_caller", "_route", "_route_text", "_decoder", "_trace", "_priority", "_engine", "_job")

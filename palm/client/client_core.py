@@ -122,7 +122,9 @@ class ClientCore(EngineHandle):
 
     @property
     def journal(self) -> Journal:
-        """The client's journal. Use it only inside `offload`, or on a thread from `world.spawn`."""
+        """The client's journal database. Use the journal only in a function passed to `offload`, or on a thread started
+        by `world.spawn`.
+        """
         if self._journal is None:
             self._journal = self.world.journal(self.journal_url)
         return self._journal

@@ -24,7 +24,9 @@ from palm.errors import BadRequest
 FILE = "dead-letters.sqlite3"
 MAX_LETTERS = 10_000
 MAX_BYTES = 256 * 1024 * 1024
-"""The limit on the total size of saved payloads. The oldest dead letters are deleted first, in any namespace."""
+"""The limit on the total size of saved payloads. When the limit is exceeded, the oldest dead letters are deleted,
+regardless of their namespace.
+"""
 
 MAX_WRITE_WAIT_S = 0.1
 """How long the I/O thread waits for a write to finish. Heartbeats are delayed by this much at most."""
@@ -54,7 +56,9 @@ class DeadLetter(NamedTuple):
 
 
 class StoredDeadLetter(NamedTuple):
-    """A saved dead letter. `at_s` is Unix time. `payload_bytes` is set even if the payload was not loaded."""
+    """A dead letter as it is saved in the store. `at_s` is a Unix timestamp in seconds. `payload_bytes` holds the
+    payload's size, even if the payload itself was not loaded.
+    """
 
     id: int
     at_s: float

@@ -51,7 +51,8 @@ def finish_at_exit(core: ClientCore) -> None:
 def _register_hooks() -> None:
     """Register the exit and fork hooks.
 
-    `atexit` would be too late: threads can no longer be started by then, and each job's payloads are read in a thread.
+    The exit hook does not use `atexit`, because Python cannot start threads by the time that `atexit` hooks run, and
+    each job needs a thread to read its payloads.
     """
     os.register_at_fork(after_in_child=_reset_after_fork)
     import concurrent.futures.thread  # noqa: F401  # its exit hook must run after ours, as sources may use it

@@ -41,7 +41,8 @@ class JobRunner(JobInput):
     the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
     to completion, its results are discarded and its failures are logged.
 
-    Like its base class, this class uses ordered flags instead of a lock.
+    Like its base class `JobInput`, this class uses no lock: each thread sets its own flag before it reads the other
+    thread's flag.
     """
 
     def __init__(
@@ -376,7 +377,9 @@ class JobRunner(JobInput):
         self._watchers.append(watcher)
 
     def _start_discarding(self) -> None:
-        """Start discarding results. Runs on the I/O thread, and has an effect only once."""
+        """Start discarding the job's results. This method runs on the I/O thread, and only its first call has an
+        effect.
+        """
         if self._failure_log is not None or self.is_closed or self.engine is None or self.number is None:
             return
         # A caller that stops iterating cancels the job on purpose, so its failures are not logged.

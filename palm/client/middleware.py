@@ -123,7 +123,9 @@ class JobScope:
         return error
 
     async def leave(self, error: BaseException | None) -> BaseException | None:
-        """Run the middleware's code after its `yield`, and return any exception from it other than `error` itself."""
+        """Run the part of the middleware that follows its `yield`. Returns the exception that the middleware raised,
+        unless that exception is `error` itself.
+        """
         if self._entering is not None:
             await asyncio.shield(self._entering)
         raised = await self._scope.leave(None if isinstance(error, StopIteration | StopAsyncIteration) else error)

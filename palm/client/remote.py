@@ -63,7 +63,9 @@ class RemoteMethod:
     """A description of a server's method, with the information that a client needs to call it."""
 
     def __init__(self, method: Callable[..., Any]) -> None:
-        """Inspect the method. Raises BadRequest unless it is a public method with usable type hints."""
+        """Inspect the signature of a server's method. Raises BadRequest unless `method` is a public method with usable
+        type hints.
+        """
         owner, class_name = _class_of(method)
         self.server, self.name = default_name(class_name), method.__name__
         hooks = {

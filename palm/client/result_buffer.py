@@ -25,7 +25,9 @@ Ending = bytes | tuple[bytes, ...] | PalmError
 
 
 class ReducedIndexes(list[int]):
-    """A list of sequence numbers whose type marks a batch as the results of a reduction, not of individual messages."""
+    """A list of sequence numbers. This subclass marks a batch as holding the results of a reduction, instead of the
+    results of individual messages.
+    """
 
 
 def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
@@ -41,7 +43,9 @@ def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
 
 
 class PartialResults(tuple[bytes, ...]):
-    """Results of a message that is still running. Consuming them does not count the message as consumed."""
+    """The results that a function has yielded so far for a message that is still running. A message does not count as
+    consumed when the caller reads these results.
+    """
 
 
 class ResultBuffer:
@@ -83,7 +87,8 @@ class ResultBuffer:
         self._result_count = self._result_bytes = 0
 
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
-        """Add a chunk, and return True if the caller found the buffer empty and may need waking.
+        """Add a batch of outcomes to the buffer. Returns True if the consumer last found the buffer empty, and so may
+        need to be woken.
 
         `in_order` is true if the chunk's sequence numbers are positions in the ordered output. `in_order` is false for
         the failures of a reduction.
@@ -102,7 +107,9 @@ class ResultBuffer:
         return was_waiting
 
     def all_chunks(self) -> list[Chunk]:
-        """Return all chunks. Valid only if nothing has been consumed yet."""
+        """Return all buffered batches of outcomes. The result is valid only if the caller has not consumed any outcome
+        yet.
+        """
         return [*self._chunks, *self._unordered]
 
     def pop(self) -> Outcome | None:
@@ -136,18 +143,18 @@ class ResultBuffer:
             self._result_bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
     def prefetch(self) -> None:
-        """Move the available part of the current chunk to `ready`, if the job is unordered and the chunk has only
-        successful results.
+        """Move the available results of the batch being read to the `ready` queue. Does nothing unless the job is
+        unordered and the batch has only successful results.
         """
         if self._has_only_results:
             self.ready.extend(self._values[self._index : self._stop])  # type: ignore[arg-type]  # bytes only
             self._index = self._stop
 
     def pop_results(self, max_count: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
-        """Pop up to `max_count` results, of about `until_bytes` in total, if the job is unordered and the current chunk
-        has only successful results.
+        """Remove up to `max_count` results, of about `until_bytes` bytes in total, from the batch being read. Nothing
+        is removed unless the job is unordered and the batch has only successful results.
 
-        Returns their sequence numbers, their payloads and their total size.
+        Returns the sequence numbers, the payloads and the total size of the removed results.
         """
         if not self._has_only_results:
             return (), (), 0
@@ -173,7 +180,9 @@ class ResultBuffer:
         return counts
 
     def _advance(self) -> bool:
-        """Move to the next part of this chunk, or to the next chunk. Returns False if there is none."""
+        """Make more outcomes available for reading, from the current batch or else from the next one. Returns False if
+        no outcomes are left.
+        """
         self._update_counts()
         while self._index == len(self._values):
             self._sequences, self._values = (), ()
@@ -193,10 +202,10 @@ class ResultBuffer:
         return True
 
     def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
-        """Start reading a chunk in which some messages have several results.
+        """Start reading a batch of outcomes in which some messages have several results.
 
-        If the chunk's first message has several results, read those. Otherwise read up to the first such message. The
-        rest of the chunk goes back into the queue.
+        If the batch's first message has several results, only that message is read. Otherwise the batch is read up to
+        the first message with several results. The rest of the batch goes back into the queue.
         """
         split_at = statuses.index(Status.MANY) or 1
         if len(sequences) > split_at:

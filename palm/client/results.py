@@ -70,8 +70,8 @@ class Results(Iterator[Result]):
     def outcomes(self) -> Iterator[Outcome]:
         """Iterate over one record for each message, with its payload, its results and its error.
 
-        Call this instead of iterating over the results. Every failed message gets a record, regardless of the
-        job's `errors` option. The messages that a `ReduceServer` has absorbed have no record.
+        Call this instead of iterating over the results. Every failed message gets a record, regardless of the job's
+        `errors` option. Messages that a `ReduceServer` has combined into a result get no record of their own.
 
         Returns:
             An iterator of `Outcome` objects, in the order of the payloads if the job is ordered.

@@ -38,8 +38,8 @@ class RetainedPayloads:
             self._failed.update((sequence, payloads.pop(sequence, None)) for sequence in failed)
 
     def discard_below(self, limit: int) -> None:
-        """Discard the payloads with sequence numbers below `limit`. Messages merged into a reduction have no
-        outcome.
+        """Discard the payloads with sequence numbers below `limit`. This is needed for messages that were merged into a
+        reduction, because they have no outcome of their own.
         """
         payloads = self.by_sequence
         if payloads is not None:

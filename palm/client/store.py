@@ -19,8 +19,8 @@ Value = TypeVar("Value")
 
 
 def changes_in(store: _StoreBase, prefix: str, after: Version) -> Any:
-    """Return a store's changes after a version, and the version to resume from. Await the result for an
-    `AsyncStore`.
+    """Return a store's changes after a version, and the version to resume from. If `store` is an `AsyncStore`, the
+    return value must be awaited.
     """
     return store._run_steps(lambda wake: store._operations.changes(wake, prefix, after))
 

@@ -38,7 +38,9 @@ RAFT_TERM = 1
 VERSION = "3.5.0+palm"
 """The API version to report. etcd's tools require one."""
 VERSION_WITH_TAKEOVER = f"{VERSION}.run"
-"""The version reported by a registry that another `palm run` will take over when this process exits."""
+"""The version string that the registry reports if another `palm run` process will take over serving it when this
+process exits.
+"""
 
 QUOTA_BYTES = 256 * 2**20
 """Writes are rejected while keys, values and their history use more memory than this."""
@@ -83,7 +85,9 @@ class EmbeddedRegistry:
         started_ms = time.time_ns() // 1_000_000
         self._etcd = Etcd(first_revision=2**42 - started_ms, quota_bytes=QUOTA_BYTES)
         self._next_compaction = (self._etcd.revision, HISTORY_BYTES)
-        """The revision to compact to next, and the size at which to do so."""
+        """The revision up to which the next compaction discards history, and the database size in bytes that triggers
+        that compaction.
+        """
         self._etcd.started(started_ms)
         self._wakes: dict[int, asyncio.Event] = {}
         self._streams: set[asyncio.Task[Any]] = set()
@@ -225,8 +229,8 @@ class EmbeddedRegistry:
 
     @contextmanager
     def _step(self) -> Iterator[int]:
-        """A context manager for one etcd operation, which yields the current time. On exit, it wakes the streams that
-        have responses and resets the timer.
+        """A context manager that wraps one etcd operation and yields the current time. On exit, it wakes the streaming
+        calls that have responses to send, and reschedules the timer for the registry's next deadline.
         """
         try:
             yield time.monotonic_ns()

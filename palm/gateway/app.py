@@ -30,7 +30,7 @@ from palm.gateway.tokens import Scope, Tokens
 from palm.runtime.user_code.middleware import TRACING
 
 _PLAIN_CALL = re.compile(r"/call/[\w,-][\w.,-]*", re.ASCII)
-"""The paths of calls that need no decoding or normalizing."""
+"""Matches the URL path of a `/call` request if the path needs no percent-decoding or normalizing."""
 
 READY_TIMEOUT_S = 0.8
 """The time limit for the readiness check. Kubernetes waits only one second for a probe."""
@@ -78,7 +78,8 @@ class Gateway:
         self.app.add_routes(route for _, route in routes)
 
     def bypass_router(self, server: web.Server) -> None:
-        """Make `server` pass ordinary calls straight to their handler, because routing costs a tenth of a call.
+        """Make `server` pass ordinary `/call` requests straight to their handler, because aiohttp's router accounts for
+        a tenth of the cost of such a request.
 
         Such calls get the same checks and error handling as other requests. aiohttp's `on_response_prepare` signal is
         not sent for them, so their responses must be created with `HEADERS`.

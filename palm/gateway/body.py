@@ -28,7 +28,9 @@ body occupies memory or disk space.
 """
 
 _NOT_CHARSETS = {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined", "utf-7"}
-"""Python text codecs that are not character sets, or that buffer without a limit."""
+"""Python text codecs that are rejected as a request's charset, because they are not character sets or can buffer
+unlimited input.
+"""
 
 
 async def read_payload(request: web.Request, reservation: Reservation) -> bytes:

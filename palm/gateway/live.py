@@ -87,7 +87,9 @@ def snapshot(
     letters: Sequence[StoredDeadLetter] = (),
     journal: JournalView = JournalView(),
 ) -> dict[str, Any]:
-    """Return everything that the dashboard shows, as JSON values. Pass `observation` to `totals.record` first."""
+    """Return everything that the dashboard shows, as JSON values. The caller must already have called
+    `totals.record(observation)`.
+    """
     jobs, backlog = observation.jobs(), observation.backlog()
     problems = alerts(observation, totals, jobs, len(letters), journal)
     return {

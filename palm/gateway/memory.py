@@ -98,8 +98,8 @@ class MemoryBudget:
     def _window_for_new_job(self) -> int:
         """Return the byte limit for a new job's messages in flight.
 
-        The n-th concurrent job gets 1/(8n) of the memory budget. Once half of the budget is in use, new jobs get much
-        less.
+        The n-th concurrent job gets 1/(8n) of the memory budget. Once half of the budget is in use, new jobs get a much
+        smaller limit.
         """
         share = min(WINDOW_BYTES, self.limit_bytes // (8 * self._jobs))
         if self.used_bytes + share > self.limit_bytes // 2:

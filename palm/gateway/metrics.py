@@ -37,7 +37,7 @@ Samples = Iterable[tuple[str, float]]
 
 
 def exposition(observation: Observation, totals: ClusterTotals, journal: JournalView = JournalView()) -> str:
-    """Return the metrics in Prometheus' text format. Pass `observation` to `totals.record` first.
+    """Return the metrics in Prometheus' text format. The caller must already have called `totals.record(observation)`.
 
     Every series is reported for every known server, function and route, even if its value is zero. The zeros matter
     because Prometheus cannot compare a missing series with a threshold, and misses the first increase of a new series.

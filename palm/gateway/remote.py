@@ -119,7 +119,8 @@ class RemoteClient(AsyncClient):
         """
 
         def source() -> Iterator[bytes]:
-            """Yield the call's payload, unless that would repeat an at-most-once call.
+            """Yield the call's payload, or raise `FateUnknown` if the client is resending a call that must run at most
+            once.
 
             The check is made in this generator because it runs after the route's servers are found, when the options of
             their functions are known.
@@ -176,8 +177,8 @@ class RemoteJob(JobRunner):
         self._is_paused = False
         """Whether the job is waiting for the remote client. The job's timeout is suspended during that wait."""
         self._unacknowledged: deque[tuple[int, int, int]] = deque()
-        """For each batch of results that the client has not acknowledged yet, the counts to report as consumed once it
-        does.
+        """One entry for each batch of results that the client has not acknowledged yet. Each entry holds the counts
+        that are reported as consumed when the client acknowledges the batch.
         """
 
     # -- messages from the client -------------------------------------------------------------------------------------
@@ -208,7 +209,7 @@ class RemoteJob(JobRunner):
         """
         self._client_has_finished = True
         if not self._demanded:
-            raise BadRequest(f"job {self.remote_number}: its source ended before any payload was demanded")
+            raise BadRequest(f"job {self.remote_number}: the client ended its input before any payload was demanded")
         self._post(lambda: self._source_ended(error))
 
     def on_acknowledged(self, batches: int) -> None:

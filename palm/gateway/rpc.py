@@ -45,7 +45,9 @@ MAX_MESSAGE_BYTES = MAX_PAYLOAD_BYTES + (1 << 16)
 """The limit for one gRPC message: the largest payload, and room for its other fields."""
 
 RECEIVE_SLOT_S = 2.0
-"""How long a slow upload can keep other calls from being received."""
+"""How long one call may occupy one of the limited slots for receiving requests. After this time the slot is released,
+so that a slow upload does not block other calls.
+"""
 
 
 class RpcServer:

@@ -33,7 +33,7 @@ from a gateway that sends nothing for two intervals.
 _MAX_CLOSE_REASON_BYTES = 120
 
 _MAX_QUEUED_RESULTS = 64
-"""A streaming call pauses when this many messages wait for a client that reads slowly."""
+"""A streaming call is paused when this many messages are queued for a client that reads slowly."""
 
 
 class WebSocketRoute:

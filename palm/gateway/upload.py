@@ -143,8 +143,8 @@ class Upload:
             raise
 
     async def _spool(self, pause_s: float) -> bool:
-        """Buffer the request body before the job starts. Return False if the upload paused for `pause_s` before its
-        end.
+        """Buffer the request body before the job starts. Return False if no data arrived for `pause_s` seconds before
+        the body was complete.
         """
         buffered_bytes = 0
         while chunk := await self._body.read_within(pause_s):
@@ -219,14 +219,14 @@ class Upload:
             try:
                 chunk = asyncio.run_coroutine_threadsafe(self._read(), self._loop).result()
             except CancelledError:
-                raise JobCancelled("the request ended before its body") from None
+                raise JobCancelled("the request ended before its body had been read completely") from None
             if not chunk:
                 return
             yield chunk
 
     async def _read(self) -> bytes:
         if self._is_closed:
-            raise JobCancelled("the request ended before its body")
+            raise JobCancelled("the request ended before its body had been read completely")
         self._reader = asyncio.current_task()
         if self._unsplit_bytes <= SMALL_BYTES:
             self._reservation.shrink(self._unsplit_bytes)  # earlier messages now count as in flight

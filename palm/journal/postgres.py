@@ -26,8 +26,8 @@ notice that the database server is unreachable.
 """
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
-"""Starts a write transaction. The timeout makes PostgreSQL release the locks of a frozen client, so that another client
-can take over its job.
+"""The SQL that starts a write transaction. The idle timeout in this statement makes PostgreSQL release the locks of a
+frozen client, so that another client can take over its job.
 """
 _BEGIN_READ_ONLY = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 

@@ -20,7 +20,7 @@ _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
 
 
 class SqliteDatabase:
-    """A SQLite file. It is created, with its directory, by the first connection."""
+    """A SQLite database file. The first connection creates the file and its directory."""
 
     dialect: Dialect = "sqlite"
 

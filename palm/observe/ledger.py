@@ -17,7 +17,8 @@ class Columns(NamedTuple):
 
 
 class Ledger(Columns):
-    """The message counts of a job, from `Job.ledger` or `Job.wait`. `sent` is the sum of the next five.
+    """The message counts of a job, from `Job.ledger` or `Job.wait`. `sent` is the sum of `delivered`, `failed`,
+    `expired`, `dead_lettered` and `in_flight`.
 
     Attributes:
         sent: Messages that have been read from the job's payloads.

@@ -169,7 +169,7 @@ def _parse_line(name: str, number: int, line: bytes) -> RecordLine:
         hint = "(was the disk full? delete that line)"
         raise BadRecord(f"{location}: expected a line of a recording: {error} {hint}") from error
     if number == 1 and not entry.palm:
-        raise BadRecord(f"{name}:{number}: expected the first line of a recording ({VERSION}), found a later one")
+        raise BadRecord(f"{name}:{number}: expected the first line of a recording ({VERSION}), found a later line")
     return entry
 
 

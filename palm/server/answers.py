@@ -53,7 +53,7 @@ def execute_blocking(store: Store, request: FunctionRequest) -> RequestResult:
     except StopIteration as done:
         result: RequestResult = done.value
         return result
-    raise AssertionError("the coroutine never suspends, because its store blocks instead")
+    raise AssertionError("the coroutine suspended, which must not happen because it uses a blocking store")
 
 
 async def _execute(store: AsyncStore, request: FunctionRequest) -> RequestResult:
@@ -85,5 +85,5 @@ async def _execute(store: AsyncStore, request: FunctionRequest) -> RequestResult
             changes, version = await changes_in(store, request.key, Version(*request.after))
             return RequestResult(changes=changes, version=version)
     if not isinstance(store, AsyncStoreSession):
-        raise BadRequest("only the keys of a session can be dropped together")
+        raise BadRequest("drop deletes all keys of a session, so it cannot be used without a session")
     return RequestResult(total=await store.drop())

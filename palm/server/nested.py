@@ -62,8 +62,9 @@ def nested(server: object) -> Nested:
 
 
 def is_on_event_loop(work: Work | None) -> bool:
-    """Whether a blocking call would stall an `async def` function's event loop. A thread that the function starts with
-    `asyncio.to_thread` has the same current message, but may block.
+    """Whether a blocking call would stall an `async def` function's event loop. The result is False in a thread that
+    the function started with `asyncio.to_thread`, because such a thread is allowed to block even though it handles the
+    same message.
     """
     return work is not None and work.awaits and asyncio._get_running_loop() is not None
 

@@ -397,9 +397,9 @@ class ButterflyServer(RegisteredServer):
     """A server with one shared work queue: an elected leader distributes messages to the other instances.
 
     Use this class for CPU-heavy work or messages of uneven cost. The leader gives each worker only as many messages as
-    it can handle, and runs them itself if it is the only instance. If a worker dies, its messages go to the others. If
-    the leader dies, another instance takes over. Functions must therefore be safe to run on any instance, and more than
-    once.
+    that worker can handle. If there are no other instances, the leader runs the messages itself. If a worker dies, its
+    messages go to the others. If the leader dies, another instance takes over. Functions must therefore be safe to run
+    on any instance, and more than once.
     """
 
     kind = "ButterflyServer"
@@ -442,8 +442,8 @@ class ReduceServer(ButterflyServer):
 
     Each function is a `def` method that takes two payloads and returns one of the same type. The function must be
     associative, `f(f(a, b), c) == f(a, f(b, c))`, because PALM keeps the order of messages but groups them freely.
-    `palm.testing.check_reduction` tests associativity. The payload of a single message is returned unchanged. If an
-    instance dies, its messages are combined again and still count only once.
+    `palm.testing.check_reduction` tests associativity. If there is only one message to combine, its payload is returned
+    unchanged. If an instance dies, its messages are combined again and still count only once.
 
     Attributes:
         every: Produce results after each `every` messages. With None (the default), produce them at the end of

@@ -22,7 +22,9 @@ class Origins:
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[str, int] = OrderedDict()
-        """The fencing token for each job. This cache holds at most as many jobs as the store itself tracks."""
+        """The fencing token for each job. This cache holds the tokens of at most as many jobs as the store itself
+        tracks.
+        """
 
     def attach(self, server: object, operations: StoreOperations, wake: Wake, request: Request) -> Steps[Request]:
         """Return `request`, tagged with the identity of the message being processed if the store needs it.

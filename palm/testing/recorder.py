@@ -206,7 +206,9 @@ _DESCRIPTIONS = {
 
 
 def _bytes_of(payload: Any) -> list[bytes]:
-    """Encode a payload. Returns an empty list if it cannot be encoded, because the client reports that error itself."""
+    """Encode a payload, and return it in a one-item list. If the payload cannot be encoded, the list is empty and
+    nothing is raised, because the client reports that error itself.
+    """
     try:
         return [encode_value(payload)]
     except (TypeError, ValueError):

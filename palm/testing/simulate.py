@@ -44,8 +44,8 @@ Value = TypeVar("Value")
 
 CLIENT_HOST = "client"
 _QUOTED_CHARACTERS = 100
-"""The number of leading characters that are compared to decide whether a message failed because user code made a call
-that the simulator does not support.
+"""How many leading characters of an "unsupported call" error from the simulator are searched for in the errors of
+failed messages. A match shows that the unsupported call made a message fail.
 """
 
 

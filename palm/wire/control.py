@@ -128,13 +128,17 @@ def encode_control(message: ControlWord) -> bytes:
 
 
 def _set_fields(message: Ping | Pong) -> dict[str, Any]:
-    """Return the fields that are not empty or zero. Protobuf omits the others, but is slow to find that out."""
+    """Return the message's fields that are not empty or zero. Protobuf would omit empty and zero fields anyway, but
+    filtering them out here is faster.
+    """
     return dict(compress(zip(message._fields, message, strict=True), message))
 
 
 @lru_cache(maxsize=1024)
 def _encode_done(done: Done) -> bytes:
-    """Encode a report. The result is cached, because under light load most messages cause the same report."""
+    """Encode a `Done` report, which tells a sender how many of its messages have finished. The encoded frame is cached,
+    because under light load most `Done` reports are identical.
+    """
     return pack(Body.CONTROL, pb.Control(done=pb.Done(**done._asdict())).SerializeToString())
 
 

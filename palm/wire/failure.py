@@ -1,4 +1,6 @@
-"""Serializes message failures. The error text and remote traceback are truncated so that a failure always fits."""
+"""Serializes message failures. The error text and the remote traceback are truncated, so that a serialized failure has
+a bounded size.
+"""
 
 from __future__ import annotations
 

@@ -129,11 +129,11 @@ def encode_value(value: Any) -> bytes:
 
 
 def _has_pydantic_dataclass(value: Any) -> bool | None:
-    """Whether `value` is or contains a dataclass that the receiver will decode with pydantic. Returns None if the value
-    shows no item type, because it consists only of None and empty containers.
+    """Whether `value` is or contains a dataclass that the receiver will decode with pydantic. Returns None if that
+    cannot be determined, because the value consists only of None and empty containers.
 
-    To avoid a slow walk over plain data, this function checks only the first item of a list that shows its type, and
-    the first few items of a dict or tuple.
+    To avoid a slow walk over plain data, this function checks only the first list item for which the answer can be
+    determined, and the first few items of a dict or tuple.
     """
     kind: Any = type(value)
     if kind is list:

@@ -23,7 +23,8 @@ decides who may write under each prefix.
 
 
 class MemberRecord(NamedTuple):
-    """The role of a member of a secure cluster, as given by the prefix (`role`) of the member's registry key.
+    """The role of a member of a secure cluster. The field `role` holds the prefix of the member's registry key, which
+    determines the role.
 
     A member is an operator, an instance of the server called `name`, a client that makes calls under the identity
     `name`, or an ordinary client.

@@ -40,7 +40,7 @@ def decode_split(payload: bytes, header: Header) -> Split:
         raise BadFrame("cannot parse the results of a message") from error
     stages, results = message.stage[:], message.result[:]
     if not 1 <= len(stages) == len(results) <= MAX_PARTS:
-        raise BadFrame("a message has no results, too many, or results without a stage")
+        raise BadFrame("a message has no results, too many results, or a result without a destination stage")
     first, last = header.stage + 1, len(header.route)
     if header.task == TaskKind.SCATTER:
         first = last = header.stage

@@ -451,7 +451,7 @@ def _disk_key(row: Row) -> bytes:
         case PositionRow():
             return b"m"
         case DroppedRange():
-            raise AssertionError("a dropped range has one disk key per store key")
+            raise AssertionError("a deleted range of keys has no single disk key, because each of its keys has its own")
 
 
 def _block_key(key: str, number: int) -> bytes:

@@ -205,7 +205,9 @@ class Expired(NamedTuple):
 
 
 class Cancelled(NamedTuple):
-    """The call failed after it had been cancelled, so its failure is not the function's fault."""
+    """The outcome of a function call that failed after it had been cancelled. Such a failure is not blamed on the
+    function.
+    """
 
 
 Outcome = bytes | None | CallResults | Threw | Expired | Cancelled | Native

@@ -104,7 +104,8 @@ class CsvRows:
         for name, count in Counter(names).items():
             if count > 1:
                 raise BadRequest(
-                    f"{header_location} has {count} columns called {name!r}: pass skip_lines=1 and columns="
+                    f"{header_location} has {count} columns called {name!r}: pass skip_lines=1 to skip the header, "
+                    "and columns=[...] to give each column a unique name"
                 )
         return names
 
@@ -178,7 +179,9 @@ def _delimiter_score(rows: list[list[str]]) -> tuple[bool, int, int]:
 
 
 def _is_title(names: list[str], rows: list[list[str]]) -> bool:
-    """Return whether the first row looks like a title, because it names too few of the columns below it."""
+    """Return whether the first row looks like a title line instead of a header, because it has names for too few of the
+    columns below it.
+    """
     is_wider = [len(_without_trailing_blanks(row)) > len(names) for row in rows]
     table = is_wider[is_wider.index(True) :] if True in is_wider else []
     if table.count(True) > max(1, 0.7 * len(table), len(rows) / 3):

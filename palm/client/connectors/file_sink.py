@@ -84,9 +84,9 @@ class FileSink:
     def _merge(self) -> None:
         """Merge the new part files into the output file, after any results that this job has already written there.
 
-        The merge is written to a temporary file that is named after the last part. The journal records that name, and
-        only then does the temporary file replace the output file. Each part is therefore merged exactly once, even
-        after a crash at any step.
+        The merged output is written to a temporary file that is named after the last part file. The journal records
+        that name, and only then does the temporary file replace the output file. Each part is therefore merged exactly
+        once, even after a crash at any step.
         """
         location, scratch = self._location, self._scratch
         merged = self._last_merged()

@@ -93,8 +93,8 @@ class FileSource:
         self._stack.close()
 
     def _next_batch(self) -> Batch | None:
-        """Read one chunk, or records from one or more files. A file that is sent whole uses its name as the message
-        id.
+        """Read the next batch of records, which is either one chunk of records or individual records from one or more
+        files. If a whole file is sent as one message, the file's name is the message id.
         """
         payloads: list[bytes | Unreadable] = []
         ids: list[str] = []
@@ -180,7 +180,9 @@ class FileSource:
         return f"{file.size} {file.changed_at} {zlib.crc32(ascii(self._options).encode())}"
 
     def _restore(self, position: Any) -> Batch | None:
-        """List the files and seek to `position`. If a partly read file was removed, return a batch that reports it."""
+        """List the files and seek to `position`. If the file that was being read has been deleted, return a batch with
+        one `Unreadable` record that reports the deletion.
+        """
         self._current, self._reader = _Position(), None
         self._files = files = self._location.matches()
         if position is None and not files:

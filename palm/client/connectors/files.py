@@ -69,7 +69,9 @@ class Files(Connector):
         if chunk is not None and not (isinstance(chunk, int) and 1 <= chunk <= MAX_CHUNK_RECORDS):
             raise BadRequest(f"chunk is {chunk!r}: use a number of records from 1 to {MAX_CHUNK_RECORDS}")
         if chunk and format == "whole":
-            raise BadRequest("chunk is given, but format='whole' does not split files: use another format")
+            raise BadRequest(
+                "chunk= cannot be used with format='whole', which does not split files: use another format"
+            )
         self._url = absolute_url(os.fspath(path))
         self._is_directory = os.fspath(path).endswith("/")
         self._chunk = chunk

@@ -14,7 +14,7 @@ from palm.ports.journal import Journal, Row, Transaction
 MAX_PAGE_ROWS = 4096
 FIRST_PAGE_ROWS = 16
 PAGE_BYTES = 4 << 20
-"""The number of rows in a page is adjusted to reach about this size."""
+"""The target size of one page of query results. The number of rows per page is adjusted to reach about this size."""
 
 
 class Query(Connector):
@@ -142,8 +142,8 @@ class Query(Connector):
         for values in tx.execute(sql, self._parameters):
             problem = "a row has NULL in it" if None in values else f"several rows have {', '.join(map(repr, values))}"
             raise BadRequest(
-                f"the key of a query must be unique and not NULL, but it is {', '.join(key)} and {problem}: "
-                "choose other columns with key="
+                f"the key of a query must be unique and not NULL, but for the key {', '.join(key)}, {problem}: "
+                "choose other columns with the key= argument"
             )
 
     def _page(self, tx: Transaction, position: Any) -> list[Row]:

@@ -140,7 +140,9 @@ class Table(Connector):
                     name = spellings.setdefault(field.lower(), field)
                     value_types.setdefault(name, set()).update(() if cell is None else [type(cell)])
         if not value_types or not {name.lower() for name in self._key} <= set(spellings):
-            raise ResultRejected(f"the table {self._name!r} cannot be created: the results have no fields, or no key")
+            raise ResultRejected(
+                f"the table {self._name!r} cannot be created: the results have no fields, or lack a key column"
+            )
         definitions = [f"{quoted(name)} {self._type_for(types)}" for name, types in value_types.items()]
         definitions += [f"{ID_COLUMN} TEXT UNIQUE"] if with_id else []
         definitions += (

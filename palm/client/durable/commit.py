@@ -48,7 +48,7 @@ class Claim:
     external_sinks: Sequence[int] = ()
     """The indexes of the sinks that are outside the journal's database."""
     has_output: bool = False
-    """Whether this run has had a result for its sinks."""
+    """Whether this run of the job has produced at least one result to write to the sinks."""
 
 
 class Commit:
@@ -181,7 +181,9 @@ class Commit:
     # -- outcomes -----------------------------------------------------------------------------------------------------
 
     def _group_by_chunk(self) -> dict[int, list[int]]:
-        """Group the sequence numbers of newly finished messages, except retries, by the start of their input chunk."""
+        """Group the sequence numbers of newly finished messages by the stored chunk of inputs that contains them. Each
+        group is keyed by its chunk's first sequence number. Retried messages are left out.
+        """
         sequences = sorted(self._endings.keys() - self._retried if self._retried else self._endings)
         chunks = self._shared.open_chunks
         starts = list(chunks) if sequences else []

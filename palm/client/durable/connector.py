@@ -36,7 +36,8 @@ class Source(Protocol):
 
 
 class Batch(NamedTuple):
-    """Records from a source whose position is not the id of its last record.
+    """A batch of records that a source's `read` method returns. Use this class if the position at which reading
+    continues is not simply the id of the last record.
 
     Attributes:
         payloads: Bytes or values, as for `Client.job`. An `Unreadable` fails without being sent.
@@ -77,7 +78,7 @@ class Sink(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Output:
-    """Results for a sink. Iterating over it yields `(id, payload)` pairs.
+    """A batch of results to write to a sink. Iterating over an `Output` yields `(id, payload)` pairs.
 
     Attributes:
         id: Identifies this output within the job, and is the same if it is written again. The id is safe in a file
@@ -127,7 +128,8 @@ class Connector:
     linger_s: float = 0.0
 
     def describe(self) -> str:
-        """Identify the data. A job refuses to continue if the description of its source or of a sink has changed.
+        """Return a description of the data that this connector reads or writes. A job refuses to continue if the
+        description of its source or of a sink has changed.
 
         Returns:
             Text such as a path or a query, without passwords. By default it is the name of the class.

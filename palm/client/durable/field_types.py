@@ -17,7 +17,8 @@ _JSON_TYPES = {"number": float, "integer": int, "boolean": bool}
 
 
 def fetch_field_types(core: ClientCore, stage: Stage) -> dict[str, Any] | None:
-    """Ask a server which fields of a function's payload cannot take a CSV cell as it is, and return their types.
+    """Ask a server for the types of the fields in a function's payload. Only the fields for which the text of a CSV
+    cell must be converted are returned.
 
     Returns None if the server does not describe the function, as with an older release or another language.
     """

@@ -22,8 +22,8 @@ BATCH_WAIT_S = 0.02
 MAX_HASHED_RECORDS = 100_000
 MAX_HASHED_LAZY_RECORDS = 1000
 """The maximum number of items that are hashed to detect whether a sequence has changed between runs. A longer sequence
-is sampled at even intervals, so that a restart stays fast. The lower limit applies to classes other than list and
-tuple, which may compute or load each item on access.
+is sampled at even intervals, so that a restart stays fast. `MAX_HASHED_LAZY_RECORDS` applies to sequences that are not
+lists or tuples, because such sequences may compute or load each item on access.
 """
 
 

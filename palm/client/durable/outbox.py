@@ -17,7 +17,9 @@ from palm.wire.declared import StringForm
 
 MAX_OUTPUT_BYTES = 16 << 20
 MAX_OUTPUT_COMMITS = 10_000
-"""The maximum bytes and commits whose results are combined into a single write to a sink."""
+"""The limits on a single write to a sink: the total size of its results, and the number of journal commits that they
+come from.
+"""
 
 
 MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]

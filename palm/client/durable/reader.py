@@ -49,7 +49,9 @@ class Reader:
         self._retries: int | None = None
         self._known_ids: set[str] = set()
         self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
-        """Batches of the ids in `_known_ids`, oldest first, each with the sequence number after its last message."""
+        """The ids in `_known_ids`, grouped in batches, oldest first. Each batch is paired with the sequence number that
+        follows its last message.
+        """
 
     def run(self) -> None:
         source, shared = self._source, self._shared

@@ -102,7 +102,9 @@ def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
 
 
 def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
-    """Read the results of the chunk that begins at `start`, by sequence number. A retry replaces earlier results."""
+    """Read the results for the chunk of inputs that begins at `start`, keyed by sequence number. If a message was
+    retried, the results of the retry replace its earlier results.
+    """
     results: dict[int, bytes | list[bytes]] = {}
     for (data,) in tx.execute(
         "SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start]

@@ -45,8 +45,9 @@ STOP_WAIT_S = 2.0
 """How long a run that is stopping waits for its threads. A source or sink may be blocked for longer."""
 
 MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
-"""The interval between commits of a busy job. The minimum applies when another thread is waiting for the commit. The
-maximum applies otherwise, because each commit costs CPU time.
+"""The shortest and longest interval between the commits of a busy job. The job commits after the shortest interval if
+another thread is blocked until that commit. Otherwise the job waits for the longest interval, because each commit costs
+CPU time.
 """
 
 
@@ -109,10 +110,11 @@ class NamedJobRunner:
     # -- claiming the job ---------------------------------------------------------------------------------------------
 
     def _find_job(self, tx: Transaction) -> tuple[JobInfo | None, Any]:
-        """Return the stored job and its source position, or None as the job if it must be created.
+        """Return the job's record from the journal, and the saved position in its source. The record is None if the job
+        must be created.
 
-        If the source, route or sinks have changed, a job that has read no records is treated as missing, and any other
-        job raises `JobChanged`.
+        If the source, route or sinks have changed since the job was stored, this method raises `JobChanged`. However, a
+        changed job that has not read any input yet is treated as if it did not exist.
         """
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         if job is None:

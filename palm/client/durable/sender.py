@@ -27,10 +27,11 @@ from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_metadata
 
 ROTATE_AFTER_MESSAGES = 16_384
-"""How far an ordinary job may get ahead of its oldest unfinished message before a named job starts another one.
+"""A named job sends its messages through ordinary in-memory jobs, and starts a new one when the current one is this
+many messages ahead of its oldest unfinished message.
 
-An ordinary job stops sending at a distance of 32,768 messages. Switching to a new job at half that distance prevents
-one slow message from leaving the workers idle.
+An in-memory job stops sending when it is 32,768 messages ahead of its oldest unfinished message. Switching to a new job
+at half that distance prevents one slow message from leaving the workers idle.
 """
 MAX_SEGMENTS = 16
 """The maximum number of ordinary jobs that one named job uses at a time. Each ordinary job needs two threads."""
@@ -85,7 +86,9 @@ class Segment:
         self.emitted: list[Ending] = []
         """The results of the route's reduction, if it has one."""
         self.explicit_id_count = 0
-        """The number of messages that needed individual id metadata because their sequence numbers follow a gap."""
+        """The number of messages whose ids had to be sent individually, because a gap in the sequence numbers prevents
+        servers from computing the ids.
+        """
         self._shared = shared
         self._queued = 0
         self._sequences: dict[int, int] = {}
@@ -176,10 +179,11 @@ class Segment:
 
 
 def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
-    """Return a prefix and an offset from which servers can compute the messages' ids, or None if there are none.
+    """Return a prefix and an offset from which servers can compute the messages' ids, or None if the ids are not
+    numbered consecutively.
 
-    Each id is the prefix followed by the sum of the offset and the message's index in the job. The first message is
-    sent at `index`.
+    Each id is the prefix followed by the sum of the offset and the message's index in the job. The argument `index` is
+    the index that the first message of `inputs` has in the job.
     """
     ids = inputs.ids
     if isinstance(ids, NumberedIds) and isinstance(ids.sequences, range):
@@ -216,7 +220,7 @@ def reduce_all(shared: SharedState, options: SendOptions, route: Route, prefix: 
     """Send a named job's inputs along a route that has a `ReduceServer`.
 
     The partial results of the reduction exist only in memory. No message is therefore recorded as finished until the
-    whole reduction is, and a restart sends all the messages again.
+    whole reduction has finished, and a restart sends all the messages again.
     """
     inputs = shared.next_inputs()
     if inputs is None:

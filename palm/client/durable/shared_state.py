@@ -50,8 +50,8 @@ class OpenChunk:
     """A stored chunk of consecutive inputs in which some messages are still unfinished."""
 
     previous_position: Any
-    """The source position before this chunk was read. The position can be acknowledged once all older chunks are
-    finished.
+    """The position in the source just before this chunk of inputs. The job can acknowledge this position to the source
+    once all messages in older chunks have finished.
     """
     ids: Sequence[str] = ()
     remaining: int = 0
@@ -64,7 +64,7 @@ class Retry:
     id: str
     start: int
     had_results: bool
-    """Whether an earlier attempt succeeded and was then rejected by a sink outside the journal's database."""
+    """Whether an earlier attempt produced results that were then rejected by a sink outside the journal's database."""
 
 
 class SharedState:
@@ -89,8 +89,8 @@ class SharedState:
         self.on_stop: set[Callable[[], None]] = set()
         self.threads = Counter[Role]()
         self.pending_opens = 1
-        """The number of sinks that are not open yet, plus one until the route's servers are found. The source is not
-        read until this count is zero.
+        """The number of startup steps that have not finished: opening each sink, and finding the route's servers. The
+        source is not read until this count is zero.
         """
         self.is_reducing = False
         """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
@@ -117,7 +117,9 @@ class SharedState:
         self.progress: list[Progress] = []
         self.progress_count = self.progress_bytes = 0
         self.recorded = self.flushed = self.committed = 0
-        """How many `Progress` values have been queued, how many `flush` has waited for, and how many are committed."""
+        """Three counts of `Progress` reports: those queued for a commit, those that `flush` has been asked to wait for,
+        and those committed.
+        """
         self.outbox_bytes = Counter[int]()
         """The size of the results that each sink has yet to write, by the sink's index."""
 

@@ -23,7 +23,9 @@ that a task that crashes its process does not use up the attempts of other tasks
 MAX_CRASHES = 5
 
 MAX_SWEEP_TASKS = 5_000
-"""The maximum number of tasks that one transaction makes ready, or deletes after their expiry."""
+"""The maximum number of delayed tasks that one transaction marks as ready, and of expired tasks that one transaction
+deletes.
+"""
 
 _SERVER_FILTER = "namespace = ? AND server = ?"
 
@@ -189,7 +191,9 @@ class Claims:
         return len(orphans)
 
     def release_suspect(self, tx: Transaction) -> None:
-        """Make one task that is suspected of causing crashes ready, unless another such task is ready or running."""
+        """Allow one of the tasks that are suspected of causing crashes to run, unless another suspected task is already
+        ready or running.
+        """
         rows = tx.execute(
             f"SELECT state, number FROM palm_tasks WHERE {_SERVER_FILTER} AND crashes >= {SUSPECT_CRASHES} "
             "AND finished_at IS NULL ORDER BY state = 'suspect', number LIMIT 1",

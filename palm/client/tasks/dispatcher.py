@@ -22,7 +22,9 @@ from palm.errors import PalmError
 from palm.ports.journal import Transaction
 
 HEARTBEAT_INTERVAL_S = 2.0
-"""The interval between a dispatcher's heartbeats. A lost notification delays a task by at most this long."""
+"""The interval between a dispatcher's heartbeats. If the notification about a new task is lost, the task is delayed by
+at most this interval.
+"""
 
 UNREGISTERED_TIMEOUT_S = 5.0
 """A dispatcher is dead if its heartbeat is this old and its instance has left the registry."""
@@ -73,8 +75,8 @@ class Dispatcher:
         self._is_draining = False
         self._on_stopped: Callable[[], None] | None = None
         self._claimed: dict[tuple[int, int], bool] = {}
-        """Maps `(number, attempts)` of each claimed task whose outcome is not stored yet to whether the task is
-        suspected of causing crashes.
+        """The claimed tasks whose outcomes are not stored yet, keyed by `(number, attempts)`. The value is True if the
+        task is suspected of causing crashes.
         """
         self._outcomes: list[TaskOutcome] = []
         self._must_reconcile = False
@@ -198,7 +200,9 @@ class Dispatcher:
         claimed: dict[str, list[Claim]] = {}
         backlogged: list[Queue] = []
         full: dict[object, Queue] = {}
-        """For each group of server threads, the highest-priority queue that has used up the group's capacity."""
+        """For each group of queues that compete for the same server threads, the highest-priority queue that has used
+        up the capacity of those threads.
+        """
         skip_counts, self._skip_counts = self._skip_counts, {}
         for queue in sorted(map(parse_queue, self._claims.ready_queues(tx)), key=lambda queue: -queue.priority):
             capacity, group = capacities.get(queue.key), self._thread_group(queue)

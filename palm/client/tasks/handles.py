@@ -88,7 +88,10 @@ class Task(_Handle):
         return self._wait(self._operations.result, returns, timeout)
 
     def results(self, timeout: float | None = None, *, returns: Any = None) -> list[Any]:
-        """Wait as `result` does, for a task whose route can give several results, as a generator does.
+        """Wait until the task has finished, and return all its results.
+
+        Use this method instead of `result` if the task can produce several results, for example because its function is
+        a generator.
 
         Args:
             timeout: Seconds to wait, as for `result`.
@@ -113,7 +116,7 @@ class Task(_Handle):
         return was_cancelled
 
     def replay(self) -> None:
-        """Run a failed or cancelled task again, with the same id and payload and all its retries.
+        """Run a failed or cancelled task again, with the same id and payload, and with its retry count reset.
 
         Raises:
             palm.errors.BadRequest: The task has not failed.

@@ -54,9 +54,9 @@ class TaskMethods:
     ) -> Task:
         """Add a background task to the journal, and return once it is committed.
 
-        The task runs even if this process exits. The task is sent by a process of the route's first server that was
-        started with `palm run --journal`, and waits until there is one. Enqueueing needs only the journal, not the
-        cluster.
+        The task runs even if this process exits. The task stays in the journal until the route's first server has a
+        process that was started with `palm run --journal`, and that process then sends it. Enqueueing needs only the
+        journal, not the cluster.
 
         Args:
             route: `"server.function"` or a method such as `Mail.send`, or a list of these for a pipeline.
@@ -173,8 +173,8 @@ class TaskMethods:
         """Store a schedule that enqueues a task at the times of a cron expression, once for the whole cluster.
 
         The schedule stays in the journal until you call `unschedule`. Calling this again with the same name updates it,
-        so every process of an application can call it at startup. Firings that are missed while no dispatcher is
-        running are made up for by a single task.
+        so every process of an application can call it at startup. If the schedule misses one or more runs because no
+        dispatcher is running, a single task is enqueued later to catch up.
 
         Args:
             cron: Minute, hour, day of month, month and day of week, or a nickname such as `"@daily"`. With six fields,
@@ -208,7 +208,7 @@ class TaskMethods:
         return self._use_journal(self._tasks.schedules.all)
 
     def unschedule(self, name: str) -> bool:
-        """Delete a cron schedule. The tasks that it has already enqueued remain.
+        """Delete a cron schedule from the journal. The tasks that the schedule has already enqueued remain.
 
         Args:
             name: The schedule's name.

@@ -29,8 +29,8 @@ dispatcher's process.
 """
 
 FINISHED_CHANNEL = "finished tasks"
-"""The notification channel for finished tasks. Each notification is `FIRST LAST`, a range that includes the tasks' row
-numbers.
+"""The notification channel for finished tasks. The text of each notification is two row numbers, `FIRST LAST`, and the
+rows of the finished tasks lie within that range.
 """
 
 CANCELLED = "cancelled"

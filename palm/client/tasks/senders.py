@@ -242,9 +242,10 @@ class Senders:
         self._is_check_scheduled = False
 
     def on_heartbeat(self, others: Collection[str]) -> None:
-        """Divide the capacity of instances that have no dispatcher between this dispatcher and the `others`.
+        """Update this dispatcher's share of the server instances that have no dispatcher of their own. The capacity of
+        those instances is divided equally between this dispatcher and the dispatchers in `others`.
 
-        An instance is included only if it had no dispatcher at two consecutive heartbeats.
+        An instance is shared only after it has been seen without a dispatcher at two consecutive heartbeats.
         """
         instances: set[str] = {
             link.instance.peer for link in self._engine.node.instances() if link.instance.server == self._server

@@ -95,7 +95,7 @@ class TaskTable:
             return bytes(self._find(tx, id, "payload")[0])
 
     def cancel(self, id: str) -> bool:
-        """Cancel a task. Returns False if it had already finished."""
+        """Cancel the task with this id. Returns False if the task had already finished."""
         now, error = time.time(), encode_error(JobCancelled(f"task {id!r} was cancelled"))
         with self.journal.transaction() as tx:
             number, server = self._find(tx, id, "number, server")
@@ -137,7 +137,9 @@ class TaskTable:
             tx.notify(work_channel(self.namespace, server), CANCELLED)
 
     def latest(self, state: str | None = None, server: str | None = None, limit: int = 100) -> list[TaskInfo]:
-        """Return the tasks that were enqueued last, newest first. `state` is one of the states that users see."""
+        """Return the tasks that were enqueued last, newest first. If `state` is given, it must be "waiting", "running",
+        "done" or "failed".
+        """
         states = [stored for stored, public_state in STATES.items() if state in (None, public_state)]
         if not states:
             raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")

@@ -90,7 +90,9 @@ def _fault_end_ns(fault: InjectedFault) -> int:
 
 
 def _recovers(sim: Simulation, faults: list[InjectedFault]) -> bool:
-    """Return whether injected faults explain a timeout, and the server functions still running then finish normally."""
+    """Return whether a timeout is explained by the injected faults. To qualify, the server functions that were still
+    running at the timeout must go on to finish normally, or with an error that the faults explain.
+    """
     kernel, running = sim.cluster.world.kernel, list(sim.timeline.running)
     is_still_affected = any(fault.point.fault in LONG_FAULTS and fault.step.execution in running for fault in faults)
     if not is_still_affected and kernel.now > max(map(_fault_end_ns, faults)) + RECOVERY_NS:

@@ -15,7 +15,7 @@ from palm.sim.user_code.effects import REQUEST_KINDS, Phase
 
 FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "lose-reply")
 LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
-"""The kinds of fault that delay a process or a request for seconds."""
+"""The kinds of fault that delay a process or a request for several seconds."""
 
 _POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?")
 

@@ -131,8 +131,8 @@ class Search:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
-        """Schedule test runs with one fault each, at the code locations that the fault-free `run` was the first to
-        reach.
+        """Schedule test runs that inject one fault each. The faults are placed at the code locations that the
+        fault-free run `run` reached and that no earlier run had reached.
         """
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
         for opportunity in run.opportunities:

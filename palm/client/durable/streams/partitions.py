@@ -20,9 +20,9 @@ from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WAIT_PER_PARTITION_S = 0.004
-"""A batch is split into one partition for every this many seconds that the previous batch waited for the server.
-Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
-workers.
+"""Determines how many parallel partitions a batch of events is split into: the time that the previous batch waited for
+the server, divided by this value. Events for a fast function then travel in a few large requests, while those for a
+slow function are spread over many workers.
 """
 
 MAX_REQUEST_EVENTS = 2048
@@ -151,7 +151,7 @@ class _Partition:
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):
-            raise ValueError("the reply answers no event")
+            raise ValueError("the server's reply covers none of the events in the request")
         if self._operation == "apply":
             self._states.update(zip(self._state_keys, reply.states, strict=True))
             for event, results in zip(self.sent, reply.results, strict=False):

@@ -97,7 +97,7 @@ class WindowedStage:
         self.index = index
         self.window = window = description.window
         self.has_closed_windows = True
-        """Whether closed windows may be waiting in the journal."""
+        """Whether the journal may hold closed windows whose results have not been emitted yet."""
         self.has_open_windows = True
         """Whether open windows may exist."""
         self.last_event_at = job.source_wait_s()

@@ -77,7 +77,9 @@ class StateTable:
 
 
 def _in_order(state_keys: Iterable[StateKey]) -> list[StateKey]:
-    """Sort as the table's index does. Two passes over single columns are faster than one that compares tuples."""
+    """Sort state keys in the order of the table's index. Sorting twice, by one column at a time, is faster than sorting
+    once by comparing tuples.
+    """
     return sorted(sorted(state_keys, key=itemgetter(1)), key=itemgetter(0))
 
 
