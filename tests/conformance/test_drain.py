@@ -109,8 +109,8 @@ def make_world(request: pytest.FixtureRequest) -> MakeWorld:
     ("route", "payload", "for_each"),
     [
         ("clean.line", b"200", 1),
-        ("primes.below", b"200", 1),
-        ("shards.add_pid", b"3|", 1),
+        pytest.param("primes.below", b"200", 1, marks=pytest.mark.long),
+        pytest.param("shards.add_pid", b"3|", 1, marks=pytest.mark.long),
         ("eights.add_pid", b"3|", 8),
     ],
 )

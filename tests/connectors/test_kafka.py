@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from confluent_kafka import Consumer, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from palm import Client, ConnectorError, Files, Kafka
@@ -63,10 +63,23 @@ class Broker:
         consumer.close()
         return max(partition.offset, 0)
 
+    def stores_offsets(self) -> bool:
+        """A new broker creates its topic for offsets on first use, and rejects requests until that is loaded."""
+        consumer = Consumer(self._config | {"group.id": "test"})
+        try:
+            consumer.committed([TopicPartition("any", 0)], 30)
+        except KafkaException:
+            return False
+        finally:
+            consumer.close()
+        return True
+
 
 @pytest.fixture(scope="module")
 def broker(kafka_servers: str) -> Broker:
-    return Broker(kafka_servers)
+    broker = Broker(kafka_servers)
+    wait_until(broker.stores_offsets, 60, lambda: "the broker has no group coordinator")
+    return broker
 
 
 @pytest.fixture

@@ -18,7 +18,14 @@ from tests.support.examples import ALL, LONG_SCENARIOS
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 FIRST_BUGS = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}
-SLOW = ("ends/torn", "real/no-registry", "functions/once", "registered/answer-lost", "registry/late-watch")
+SLOW = (
+    "ends/torn",
+    "real/no-registry",
+    "functions/once",
+    "registered/answer-lost",
+    "registry/late-watch",
+    "restart/rolling",
+)
 FOR_CI = {file: FIRST_BUGS[file] for file in sorted(FIRST_BUGS)[::3] if file not in SLOW}
 """To save time, CI tries one bug in every third scenario, except the slowest. The other cases are marked `long`."""
 CASES = [

@@ -18,13 +18,15 @@ NEEDED = {next(iter(bug.caught_by), "") for bug in PLANTED}
 """Run in CI, because each is listed first for a planted bug. Together they detect every bug that any scenario does."""
 WITH_UNIQUE_FAULTS = ("chaos/", "network/old-pipe", "registered/suspended", "registry/goes-back", "restart/upgrade")
 """Also run in CI, because no other scenario has their faults."""
+SLOW = ("pressure/many-jobs", "butterfly/old-address", "butterfly/unheard-leader", "registry/late-watch")
+"""Left out of CI all the same, because they take too long."""
 FILES = [path.relative_to(ROOT).as_posix() for path in sorted(ROOT.rglob("*.yaml")) if "found" not in path.parts]
 pytestmark = pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
 
 
 def is_long(file: str) -> bool:
     needed = file.removesuffix(".yaml") in NEEDED or file.startswith(WITH_UNIQUE_FAULTS)
-    return not needed or file.startswith(LONG_SCENARIOS)
+    return not needed or file.startswith((*LONG_SCENARIOS, *SLOW))
 
 
 @pytest.mark.parametrize(

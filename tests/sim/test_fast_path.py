@@ -139,7 +139,8 @@ def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkey
     scenario = load(SCENARIOS / "calls/one-at-a-time.yaml")
     used = compare(monkeypatch, lambda: run(scenario, 3).trace_hash)
     assert (
-        used["ClientFastPath.handle"] > 200
+        used["ClientFastPath.start_call"] > 100
+        and used["ClientFastPath.end_call"] > 100
         and used["IdleFastPath.try_handle"] > 100
         and used["ServerFastPath.record_running"] > 10
     )

@@ -73,6 +73,7 @@ class Large(RegisteredServer):
         return bytes(1 << 20)
 
 
+@pytest.mark.long
 def test_large_results_stop_when_an_idle_caller_window_is_full() -> None:
     """However small the payloads, neither the client nor the server holds more than the default 64 MiB."""
     with simulate(Large, name="large", service_s=1e-3) as sim:
