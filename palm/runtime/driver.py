@@ -75,9 +75,9 @@ class Driver:
         # The outgoing batches for each peer, by header, in order of first use. Control messages are sent before them.
         self._outbox: dict[Peer, dict[Header, Batch]] = {}
         self._deferred: dict[Peer, deque[Iterator[Frame]]] = {}
-        """For each peer, the frames that will be sent in later event loop iterations because the
-        `MAX_BYTES_PER_ITERATION` limit was reached. While a peer has queued frames, new frames for that peer are queued
-        too, which preserves their order.
+        """For each peer, the frames that are queued for a later event loop iteration. Frames are queued once an
+        iteration has sent `MAX_BYTES_PER_ITERATION` bytes. While a peer has queued frames, new frames for that peer are
+        queued too, so that all frames are sent in order.
         """
         self._byte_budget = MAX_BYTES_PER_ITERATION
         """The number of bytes that may still be sent in this event loop iteration."""
@@ -88,7 +88,7 @@ class Driver:
         `_inbox`, and are handled before the driver returns to the event loop.
         """
         self._scheduled = False
-        """True if the handling of the inbox has been scheduled on the event loop."""
+        """True if a callback that handles the queued events in `_inbox` has been scheduled on the event loop."""
         self._timer: Timer | None = None
         self._timer_at = 0
         """The time at which `_timer` fires, if it is set. The timer never fires later than the state machine's next
@@ -97,7 +97,7 @@ class Driver:
         self._closed = False
         """True once the driver has stopped handling events and sending."""
         self._undialed: dict[Peer, Dial] = {}
-        """Connections to retry because no file descriptor was available."""
+        """The connection attempts that failed because no file descriptor was available, and that will be retried."""
         self.fast_path: FastPath | None = None
         """An optional handler for common events, which is tried before the state machine. The state machine receives
         only the events that this handler declines.
@@ -115,7 +115,9 @@ class Driver:
         all messages are allowed.
         """
         self.on_gone: Callable[[Peer, bool], None] = lambda peer, was_up: None
-        """Called with each peer whose machine refuses connections, and whether the peer was connected a moment ago."""
+        """A callback for when a peer's machine refuses connections. The arguments are the peer, and a flag that is true
+        if the peer was connected a moment ago.
+        """
         self.on_monitoring: Callable[[Peer, bytes], None] = lambda peer, body: None
         """Called with the sender and body of each `Monitoring` message."""
 
@@ -166,9 +168,11 @@ class Driver:
             self._host.call_soon(self._scheduled_step)
 
     def post_now(self, *events: Event) -> None:
-        """Have the state machine handle these events before returning, and merge the resulting messages to each peer.
+        """Pass these events to the state machine synchronously. Outgoing messages that result from the events are
+        merged if they go to the same peer.
 
-        Call this from an event loop callback, never while the driver is performing one of the state machine's actions.
+        Call this method from an event loop callback, never while the driver is performing one of the state machine's
+        actions.
         """
         self._inbox += events
         if not self._stepping:
@@ -324,8 +328,9 @@ class Driver:
             self._dial(effect)
 
     def _frame_of(self, control: Control) -> Frame:
-        """Encode a control message. The most recent result is cached, because the same heartbeat message is sent to
-        every peer.
+        """Encode a control message.
+
+        The most recently encoded frame is cached, because the same heartbeat message is sent to every peer.
         """
         decoded, frame = self._last_control
         if control is not decoded:
@@ -396,7 +401,10 @@ class Driver:
 
 
 def _append(first: Batch, more: Batch) -> None:
-    """Append the messages of batch `more` to batch `first`, filling in optional fields that only one of the two has."""
+    """Append the messages of batch `more` to batch `first`.
+
+    If only one of the batches has an optional field, that field is filled in for the messages of the other batch.
+    """
     if first.attempts is not None or more.attempts is not None:
         first.attempts = (first.attempts or [1] * len(first)) + (more.attempts or [1] * len(more))
     if first.statuses is not None or more.statuses is not None:

@@ -1,10 +1,10 @@
 """A server's fastest code path, used when a single message arrives while the instance is idle.
 
 Such a message runs before the server's state machine and scheduler are told about it. If the function returns before
-anything else happens, the result is sent first and the statistics are updated afterwards. If another event occurs
-while the function is running, the message is first entered into the state machine and the scheduler, as if they had
-accepted it on arrival. This module therefore needs no special handling for cancellation, draining, duplicates or
-failures. See docs/internals/fast-calls.md.
+any other event occurs, the result is sent first and the statistics are updated afterwards. If another event occurs
+while the function is running, the running message is recorded in the state machine and the scheduler before that event
+is handled. From then on, the message is treated like any other accepted message. This module therefore needs no special
+handling for cancellation, draining, duplicates or failures. See docs/internals/fast-calls.md.
 """
 
 from __future__ import annotations
@@ -28,8 +28,10 @@ from palm.runtime.user_code.function_stats import FunctionStats
 
 
 class _Plan(Struct):
-    """The cached lookups needed to run any message with a given header. The cache is cleared whenever the server's
-    state machine handles an event that could make them invalid.
+    """The cached results of the lookups that are needed to run a message with a given header.
+
+    The cache is cleared whenever the server's state machine handles an event that could make the cached results
+    invalid.
     """
 
     table: DedupTable
@@ -45,16 +47,17 @@ class _Plan(Struct):
 
 
 _Prepared = tuple[DirectCall, Callable[[int], Any], Callable[[list[Any]], None]]
-"""A `DirectCall` object whose message has not been filled in yet, and the `run` and `done` callbacks to pass to the
-executor for that call.
+"""A tuple of three objects for one call: a `DirectCall` that has no message yet, and the `run` and `done` callbacks to
+pass to the executor.
 """
 
 
 class IdleFastPath:
-    """Runs a message immediately, bypassing the state machine and scheduler, if it arrives alone at an idle instance.
+    """Runs a message immediately, bypassing the state machine and scheduler, if the message arrives alone at an idle
+    instance.
 
     Only messages for `def` functions without options can bypass the scheduler. The `is_secure` callback returns whether
-    callers must be authorized; if so, no message bypasses the state machine.
+    callers must be authorized. While callers must be authorized, every message goes through the state machine.
     """
 
     def __init__(
@@ -67,10 +70,12 @@ class IdleFastPath:
         self._is_secure = is_secure
         self._plans: dict[Header, _Plan] = {}
         self._unrecorded: DirectCall | None = None
-        """The running call that the state machine and the scheduler have not been told about yet, if there is one."""
+        """The call that is running on the fast path, if the state machine and the scheduler have not yet been told
+        about it.
+        """
         self._finished: Finished | None = None
-        """The `Finished` event of a call that bypassed the state machine, while that event is being passed to the state
-        machine. None at all other times.
+        """The `Finished` event of a call that ran on the fast path. This attribute is set only while the event is being
+        passed to the state machine, and is None at all other times.
         """
 
     def try_handle(self, peer: Peer, batch: Batch) -> bool:
@@ -142,9 +147,10 @@ class IdleFastPath:
         plan.run_queue.record_direct_run(plan.cost, now - call.started_at, now)
 
     def record_running(self, events: Sequence[Event] = ()) -> None:
-        """If a message that bypassed the state machine and the scheduler is running, record it in both of them.
-        `events` are the events that the state machine is about to handle. The message is not recorded if the state
-        machine can handle those events without knowing about it.
+        """Tell the state machine and the scheduler about a running message that bypassed them, if there is one.
+
+        `events` are the events that the state machine is about to handle. Nothing is recorded if the state machine can
+        handle `events` without knowing about the running message.
         """
         if len(events) == 1:
             event = events[0]

@@ -14,7 +14,7 @@ from palm.core.text.printable import one_line
 MAX_REASON_LENGTH = 300
 
 CHILD_START_CAUSE = "children"
-"""The name under which child processes that fail to start are reported as a health problem."""
+"""The name of the health problem that is reported when child processes fail to start."""
 
 
 class InstanceHealth:

@@ -31,8 +31,8 @@ that has exited.
 """
 
 MAX_STORED_BYTES = 8 * 1024 * 1024
-"""The limit on the total size of the stored client status reports, which must all fit into one network frame. When the
-limit is exceeded, the oldest reports are dropped.
+"""The limit on the total size of the client status reports that an instance stores. The limit exists because all stored
+reports must fit into one network frame. When the limit is exceeded, the oldest reports are dropped.
 """
 
 RETRY_GRACE_NS = 2_000_000_000

@@ -93,7 +93,7 @@ def describe_instance(
     settings: InstanceSettings,
     restart: RestartStatus | None,
 ) -> Instance:
-    """Return the first registry record of an instance that is starting now."""
+    """Return the initial registry record for an instance that is starting now."""
     traits = settings.traits
     return Instance(
         server=name,

@@ -1,9 +1,10 @@
 """Runs a message that is suspected of crashing instances (a poison message) while no other message is running.
 
-A client can hold back its own messages, but not those of other clients, so the instance has to isolate the message.
-Before the message's last attempt, the instance lets its running messages finish, notifies the client that the message
-is about to run alone, and briefly starts nothing else. If the instance dies, the client blames the message only if it
-has received that notification (see `palm.core.client.resending`).
+The instance has to isolate the message, because a client can pause only its own messages and not those of other
+clients. Before the suspected message's last attempt, the instance lets its running messages finish. The instance then
+notifies the client that the message is about to run alone, and starts no other message for a short time. If the
+instance dies, the client attributes the crash to the message only if the client has received that notification (see
+`palm.core.client.resending`).
 """
 
 from __future__ import annotations
@@ -23,8 +24,8 @@ from palm.runtime.run_queue import RunQueue, WaitingGroup
 from palm.wire.control import encode_control
 
 NOTICE_DELAY_NS = 50_000_000
-"""The delay between notifying the client and starting a suspected poison message. The delay lets the notification leave
-the process before the message can crash it.
+"""The delay between notifying a client that its suspected poison message is about to run, and running that message. The
+delay lets the notification be sent before the message has a chance to crash this process.
 """
 
 
@@ -49,25 +50,31 @@ class Isolation:
         self.is_pausing = False
         """Whether ordinary messages are paused so that a suspected poison message can run alone."""
         self.suspects: list[WaitingGroup] = []
-        """The suspected poison messages that have not finished. Only the first suspected message in
-        `suspects` may run.
+        """The suspected poison messages that have not finished. Only the first message in this list is allowed to
+        run.
         """
         self._host = host
         self._run_queues = run_queues
         self._start = start
         self._resume = resume
         self._wait_until: int | None = None
-        """The time until which the next suspected message waits for other running messages to finish."""
+        """The latest time until which the next suspected poison message will wait for the messages that are already
+        running to finish.
+        """
         self._starts_at: int | None = None
-        """The time at which the next suspected message starts, or None if its client has not been notified yet."""
+        """The time at which the next suspected poison message may start, or None if that message's client has not yet
+        been notified of the start.
+        """
 
     def add(self, suspect: WaitingGroup) -> None:
         self.suspects.append(suspect)
         self.advance()
 
     def advance(self) -> None:
-        """Start the next suspected message or resume ordinary messages, if it is time to. While `suspects` is not
-        empty, call this method whenever messages have finished.
+        """Start the next suspected poison message if it is ready to run, or resume ordinary messages if their pause is
+        over.
+
+        While `suspects` is not empty, call this method whenever messages have finished.
         """
         now, was_pausing = self._host.now(), self.is_pausing
         while self.suspects and self._is_done_with(self.suspects[0], now):
@@ -82,17 +89,20 @@ class Isolation:
             self._resume()
 
     def _is_done_with(self, suspect: WaitingGroup, now: int) -> bool:
-        """Return whether `suspect` no longer prevents the next suspected poison message from running. The next message
-        may run once `suspect` has finished, or has run for so long that it may be deadlocked waiting for that next
-        message.
+        """Return whether the next suspected poison message may run, given the previous one, `suspect`.
+
+        The next message may run once `suspect` has finished. The next message may also run once `suspect` has been
+        running for a long time, because `suspect` may be waiting for that next message, which would be a deadlock.
         """
         if suspect.indices:
             return False
         return not suspect.accepted.started or now >= (self._starts_at or 0) + MAX_ISOLATION_NS
 
     def _prepare_to_start(self, suspect: WaitingGroup, now: int) -> bool:
-        """Once the other messages have finished or the wait for them has timed out, notify the client that its
-        suspected message is about to run. Returns whether other messages must stay paused.
+        """Notify the client that its suspected poison message is about to run, if the message is ready to run.
+
+        The message is ready once all other running messages have finished, or the wait for them has timed out. Returns
+        whether other messages must stay paused.
         """
         if self._starts_at is not None:
             return now < self._starts_at + CRASH_WINDOW_NS

@@ -12,8 +12,8 @@ from typing import Callable, Final, Generic, Protocol, TypeVar
 from palm.core.message import Address, Peer
 
 OLD_LINK_LINGER_S: Final = 2.0
-"""How long an old connection stays open for reading after it was replaced. No message is lost, because none stays in
-transit for longer than the heartbeat timeout.
+"""How long an old connection stays open for reading after it was replaced. Closing the connection after this time loses
+no messages, because a message is never in transit for longer than the heartbeat timeout.
 """
 
 
@@ -35,9 +35,9 @@ L = TypeVar("L", bound=AnyLink)
 class LinkHandover(Generic[L]):
     """Tracks the connections that are being replaced because their peer has a new address.
 
-    Once a peer's new connection is established, it is passed to the `switch_link` callback, which must return the old
-    connection. The `call_later` callback must schedule the function that it receives to run after `OLD_LINK_LINGER_S`
-    seconds.
+    Once a peer's new connection is established, the new connection is passed to the `switch_link` callback, which must
+    return the old connection. The `call_later` callback takes a function, and must schedule that function to run after
+    `OLD_LINK_LINGER_S` seconds.
     """
 
     def __init__(self, switch_link: Callable[[Peer, L], L], call_later: Callable[[Callable[[], None]], object]) -> None:

@@ -21,25 +21,26 @@ from palm.core.scheduling.send_window import TARGET_NS
 from palm.runtime.user_code.capacity import Capacity
 
 QUANTUM_NS = 10_000_000
-"""The amount of work, measured as estimated run time (ns), that is given to each thread, coroutine or child process at
-a time. A message that takes longer than this is given out on its own.
+"""How much work is passed to one thread, coroutine or child process at a time, measured as estimated run time (ns). A
+message whose estimated run time exceeds this amount is passed alone, without other messages.
 """
 
 MAX_PREFETCH_NS = 50_000_000
-"""If a function runs on a single thread and its messages take less than this time, the thread is given its next message
-in advance, so that it is not idle between messages.
+"""The run time below which a single-threaded function's messages count as short. For short messages, the next message
+is queued on the function's thread while the current message is still running, so that the thread is not idle between
+messages.
 """
 
 FOLLOW_UP_NS = 3_000_000
-"""How long a thread stays reserved for a scatter-gather call after it has split the call's payload or processed one of
-the parts. The reservation keeps lower-priority messages from delaying the rest of the call.
+"""How long a thread stays reserved for a scatter-gather call, after the thread has split the call's payload into parts
+or has processed one of those parts. The reservation keeps lower-priority messages from delaying the rest of the call.
 """
 
 MIN_SAMPLES = 3
 MAX_MARGIN_NS = 50_000_000
-"""The upper limit on the safety margin used to drop messages under load. A waiting message is dropped unless the time
-left until its deadline covers its usual run time plus the margin. The margin is half the usual run time, up to this
-limit.
+"""The maximum safety margin that an overloaded instance uses when it decides whether to drop a waiting message. A
+message is dropped if the time left until its deadline is less than its usual run time plus the margin. The margin is
+half the usual run time, but never more than this maximum.
 """
 
 _UNLIMITED = 1 << 30
@@ -98,12 +99,10 @@ class AcceptedBatch(Struct, eq=False):
     """When messages were last passed to user code."""
     charged_until: int = 0
     is_preempted: bool = False
-    """Whether the scheduler has asked to take back this batch's messages that were passed to user code but have not
-    started.
-    """
+    """Whether the scheduler has asked user code to give back the messages of this batch that have not started yet."""
     is_withdrawn: bool = False
-    """Whether messages that are taken back from user code before they start are returned to their sender instead of
-    being queued again.
+    """What to do with this batch's messages if they are withdrawn from user code before they start. If true, the
+    messages are returned to their sender, and otherwise they are queued again.
     """
     abandoned: set[int] = field(default_factory=set)
     """The messages that the server's state machine has told the scheduler not to run."""
@@ -122,8 +121,8 @@ class WaitingGroup(Struct, eq=False):
 class RunQueue:
     """The queue of waiting messages for one function, or for all the functions that share the main thread.
 
-    If `in_order` is true, messages that have been passed to user code are never taken back, because that could reorder
-    them.
+    If `in_order` is true, a message that has been passed to user code is never moved back to this queue, because that
+    could change the order in which messages run.
     """
 
     def __init__(self, capacity: Capacity, *, in_order: bool) -> None:
@@ -133,13 +132,15 @@ class RunQueue:
         self.waiting = 0
         """Messages in `queue`."""
         self.running: dict[AcceptedBatch, None] = {}
-        """The accepted batches with messages that have been passed to user code and have not finished."""
+        """The accepted batches that have at least one unfinished message in user code."""
         self.work_ns = 0.0
-        """The estimated run time (ns) of the unfinished messages that have been passed to user code, counting at most
-        `QUANTUM_NS` for each call.
+        """The total estimated run time (ns) of the messages that have been passed to user code and have not finished.
+        Each call adds at most `QUANTUM_NS` to the total.
         """
         self.progress_at = 0
-        """The time at which a message last finished, or at which a message was started while none was running."""
+        """The later of two times: when a message last finished, and when a message last started while no other message
+        was running.
+        """
         self.interval_ns = 1e9 / capacity.rate if capacity.rate else 0.0
         """The minimum time between calls (ns) that keeps this instance within its share of the function's rate
         limit.
@@ -158,7 +159,7 @@ class RunQueue:
         return bool(self.capacity.calls) and self.work_ns + 1 >= QUANTUM_NS * self.capacity.calls
 
     def startable_count(self, accepted: AcceptedBatch, now: int) -> int:
-        """Return how many messages of `accepted` may be passed to user code now."""
+        """Return how many messages of the batch `accepted` may be passed to user code now."""
         if now < self._reserved_until and now < self.reserved_until(accepted):
             return 0
         calls, batch = self.capacity.calls, self.capacity.batch
@@ -176,8 +177,8 @@ class RunQueue:
         return startable * (batch or 1) if startable > 0 else 0
 
     def reserved_until(self, accepted: AcceptedBatch) -> float:
-        """Return the time until which these messages must wait because the thread is reserved for a higher-priority
-        call.
+        """Return the time until which these messages must wait, because the function's thread is reserved for a
+        scatter-gather call with a higher priority.
         """
         if self._reserved_until < 0 or accepted.invoke.batch.header.effective_priority >= self._reserved_priority:
             return -inf
@@ -204,10 +205,11 @@ class RunQueue:
         return work_ns
 
     def finish(self, accepted: AcceptedBatch, count: int, run_count: int, now: int, *, is_only_job: bool) -> bool:
-        """Record that user code is done with `count` messages, of which `run_count` were run and the rest were skipped.
+        """Record that user code is done with `count` messages. `run_count` is the number of those messages that ran;
+        the other messages were skipped.
 
-        Returns True if the messages were much slower than expected. The caller should then take back the messages that
-        user code has not started yet, and queue them again.
+        Returns True if the messages ran much more slowly than expected. The caller should then take back the messages
+        that user code has not started yet, and queue them again.
         """
         calls, started = self.capacity.calls, accepted.started
         work_ns = accepted.work_ns * count / started
@@ -252,10 +254,10 @@ class RunQueue:
     def batches_to_preempt(self, priority: int) -> list[AcceptedBatch]:
         """Return the batches to preempt so that a new message with priority `priority` can run next.
 
-        A function that runs on a single thread is given its next message while the current one is still running. That
-        next message is preempted only if both it and the running message have a lower priority than the new message. If
-        the running message's priority were ignored, a stream of high-priority messages could starve the preempted
-        message.
+        On a single-threaded function, one message is running and the next message is already queued on the thread. The
+        queued message is preempted only if the new message has a higher priority than both the queued message and the
+        running message. If the running message's priority were ignored, a stream of high-priority messages could starve
+        the queued message.
         """
         if (
             self.capacity.calls != 1
@@ -277,8 +279,10 @@ class RunQueue:
         return bool(self.running) and now - self.progress_at >= TARGET_NS
 
     def time_needed_ns(self, accepted: AcceptedBatch) -> int:
-        """Return how much time (ns) a message needs before its deadline to be worth starting under load. Returns 0 if
-        too few messages have been timed to tell.
+        """Return the minimum time (ns) that must remain before a message's deadline for an overloaded instance to start
+        the message.
+
+        Returns 0 if too few run times have been measured to estimate that minimum.
         """
         durations = self._durations.get((accepted.function, accepted.invoke.batch.header.effective_priority), ())
         if len(durations) < MIN_SAMPLES:

@@ -123,8 +123,9 @@ class Scheduler:
         return accepted
 
     def idle_run_queue(self, header: Header) -> tuple[RunQueue, CostEstimate] | None:
-        """Return the queue and the run time estimate for a message with this header, if the instance is idle and the
-        message could start immediately on the main thread. Otherwise return None.
+        """Return the run queue and the run time estimate for a message with this header.
+
+        Returns None unless the instance is idle and the message could start immediately on the main thread.
         """
         run_queue, cost = (
             self._run_queues[header.target.function],
@@ -327,8 +328,10 @@ class Scheduler:
     # -- back to the node ---------------------------------------------------------------------------------------------
 
     def on_reported(self, *events: Finished | Yielded) -> None:
-        """Forward the results from user code to the server's state machine. Messages that this instance will run again
-        later are queued instead of being forwarded.
+        """Forward the results from user code to the server's state machine.
+
+        If this instance will run a message again later, the message is put back in the queue and its result is not
+        forwarded.
         """
         run_queues: dict[RunQueue, None] = {}
         forwarded: list[Finished | Yielded] = []
@@ -361,8 +364,9 @@ class Scheduler:
         return event
 
     def _requeue_unfinished(self, accepted: AcceptedBatch, event: Finished, statuses: list[int]) -> Finished:
-        """Queue again the messages in `event` that were preempted or will be retried on this instance. Returns an event
-        with the outcomes of the remaining messages.
+        """Put the messages in `event` back in the queue if they were preempted or will be retried on this instance.
+
+        Returns an event with the outcomes of the other messages.
         """
         invoke = accepted.invoke
         index_of = {item: index for index, item in enumerate(invoke.batch.sequences)}

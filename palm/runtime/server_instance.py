@@ -140,11 +140,13 @@ class ServerInstance:
         )
         self.handover = StoreHandover(host, settings.cluster, name, self.store)
         self.restart_status: RestartStatus | None = None
-        """The status that tells `palm restart` whether it can replace this instance. Set this attribute before calling
-        `start`, or leave it as None if the program that runs the instance cannot start new processes.
+        """The status that tells `palm restart` whether this instance can be replaced. Set this attribute before calling
+        `start`. Leave the attribute as None if the program that runs the instance cannot start new processes.
         """
         self.on_restart: Callable[[DrainAndExit], None] = lambda request: None
-        """Called, perhaps several times for one request, when `palm restart` asks for a replacement."""
+        """Called when `palm restart` asks this instance to start its replacement. One request may cause several
+        calls.
+        """
         self._has_disk = storage is not None
         deaths = DeadInstances(host, settings.cluster, self.driver)
         self._secure_listener = secure_listener
@@ -161,7 +163,7 @@ class ServerInstance:
 
         self.directory = Directory(host, settings.cluster, on_registry_event, log=self._log)
         self.registration: Registration | None = None
-        """Keeps this instance's record in the registry. The attribute is None until the instance starts."""
+        """The object that maintains this instance's record in the registry, or None until the instance starts."""
         self._functions = functions
         self.signatures = {
             name: signature_of(function, self._hooks, names_branches=traits.kind.names_branches)
@@ -305,8 +307,9 @@ class ServerInstance:
         return address
 
     def _on_child_start_result(self, error: str) -> None:
-        """Report to the health status that no child process can be started, with `error` as the reason. An empty
-        `error` clears the problem.
+        """Record in the instance's health status that no child process can be started, with `error` as the reason.
+
+        If `error` is empty, the problem is removed from the health status instead.
         """
         reason = error and f"starting a child process (the last one {error})"
         self.health.report(CHILD_START_CAUSE, self._invoker.outcomes.config.functions, reason)
@@ -415,10 +418,10 @@ class ServerInstance:
             self.store_io.perform(effect)
 
     async def _watch_client(self, client: Peer) -> None:
-        """Wait until a disconnected client's lease has expired, then post a `ClientGone` event. An instance that is
-        shutting down waits for a disconnected client until `ClientGone` is posted.
+        """Wait until a disconnected client's lease has expired, then post a `ClientGone` event.
 
-        No event is needed if the client reconnects, because the server's state machine detects that on its own.
+        The event tells an instance that is shutting down to stop waiting for the disconnected client. No event is
+        needed if the client reconnects, because the server's state machine detects a reconnection on its own.
         """
         key = client_key(self.settings.cluster, client)
         while self.driver.is_open:

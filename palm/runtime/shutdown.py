@@ -21,22 +21,25 @@ POLL_INTERVAL_NS = 10_000_000
 REQUEST_POLL_INTERVAL_NS = 1_000_000
 
 HANDOVER_TIMEOUT_NS = 500_000_000
-"""How long the leader of a parallel server, when it is shutting down, waits for its workers to finish before it gives
-up the leadership.
+"""How long a parallel server's leader waits for its workers to finish when the leader is shutting down. After this
+time, the leader gives up the leadership.
 """
 
 DEREGISTER_TIMEOUT_NS = 1_000_000_000
 """The total time that an exiting instance waits for registry requests. When this time has run out, the instance exits
-and its registry keys expire with its lease.
+without deleting its registry keys, and etcd deletes them when the instance's lease expires.
 """
 
 LINGER_NS = 200_000_000
-"""The minimum time for which an instance keeps running after it has finished its work. It can then still reject
-messages from peers that are just connecting, or whose release does not support drain notices.
+"""The minimum time for which an instance keeps running after it has finished its work. During this time, the instance
+rejects messages from peers that do not know that it is shutting down. Those peers have only just connected, or run a
+release that does not support drain notices.
 """
 
 MAX_LINGER_NS = 3_000_000_000
-"""How long an instance that has finished its work waits for a peer that does not acknowledge the drain."""
+"""How long an instance that is shutting down and has finished its work waits for a peer to acknowledge the shutdown
+notice.
+"""
 
 
 class Shutdown:
@@ -72,12 +75,11 @@ class Shutdown:
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
 
     async def drain(self, record: InstanceRecord | None, timeout_s: float) -> bool:
-        """Announce the shutdown in `record`, and wait for the instance's messages to finish. Returns False if some were
-        still unfinished after `timeout_s` seconds.
+        """Announce the shutdown in the registry record `record`, and wait for the instance's messages to finish.
 
-        If this instance is the leader, it gives up the leadership as soon as its workers are idle, or after
-        `HANDOVER_TIMEOUT_NS`. In either case, it first waits until another instance has a replica of the key-value
-        store.
+        Returns False if some messages were still unfinished after `timeout_s` seconds. If this instance is the leader,
+        it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. A leader always
+        waits until another instance has a replica of the key-value store before giving up the leadership.
         """
         host = self._host
         if (election := self._election()) is not None:
@@ -109,8 +111,9 @@ class Shutdown:
     async def _linger(self, until: int) -> None:
         """Wait until all peers have confirmed that nothing is in transit to or from this instance.
 
-        A peer drops its connection when the instance leaves the registry. An at-most-once message that is still in
-        transit then fails with `FateUnknown`, because its client cannot know whether it ran.
+        The wait is needed because a peer drops its connection when the instance leaves the registry. If an at-most-once
+        message were still in transit at that time, the message would fail with `FateUnknown`, because its client could
+        not know whether it ran.
         """
         host, node = self._host, self._server_node
         while True:
@@ -124,7 +127,11 @@ class Shutdown:
                 return
 
     async def run_request(self, request: Coroutine[object, object, None]) -> None:
-        """Run a registry request, and cancel it once all such requests together have used `DEREGISTER_TIMEOUT_NS`."""
+        """Run a registry request during shutdown.
+
+        All requests that are run through this method share a time budget of `DEREGISTER_TIMEOUT_NS`. The request is
+        cancelled when that budget is used up.
+        """
         task = self._host.spawn(request, "leave the registry")
         now = started_at = self._host.now()
         while not task.done and now < started_at + max(POLL_INTERVAL_NS, self._request_time_left_ns):

@@ -61,10 +61,11 @@ class StoreHandover:
         ]
 
     async def wait(self, until: int) -> bool:
-        """Wait until another instance has a replica of the store, or until no instance is left that could receive one.
+        """Wait until another instance has a replica of the store, or until no instance is left that could receive a
+        replica.
 
         Returns False if the wait is still not over at the time `until` (ns). This instance must already have given up
-        the leadership, so that the next leader can be elected and fetch the data from it.
+        the leadership, so that a new leader can be elected and can fetch the data from this instance.
         """
         while self._store.replica.store.epoch and await self._is_needed():
             if self._host.now() >= until:

@@ -21,17 +21,20 @@ RETRY_DELAY_NS = 200_000_000
 """How long to wait before retrying a failed registry request."""
 
 YOUNG_REGISTRY_MS = 10_000
-"""If the registry has been running for less than this time, it may have just restarted and lost its data."""
+"""A threshold for the registry's uptime. A registry with a shorter uptime may have just restarted and lost its data."""
 
 REPLICA_NAME_KEY = b"name"
-"""The key under which a replica's own name is stored on disk. No row of the store can have this key."""
+"""The key under which a replica saves its own name on disk. This key cannot collide with the key of any row in the
+store.
+"""
 
 
 class StoreIO:
     """Performs the registry and disk operations that a `StoreNode` requests, and posts the results as events.
 
     `key` is the registry key that lists the store's replicas. `leader_key` is the registry key used for the server's
-    leader election. `post_now` handles an event without delay, and is used for finished disk writes.
+    leader election. The `post_now` callback passes an event to the state machine immediately, and is used to report
+    that a disk write has finished.
     """
 
     def __init__(
@@ -62,8 +65,8 @@ class StoreIO:
         """
         self._tasks: list[Task] = []
         self.on_replicas_written: Callable[[], None] = lambda: None
-        """Called each time that this instance, as the store's primary, has written a list of replicas that includes its
-        own to the registry.
+        """Called each time that this instance, as the store's primary, has written the list of replicas to the
+        registry. The callback runs only if the list includes this instance's own replica.
         """
 
     async def load(self) -> tuple[str, StoreContent]:

@@ -32,8 +32,8 @@ class _ParentStream:
         self._yields = partial(yields, header, sequence)
         self._index = 0
         self._is_streaming = True
-        """False once a result has been too large to stream. All later results are then held back too, so that the
-        client receives the results in order.
+        """Whether results can still be streamed. The flag becomes False when a result is too large to stream. All later
+        results are then held back together with the large result, so that the client receives the results in order.
         """
 
     def add(self, result: bytes) -> None:

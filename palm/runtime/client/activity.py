@@ -34,7 +34,7 @@ class FunctionRate(NamedTuple):
     p50_ms: float | None
     p99_ms: float | None
     run_ms: float | None = None
-    """The average time in the function itself."""
+    """The average time that a message spends running in the function, not counting time in the queue."""
 
 
 class LastError(NamedTuple):
@@ -67,8 +67,8 @@ class Activity:
     def __init__(self) -> None:
         self.totals = ActivityTotals()
         self._history: deque[tuple[float, dict[Function, FunctionCounts]]] = deque()
-        """The per-function totals at each poll of the last `RATE_WINDOW_S` seconds, plus the totals at the last poll
-        before that period.
+        """Snapshots of the per-function totals. There is one snapshot for each poll in the last `RATE_WINDOW_S`
+        seconds, and one for the most recent poll before that period.
         """
 
     def record(self, statuses: Iterable[InstanceStatus], now_s: float) -> None:

@@ -69,15 +69,14 @@ class Causes:
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
         self._nested: dict[str, JobRecord] = {}
-        """For each server name, the call from that server's functions to another server that has been stalled
-        longest.
-        """
+        """For each server name, the longest-stalled call that the server's functions have made to another server."""
         for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
             self._nested[server] = job
 
     def explain(self, job: JobRecord, callers: tuple[str, ...] = ()) -> Cause:
-        """Return why `job` is stalled, or an empty `Cause` if nothing is known to be wrong. `callers` are the servers
-        that are waiting for `job`.
+        """Return why `job` is stalled, or an empty `Cause` if nothing is known to be wrong.
+
+        The `callers` argument names the servers whose functions are waiting for `job` to finish.
         """
         if not job.needs_servers:
             return Cause()

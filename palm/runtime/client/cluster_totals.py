@@ -20,8 +20,8 @@ RECENT_WINDOW_S = 300.0
 SAMPLE_INTERVAL_S = 5.0
 
 MISSING_SERVER_RETENTION_S = 3_600.0
-"""How long the metrics keep listing a server that has never had an instance, counted from the last time that a message
-was waiting for that server. Server names without instances are eventually forgotten because they may be typos.
+"""How long the metrics keep listing a server that has never had an instance. The time is measured from when a message
+was last waiting for that server. Such a server is eventually forgotten because its name may be a typo.
 """
 
 
@@ -31,8 +31,9 @@ class ServerTotals(NamedTuple):
 
 
 class ClusterTotals:
-    """Accumulates counters that never decrease, starting from the first poll of the cluster. Also records which servers
-    have been seen.
+    """Accumulates the cluster's counters into totals that never decrease, starting from the first poll of the cluster.
+
+    This class also records which servers have appeared in the polls.
     """
 
     def __init__(self) -> None:

@@ -8,8 +8,8 @@ from typing import Generic, Hashable, Iterable, Mapping, NamedTuple, Sequence, T
 Key = TypeVar("Key", bound=Hashable)
 
 MAX_ABSENT_SOURCES = 5_000
-"""The maximum number of processes whose counters are remembered after they have disappeared. The counters are kept
-because a frozen or disconnected process may come back, and must not be counted twice.
+"""The maximum number of processes that have disappeared but whose counters are still remembered. A frozen or
+disconnected process may come back, and without the remembered counters its messages would be counted twice.
 """
 
 STARTUP_SLACK_S = 2.0
@@ -19,7 +19,9 @@ first poll may be missing from that poll.
 
 
 class Reading(NamedTuple, Generic[Key]):
-    """The counters of one process, which has been counting for `age_s`. `counters` is None if the process did not
+    """The counters that were read from one process.
+
+    `age_s` is the number of seconds for which the process has been counting. `counters` is None if the process did not
     answer.
     """
 
@@ -38,13 +40,14 @@ class CounterMerger(Generic[Key]):
     def __init__(self) -> None:
         self.totals: dict[Key, tuple[int, ...]] = {}
         self._highest: dict[str, tuple[float, dict[Key, tuple[int, ...]] | None]] = {}
-        """When each process was last seen, and the highest value of each of its counters, least recently seen first.
-
-        The counters are None for a process that was found in the first poll and has not answered yet.
+        """For each process, the time at which it was last seen and the highest value of each of its counters. The least
+        recently seen process comes first. The counters are None for a process that was found in the first poll and has
+        not answered yet.
         """
         self._complete_since_s: float | None = None
-        """The time since which every polled process is remembered in `_highest`. If a process started after this time
-        and is not in `_highest`, none of its counts have been added to the totals yet.
+        """The start of the period for which `_highest` is complete: every process that was polled after this time is in
+        `_highest`. If a process started after this time and is not in `_highest`, none of its counts have been added to
+        the totals yet.
         """
 
     def add(self, readings: Iterable[Reading[Key]], now_s: float) -> None:

@@ -34,9 +34,11 @@ class Departure(NamedTuple):
 
 
 async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: int) -> list[Departure]:
-    """Drain every instance of `server`, or only the one whose id starts with `id_prefix`, and wait up to `timeout_ns`
-    for them to leave. Raises NoSuchServer, RegistryError, or BadRequest if the prefix does not match exactly one
-    instance or this client is not an operator.
+    """Drain the instances of `server`, and wait up to `timeout_ns` for them to leave the cluster.
+
+    If `id_prefix` is given, only the instance whose id starts with that prefix is drained. Raises BadRequest if the
+    prefix does not match exactly one instance, or if this client is not an operator. May also raise NoSuchServer or
+    RegistryError.
     """
     check_is_operator(engine, f"drain {server}")
     chosen = choose_instances(await engine.instances(), server, id_prefix)

@@ -42,9 +42,9 @@ class JobSink(Protocol):
     def demand(self, count: int, until_bytes: int) -> None:
         """Called to request up to `count` more payloads for the job.
 
-        The implementation supplies the payloads by calling `ClientEngine.offer` one or more times. If the
-        implementation stops early because it has reached the byte limit `until_bytes` (see `Demand`), it must tell
-        `ClientEngine.offer` how many of the requested payloads it did not supply.
+        The implementation supplies the payloads by calling `ClientEngine.offer` one or more times. The implementation
+        may stop early when it reaches the byte limit `until_bytes` (see `Demand`). In that case, it must tell
+        `ClientEngine.offer` how many of the requested payloads were not supplied.
         """
         ...
 
@@ -110,8 +110,8 @@ class ClientEngine:
         self.membership = membership
         self.on_behalf = on_behalf
         self.is_dispatcher = False
-        """Whether a server uses this client to send background tasks. Unlike a call from a function to another server,
-        a background task does not block any function.
+        """Whether a server uses this client to send background tasks. The distinction matters because a function waits
+        for its calls to other servers, but does not wait for a background task.
         """
         self.node.caller = on_behalf or name
         if membership is not None:
@@ -140,13 +140,13 @@ class ClientEngine:
         self._sinks: dict[int, JobSink] = {}
         """The callbacks of each open job, by job number."""
         self._early: dict[int, Callable[[Early], None]] = {}
-        """The callback that receives streamed results while the function is still running, for each job that has such a
-        callback.
+        """For each job that streams its results, the callback that receives those results while the server function is
+        still running.
         """
         self._cancelled: dict[int, int] = {}
-        """The number of messages of each job that the caller has cancelled."""
+        """For each job, the number of its messages that the caller has cancelled."""
         self._abort_errors: dict[int, PalmError] = {}
-        """The error to report for each job that `abort` is cancelling."""
+        """For each job that the `abort` method is cancelling, the error to report as the job's outcome."""
         self.inbox = MonitoringInbox()
         self.driver.on_monitoring = self.inbox.on_message
         self.tally = Tally(self.node.jobs, self.ledger)
@@ -204,8 +204,10 @@ class ClientEngine:
 
     async def _register_permitted_role(self) -> None:
         """Move this client's registry record to a key that grants more permissions, if the client's etcd user may write
-        that key. The operator key is tried first. If the client makes calls on behalf of a server, the key for that
-        server's callers is tried next.
+        that key.
+
+        The first key to be tried is the one that marks the client as an operator. If the client makes calls on behalf
+        of a server, the next key to be tried is the one that marks the client as belonging to that server.
         """
         peer = self.host.transport.peer
         keys = [operator_key(self.cluster, peer)]

@@ -23,15 +23,19 @@ class CallFastPath:
 
     def __init__(self, host: Host, driver: Driver, node: ClientFastPath) -> None:
         self.receivers: dict[int, Callable[[int, Any], None]] = {}
-        """For each job that carries calls, the callback that receives a sequence number and its result."""
+        """The result callback of each internal job through which the client sends single calls. The callback receives a
+        call's sequence number and the call's result.
+        """
         self._now = host.now
         self._driver = driver
         self._node = node
         driver.shortcut, driver.before_step = self._try_deliver, lambda events: node.finish_bookkeeping()
 
     def start(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
-        """Choose the instance for the next message of a job, and return the argument for `send`, which the caller must
-        call next. Returns None if the message must be passed to `ClientEngine.offer` instead.
+        """Choose the instance that will receive the next message of a job.
+
+        The caller must pass the return value to `send` immediately afterwards. A return value of None means that the
+        message must be passed to `ClientEngine.offer` instead.
         """
         driver = self._driver
         send = self._node.start_call(number, payload, deadline, metadata, now) if driver.is_idle else None

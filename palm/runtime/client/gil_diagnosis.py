@@ -2,8 +2,9 @@
 cause.
 
 In both cases the instance stops sending heartbeats and loses its etcd lease, so the protocol cannot tell the cases
-apart. The TCP connection can: ZeroMQ's I/O thread does not need the GIL, and keeps the connection of a blocked instance
-alive. An instance that is dead, stopped or cut off from the network loses its connection.
+apart. The state of the TCP connection does tell the two cases apart. ZeroMQ's I/O thread does not need the GIL, so it
+keeps the connection alive while a function holds the GIL. An instance that is dead, stopped or cut off from the network
+loses its connection.
 """
 
 from __future__ import annotations
@@ -31,11 +32,10 @@ class GilDiagnosis:
         self._blocked: dict[str, None] = {}
 
     def post(self, event: Event) -> None:
-        """Forward a registry event to the client's state machine. If the event says that an instance has left, first
-        record whether that instance is still connected.
+        """Forward a registry event to the client's state machine.
 
-        The connection must be checked first, because the state machine closes it when it learns that the instance has
-        left.
+        If the event says that an instance has left, this method first records whether that instance is still connected.
+        The check must come first, because the state machine closes the connection when it handles the event.
         """
         if isinstance(event, InstanceDown) and self._link_state(event.peer) == "up":
             if any(link.instance.peer == event.peer and link.suspected for link in self._links()):
@@ -45,8 +45,10 @@ class GilDiagnosis:
         self._post(event)
 
     def explain(self, payload: Payload) -> Payload:
-        """Return `payload`, changing its error text if it is a dead letter that reports instances as lost although a
-        function was only holding their GIL.
+        """Return `payload`, with a corrected error text if the payload is a dead letter that names the wrong cause.
+
+        The text is corrected if it says that instances were lost, when in fact a function on those instances was
+        holding the GIL.
         """
         if not self._blocked or not isinstance(payload, DeadLetterPayload):
             return payload

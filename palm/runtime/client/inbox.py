@@ -14,8 +14,9 @@ class MonitoringInbox:
         self.on_cancel: Callable[[int], None] = lambda number: None
         """Called with the number of a job that an operator has cancelled."""
         self.before_query: Callable[[], None] = lambda: None
-        """A callback that publishes this client's own statistics before it queries the instances. Publishing first
-        ensures that the HTTP gateway's metrics include the calls that the gateway has just answered.
+        """A callback that publishes this client's own statistics, and that is called before the client queries the
+        instances. The HTTP gateway is such a client. Publishing first ensures that the gateway's metrics include the
+        calls that it has just answered.
         """
         self._queries: dict[int, dict[Peer, InstanceReport]] = {}
         self._last_number = 0

@@ -118,8 +118,8 @@ class Observer:
         self._usage: StorageUsage | None = None
         self._usage_due = engine.host.now()
         self._answered_at: dict[Peer, int] = {}
-        """For each instance, the start time of the last poll that it answered. Client reports from before that time
-        have already been fetched from the instance.
+        """For each instance, the start time of the last poll that the instance answered. The client status reports that
+        the instance received before that time have already been fetched.
         """
 
     async def observe(self) -> Observation:

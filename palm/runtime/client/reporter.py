@@ -28,9 +28,9 @@ SECOND_NS = 1_000_000_000
 REPORT_INTERVAL_NS = SECOND_NS
 MAX_REPORT_INTERVAL_NS = 3 * SECOND_NS
 INTERVAL_PER_JOB_NS = 1_000_000
-"""The interval between status reports is this time multiplied by the number of open jobs, clamped between
-`REPORT_INTERVAL_NS` and `MAX_REPORT_INTERVAL_NS`. The interval grows with the number of jobs because building a report
-iterates over all of them.
+"""The time per open job that is used to compute the interval between status reports. The interval is this time
+multiplied by the number of open jobs, but is at least `REPORT_INTERVAL_NS` and at most `MAX_REPORT_INTERVAL_NS`. The
+interval grows with the number of jobs because building a report iterates over all jobs.
 """
 
 IDLE_REPORT_INTERVAL_NS = 30 * SECOND_NS
@@ -39,14 +39,14 @@ has exited.
 """
 
 IDLE_CHECK_INTERVAL_NS = 10 * SECOND_NS
-"""How often an idle client checks whether its counts have changed, as they do when calls to a missing server time
-out.
+"""How often an idle client checks whether its message counts have changed. An idle client's counts can change, for
+example, when its calls to a server with no instances time out.
 """
 
 REGISTRY_MIN_INTERVAL_NS = 5 * SECOND_NS
 REGISTRY_COUNTS_INTERVAL_NS = 30 * SECOND_NS
-"""How often the client's registry record is rewritten if only its message counts have changed. The interval is long
-because etcd keeps every write until compaction.
+"""How often the client's registry record is rewritten if only its message counts have changed. The interval is long to
+save space in etcd, which stores every version of a key until the next compaction.
 """
 
 LIST_AFTER_NS = 5 * SECOND_NS
@@ -73,13 +73,17 @@ class Reporter:
         self._reported_at = 0
         self._counting_since: int | None = None
         self._progress: dict[int, deque[tuple[int, int]]] = {}
-        """Recent (time, finished messages) samples for each listed job, covering `RATE_WINDOW_NS`."""
+        """For each job that appears in the status report, samples of the job's progress over the last `RATE_WINDOW_NS`.
+        Each sample is a pair of a time and the number of messages that had finished by that time.
+        """
         self._last_end: dict[int, tuple[int, int]] = {}
-        """For each job with unfinished messages, the number of finished messages and when that number was first
-        seen.
+        """For each job with unfinished messages, how many of its messages have finished, and the time at which this
+        reporter first saw that count.
         """
         self._sent: tuple[ClientRecord, Peer, int] | None = None
-        """The last report that was sent to an instance, that instance, and the time of sending."""
+        """A tuple of the last status report that was sent, the instance that it was sent to, and the time at which it
+        was sent.
+        """
         self._written: tuple[ClientRecord, int] | None = None
         """The last report written to the registry and its time, or None if the registry record contains no report."""
         self._polling: Task | None = None
@@ -147,11 +151,11 @@ class Reporter:
 
     @property
     def _has_written_jobs(self) -> bool:
-        """Whether the client's registry record lists jobs or waiting messages, which must be removed when they are out
-        of date.
+        """Whether the client's registry record lists jobs or waiting messages. Such entries must be removed from the
+        record when they are out of date.
 
-        Message counts can stay in the record, because readers prefer any newer report. Removing the counts too would
-        make a client that is often idle rewrite its record all the time.
+        Outdated message counts can stay in the record, because monitoring tools use a newer status report if there is
+        one. Removing the counts too would make a client that is often idle rewrite its record all the time.
         """
         return self._written is not None and bool(self._written[0].jobs or self._written[0].backlog)
 
@@ -237,7 +241,9 @@ class Reporter:
                 self._last_end[number] = known if known is not None and known[0] == ended else (ended, now)
 
     def _stalled_s(self, number: int, now: int) -> int:
-        """Return for how long a job has made no progress, or 0 if that is less than `LIST_AFTER_NS`."""
+        """Return the number of seconds for which a job has made no progress, or 0 if the job has made progress within
+        the last `LIST_AFTER_NS`.
+        """
         # For the node, a message that is returned for a retry also counts as progress.
         since = min(self._engine.node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
         return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
@@ -285,12 +291,16 @@ class Reporter:
 
 
 def _urgent_fields(record: ClientRecord) -> Hashable:
-    """Return the parts of the record whose changes an operator or autoscaler needs to see within seconds."""
+    """Return the urgent fields of the client's registry record. An operator or autoscaler needs to see a change in
+    these fields within seconds.
+    """
     return tuple((job.number, job.still_s > 0) for job in record.jobs), tuple(record.backlog), tuple(record.routes)
 
 
 def _counts(record: ClientRecord) -> object:
-    """Return the message counts in a client's report, without the durations. A change in the durations alone needs no
-    new report, because readers can compute them from the report's timestamp.
+    """Return the message counts in a client's report, without the durations.
+
+    No new report is needed if only the durations have changed, because monitoring tools can compute the current
+    durations from the previous report's timestamp.
     """
     return [(job.ended, job.sent, job.waits) for job in record.jobs], record.backlog, record.routes

@@ -22,8 +22,9 @@ ANSWER_TIMEOUT_NS = 15_000_000_000
 """How long an instance may take to confirm that it has received a restart request."""
 
 EXIT_TIMEOUT_NS = 120_000_000_000
-"""How much longer a restart may take than the replacement's start timeout. The extra time allows the old instance to
-finish its work and exit or, if the replacement has failed to start, allows the replacement to be stopped.
+"""The extra time that a restart may take, in addition to the start timeout of the replacement instance. If the
+replacement starts, the old instance uses the extra time to finish its work and exit. If the replacement fails to start,
+the extra time is used to stop the replacement.
 """
 
 
@@ -38,11 +39,11 @@ class Restart(NamedTuple):
 async def restart(
     engine: ClientEngine, server: str, prefix: str, start_timeout_ns: int, on_done: Callable[[Restart], None]
 ) -> list[Restart]:
-    """Replace every instance of `server`, or only the instance whose id starts with `prefix`. Stops at the first
-    instance that fails to restart.
+    """Replace every instance of `server`, or only the instance whose id starts with `prefix`.
 
-    Raises NoSuchServer, RegistryError, or BadRequest if an instance does not support restarting. No instance has been
-    restarted when one of these exceptions is raised.
+    Stops at the first instance that fails to restart. Raises BadRequest if an instance does not support restarting, and
+    may also raise NoSuchServer or RegistryError. These three exceptions are only raised before any instance has been
+    restarted.
     """
     check_is_operator(engine, f"restart {server}")
     chosen = [

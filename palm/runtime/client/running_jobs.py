@@ -67,8 +67,8 @@ class RunningJob(NamedTuple):
 
     @property
     def explanation(self) -> str:
-        """Why the job is stalled, if that is known. If the cause is unknown, a description of what the job's client is
-        waiting for.
+        """A text that explains why the job is stalled. If the cause is unknown, the text describes what the job's
+        client is waiting for.
         """
         return self.cause or ("it is making progress" if self.job.waits == NOT_WAITING else self.job.waits)
 

@@ -27,16 +27,16 @@ class Tally:
 
     def __init__(self, jobs: Mapping[int, JobState], ledger_of: Callable[[int], Ledger | None]) -> None:
         self.totals: dict[int, int] = {}
-        """The number of payloads in each job's iterable, if it has a length."""
+        """For each job whose input iterable supports `len`, the number of payloads in that iterable."""
         self.queues: dict[int, Sized] = {}
-        """The queues of calls that have not reached the client's state machine yet, by job number. Only the internal
-        jobs through which the client sends individual calls have such a queue.
+        """For each job number, a queue of the calls that have not reached the client's state machine yet. The client
+        sends individual calls through internal jobs, and only those internal jobs have a queue.
         """
         self._jobs = jobs
         self._ledger_of = ledger_of
         self._closed: dict[str, RouteCounts] = {}
-        """The counts of closed jobs and of messages outside any job, by route. Every route that is counted separately
-        has an entry, even if its counts are zero.
+        """For each route, the message counts of closed jobs, plus the counts of messages that belong to no job. Every
+        route that has its own counts has an entry here, even while those counts are zero.
         """
 
     def close(self, number: int) -> None:
@@ -47,7 +47,9 @@ class Tally:
             self.add(job.full_route, self.counts_of(number))
 
     def add(self, route: Route, counts: RouteCounts) -> None:
-        """Add to a route's totals some outcomes that no job has counted, such as a call whose caller stopped
+        """Add message outcomes to a route's totals.
+
+        Use this method for outcomes that no job has counted, such as the outcome of a call whose caller stopped
         waiting.
         """
         label = self._label(route)
@@ -62,8 +64,10 @@ class Tally:
         return counts
 
     def counts_of(self, number: int) -> RouteCounts:
-        """Return the message counts of one job. A result counts as succeeded as soon as it arrives, whereas `Ledger`
-        counts it only once the caller has read it.
+        """Return the message counts of one job.
+
+        In these counts, a message has succeeded as soon as its result arrives at the client. In contrast, the `Ledger`
+        class counts the message as succeeded only once the caller has read the result.
         """
         job, ledger = self._jobs[number], self._ledger_of(number)
         assert ledger is not None, "every job that the node knows has a ledger"

@@ -16,18 +16,19 @@ from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 
 Offer = Callable[[list[bytes], int], None]
-"""A callback that receives a list of payloads, and the number of requested payloads that were not supplied because of
-the byte limit.
+"""A callback with two arguments. The first argument is a list of payloads. The second argument is the number of
+payloads that were requested but not supplied, because the byte limit was reached.
 """
 
 
 class Feed(Protocol):
-    """Reads payloads from the iterable that the user passed as a job's input, as the client requests them."""
+    """Reads a job's payloads on demand from the iterable that the user passed as the job's input."""
 
     def demand(self, count: int, until_bytes: int) -> None:
-        """Read up to `count` more payloads from the iterable. Reading stops early once the total size of all payloads
-        read so far reaches `until_bytes`, and the rest of the request is dropped. Call this method on the event loop
-        thread.
+        """Read up to `count` more payloads from the iterable.
+
+        Reading stops early once the total size of all payloads read so far reaches `until_bytes`. The payloads that
+        were requested but not read are then no longer considered requested. Call this method on the event loop thread.
         """
         ...
 
@@ -46,8 +47,10 @@ class ClientWorld(Protocol):
     """A callback that shows a warning to the user, or None if warnings cannot be shown."""
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
-        """Create and start a `ClientEngine`. When that has succeeded or failed, `ready` is called on the event loop
-        thread with the engine or the error.
+        """Create and start a `ClientEngine`.
+
+        The `ready` callback is then called on the event loop thread. The callback receives the engine if the engine
+        started, and the error otherwise.
         """
         ...
 
@@ -60,20 +63,21 @@ class ClientWorld(Protocol):
         ...
 
     def can_use_engine(self) -> bool:
-        """Whether the calling thread may use the engine directly, without `submit`. That is possible inside a `with
-        blocking_call()` block, and when the engine runs on the caller's own event loop. False is always a safe answer.
+        """Whether the calling thread may use the engine directly, without `submit`.
+
+        Direct use is allowed inside a `with blocking_call()` block, and when the engine runs on the caller's own event
+        loop. An implementation can always safely return False.
         """
         ...
 
     def create_signal(self) -> Signal: ...
 
     def blocking_call(self) -> ContextManager[Signal]:
-        """Return a context manager for making one short request to the engine. The context manager yields a `Signal`
-        object that the caller can block on until the answer is ready. Use this method only after the engine has
-        started.
+        """Return a context manager for making one short request to the engine.
 
-        While it waits, the calling thread may run the engine's event loop itself, so it must do nothing else inside the
-        `with` block.
+        The context manager yields a `Signal` object that the caller can block on until the answer is ready. Use this
+        method only after the engine has started. The calling thread may run the engine's event loop while it waits for
+        the answer. That thread must therefore do nothing inside the `with` block except make the request and wait.
         """
         ...
 
@@ -101,8 +105,11 @@ class ClientWorld(Protocol):
 
     @property
     def can_block(self) -> bool:
-        """Whether the calling thread may block and use `time`, `threading` and the journal database, like a thread
-        started by `spawn`. In the simulator, the thread that runs the test may not block in this way.
+        """Whether the calling thread may make blocking calls, including calls to `time`, `threading` and the journal
+        database.
+
+        A thread started by `spawn` may make such calls. In the simulator, the thread that runs the test may not make
+        them.
         """
         ...
 

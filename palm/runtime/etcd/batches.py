@@ -26,14 +26,17 @@ class Batches:
 
     @property
     def resume_at(self) -> int:
-        """The first revision to request when the watch is reopened. The revision is computed from the events delivered
-        so far, because the revision in a response header can be ahead of the events.
+        """The first etcd revision to request when the watch is reopened.
+
+        This revision is computed from the events delivered so far. The revision in a response header is not used,
+        because it can be higher than that of events that have not been delivered yet.
         """
         return self._delivered + 1
 
     def drop_incomplete(self) -> None:
-        """Discard the events of a partly received etcd revision. etcd sends the whole revision again when the watch is
-        reopened.
+        """Discard the events of a partly received etcd revision.
+
+        No events are lost, because etcd sends the whole revision again when the watch is reopened.
         """
         self._held, self._held_revision = {}, 0
 

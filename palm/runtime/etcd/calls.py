@@ -22,8 +22,9 @@ RETRY_BACKOFF = Backoff(first_ns=100_000_000, max_ns=1_000_000_000, jitter=0.5)
 """The delay before trying again after all etcd endpoints have failed, and before reopening a broken watch."""
 MIN_ATTEMPT_NS = 500_000_000
 MIN_ROUNDS = 5
-"""The minimum number of times that all endpoints can be tried within one request's timeout. The delay between retries
-is capped to allow this, so that a lease renewal is retried several times before its deadline.
+"""The minimum number of rounds of attempts that must fit into one request's timeout. A round tries every etcd endpoint
+once. The delay between retries is capped so that these rounds fit, which lets a lease renewal be retried several times
+before its deadline.
 """
 MAX_AUTHENTICATIONS = 3
 """The maximum number of times that one request fetches a new authentication token. If etcd rejects that many fresh

@@ -26,8 +26,8 @@ from palm.runtime.etcd.watch import EtcdWatch
 from palm.wire import etcd as wire
 
 MAX_LISTINGS = 3
-"""The maximum number of attempts to list keys page by page. A listing has to start again if etcd compacts its revision
-between two pages.
+"""The maximum number of attempts to list keys page by page. All pages are read at one etcd revision, so the listing has
+to start again if etcd compacts that revision before the last page is read.
 """
 MAX_KNOWN_LEASES = 1024
 """The maximum number of leases whose TTL is remembered. Renewing a lease whose TTL has been forgotten uses the default

@@ -27,8 +27,9 @@ class ClientSettings:
     page: int = 1000
     """The number of records to read per request."""
     min_attempts: int = 1
-    """The minimum number of attempts that must fit into one operation's timeout. The timeout is normally divided by the
-    number of etcd endpoints, but is divided by this number if there are fewer endpoints.
+    """The minimum number of attempts that must fit into one operation's timeout. The time limit of one attempt is
+    normally the operation's timeout divided by the number of etcd endpoints, or by this minimum if there are fewer
+    endpoints.
     """
     unavailable_advice: str = ""
     """The advice that is appended to the error message when no etcd endpoint can be reached."""

@@ -1,7 +1,8 @@
 """Chooses the etcd member that receives requests, and detects and replaces dead connections.
 
-A dead TCP connection is indistinguishable from an idle one, so requests would keep using it until it is replaced.
-Because a connection can be replaced at any time, callers must fetch the current `Endpoint` again for each attempt.
+A dead TCP connection looks the same as an idle connection. Without this module's checks, requests would therefore keep
+being sent on the dead connection. Because a connection can be replaced at any time, callers must fetch the current
+`Endpoint` again for each attempt.
 """
 
 from __future__ import annotations
@@ -19,8 +20,8 @@ MIN_SILENCE_NS = 250_000_000
 because a request that is sent just before its deadline can time out even on a healthy connection.
 """
 CONNECT_TIMEOUT_NS = 2_000_000_000
-"""How long a connection may keep failing to connect before it is replaced. A new connection resolves the host name
-again immediately, whereas gRPC may wait 20 s to do so on an existing one.
+"""How long a connection may keep failing to connect before it is replaced. Replacing the connection makes gRPC resolve
+the host name again immediately. On an existing connection, gRPC may wait 20 s before it resolves the name again.
 """
 
 

@@ -104,7 +104,10 @@ _ADVICE: tuple[tuple[str | type[RegistryError], str], ...] = (
 
 
 def classify(code: str, text: str, cause: BaseException | None = None) -> Failure:
-    """Interpret a gRPC status that etcd sent. An unknown status counts as a definite rejection."""
+    """Interpret a gRPC status that etcd sent.
+
+    An unknown status is taken to mean that etcd rejected the request and did not apply it.
+    """
     short = shorten(text.removeprefix("etcdserver: ")) or code
     for part, fate, error in _BY_TEXT:
         if part in text:

@@ -13,7 +13,9 @@ from palm.runtime.etcd.connection import Event, Scheduler
 from palm.runtime.etcd.failures import AuthDisabled
 
 REJECTION_CACHE_NS = 30_000_000_000
-"""A rejected password is not sent again for this long, because each check costs etcd 0.1 s of CPU time."""
+"""How long to wait before sending a password again after etcd has rejected it. The wait is needed because each password
+check costs etcd 0.1 s of CPU time.
+"""
 
 
 class TokenCache:
@@ -37,11 +39,11 @@ class TokenCache:
         return self._authenticate is not None
 
     async def get(self, deadline: int, stale: str | None = None) -> str:
-        """Return an authentication token, or "" if none is needed. A new token is fetched if the cached one equals
-        `stale`.
+        """Return an authentication token, or "" if none is needed.
 
-        Raises `AuthRefused` if etcd rejects the password. In that case the old token stays in the cache, because older
-        releases of etcd still accept it for lease renewals.
+        A new token is fetched if the cached token equals `stale`. Raises `AuthRefused` if etcd rejects the password.
+        After a rejected password, the old token stays in the cache, because older releases of etcd still accept that
+        token for lease renewals.
         """
         if self._authenticate is None:
             return ""

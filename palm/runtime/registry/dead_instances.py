@@ -1,9 +1,10 @@
 """Hides server instances that are dead but still listed in the registry.
 
 A killed process stays in the registry until its etcd lease expires, but its machine starts to refuse connections
-immediately. This module filters the service discovery events on their way to the state machine, and reports such an
-instance as down as soon as a connection is refused. If the instance is still registered two lease periods later, the
-refusal must have had another cause, such as a firewall, and the instance is reported as up again.
+immediately. This module filters the service discovery events before they reach the state machine, and reports an
+instance as down as soon as a connection to that instance is refused. If the instance is still registered two lease
+periods later, the instance is reported as up again. In that case the refusal must have had another cause, such as a
+firewall.
 """
 
 from __future__ import annotations

@@ -106,9 +106,10 @@ class Directory:
     def _post_listing(self, server: str) -> None:
         """Post an `InstanceUp` event for each instance of the server.
 
-        A process connects only to the first few instances that it learns about, so each process starts at a different
-        offset in the list. The offset is computed from the process's registration revision by Fibonacci hashing.
-        Processes that registered one after another therefore share fewer instances than they would with random offsets.
+        A process connects only to the first few instances that it learns about. To spread the connections, each process
+        starts posting at a different offset in the list of instances. The offset is the Fibonacci hash of the etcd
+        revision at which the process registered. Fibonacci hashing places consecutive revisions far apart, so processes
+        that registered one after another share fewer instances than they would with random offsets.
         """
         instances = [instance for _, instance in sorted(self._instances[server].items())]
         first = int(self.position * GOLDEN_RATIO % 1 * len(instances)) if len(instances) > MIN_SUBSET else 0

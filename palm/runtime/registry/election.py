@@ -44,8 +44,10 @@ RESYNC_INTERVAL_NS = 15_000_000_000
 
 
 class TermRecord(NamedTuple):
-    """The registry record from which a server's election term numbers are computed: a term is an etcd revision plus the
-    offset stored here. Every election rewrites this record. The record has no lease, so it outlives the leader.
+    """The registry record that stores the offset for a server's election terms.
+
+    A term number is an etcd revision plus this offset. Every election rewrites this record. The record has no lease, so
+    it outlives the leader.
     """
 
     revision: Revision = Revision(0)
@@ -116,8 +118,8 @@ class Election:
         self._lease: LeaseId | None = None
         """The lease that is attached to the leader key if this instance is the leader, otherwise None."""
         self._campaign_lease: LeaseId | None = None
-        """The lease used in the last attempt to become the leader. If the instance gets a new lease, it must try
-        again.
+        """The lease that this instance used in its last attempt to become the leader. If the instance gets a new lease,
+        it must make a new attempt to become the leader.
         """
         self._retired = False
         """Whether this instance has permanently stopped trying to become the leader."""
@@ -253,9 +255,9 @@ class Election:
     def _has_lost_data(self, leader: LeaderRecord | None, term_record: TermRecord, known: int) -> bool:
         """Return whether the registry has lost data.
 
-        Data was lost if the record that numbers election terms is older than a version seen earlier. Data was also lost
-        if the current leader's term is below `known`, which is the highest term that this instance had seen before it
-        sent the request.
+        Data was lost if the current `TermRecord` in the registry is older than a `TermRecord` that this instance read
+        earlier. Data was also lost if the current leader's term is below `known`. The argument `known` is the highest
+        term that this instance had seen before it sent its request to the registry.
         """
         previous = self.term_record
         is_older = term_record.revision < previous.revision or (

@@ -14,8 +14,8 @@ RESYNC_INTERVAL_NS = 30_000_000_000
 some releases of etcd drop watch events.
 """
 MISSED_AFTER_NS = 2_000_000_000
-"""How long the in-memory copy may differ from a fresh read of the keys before a watch event is considered lost instead
-of delayed.
+"""How long the in-memory copy may differ from a fresh read of the keys. A shorter difference is attributed to a delayed
+etcd watch event, and a longer difference to a lost event.
 """
 
 
@@ -57,8 +57,10 @@ class Mirror:
         self._task = self._host.spawn(self._follow(await self._list(), None), f"mirror {self._prefix}")
 
     def start_soon(self, on_listed: Callable[[], None]) -> None:
-        """Read and watch the keys in the background, retrying until the registry answers. The `on_listed` callback is
-        called each time that all keys have been read in order to start a watch.
+        """Read and watch the keys in the background, retrying until the registry answers.
+
+        All keys are read before each new etcd watch is started. The `on_listed` callback is called after each of those
+        reads.
         """
         self._task = self._host.spawn(self._follow(None, on_listed), f"mirror {self._prefix}")
 
@@ -130,8 +132,9 @@ class Mirror:
                 self._apply_listing(listing, before)
 
     def _differences(self, listing: Listing, before: Mapping[str, Record]) -> set[tuple[str, int]]:
-        """Return the keys whose revision in `listing` differs from that in the snapshot `before`. Each key is paired
-        with its revision in `before`, or with 0 if it is absent there.
+        """Return the keys whose revision in `listing` differs from their revision in the snapshot `before`.
+
+        Each key is paired with its revision in `before`, or with 0 if `before` does not contain the key.
         """
         listed = {record.key: record.mod_revision for record in listing.records if self._covers(record.key)}
         cached = {key: record.mod_revision for key, record in before.items()}
@@ -140,11 +143,12 @@ class Mirror:
         }
 
     def _apply_listing(self, listing: Listing, before: Mapping[str, Record]) -> None:
-        """Replace the in-memory keys with those in `listing`, but keep any newer changes that the watch has delivered
-        since the snapshot `before` was taken.
+        """Replace the in-memory copy of the keys with `listing`, which is a fresh read from etcd.
 
-        For keys that have not changed since the snapshot, `listing` is used even if its revisions are lower, because a
-        registry that has lost its data numbers revisions from the start again.
+        `before` is an earlier snapshot of the in-memory copy. Newer changes that the etcd watch has delivered since
+        that snapshot are kept. A key that has not changed since the snapshot is always taken from `listing`, even if
+        `listing` has a lower revision for the key. A lower revision is possible because etcd restarts its revision
+        numbers after losing its data.
         """
         listed = {record.key: record for record in listing.records if self._covers(record.key)}
         for key, record in listed.items():

@@ -1,8 +1,9 @@
 """Keeps a process's record in the registry, under a lease that is renewed for as long as the process lives.
 
 If the lease is lost, the record is written again with a new lease. The process keeps working while the registry is
-unavailable. A lease's expiry time is computed on the local monotonic clock from the moment that the renewal request was
-sent. That estimate is safe, because the registry cannot have renewed the lease any earlier.
+unavailable. The process estimates when its lease expires by adding the lease's TTL to the local monotonic time at which
+it sent the renewal request. This estimate is never later than the real expiry, because the registry cannot have renewed
+the lease before the request was sent.
 """
 
 from __future__ import annotations
@@ -36,8 +37,8 @@ transaction is safe because it is idempotent.
 """
 
 _UNCERTAIN = b"?"
-"""A placeholder for the value stored in the registry, used while an update is in progress or after an update has
-failed.
+"""A placeholder that means that the value stored in the registry is unknown. The value is unknown while an update is in
+progress, and after an update has failed.
 """
 
 
@@ -87,27 +88,27 @@ class Registration:
         self.on_silence: Callable[[RegistryError], None] = lambda error: None
         """Called each time the registry does not answer or rejects this process's credentials."""
         self.is_awaited: Callable[[], bool] = lambda: False
-        """A callback that returns whether other instances are waiting for this instance. If other instances are
-        waiting, this instance registers again immediately after losing its lease, without the usual random delay.
+        """A callback that returns whether other instances are waiting for this instance. If the callback returns true
+        when this instance loses its lease, this instance registers again immediately, without the usual random delay.
         """
         self.may_idle: Callable[[], bool] = lambda: False
         """A callback that returns whether this process may renew its lease less often while it has no traffic."""
         self._quiet_renewals = 0
-        """The number of consecutive lease renewals between which this process has sent and received no network
-        frames.
+        """The number of consecutive lease renewal intervals in which this process has neither sent nor received a
+        network frame.
         """
         self._frames = 0
-        """The number of frames that this process had sent and received at the last renewal."""
+        """The total number of network frames that this process had sent and received when it last renewed its lease."""
         self.on_reregistered: Callable[[], None] = lambda: None
-        """Called after the process has registered again with a new lease, so that it can reload its cached registry
-        data.
-
-        A lost lease may mean that the registry has lost all its data. An etcd watch does not detect such a loss if the
-        revision number has since grown back to its earlier value.
+        """Called after the process has registered again with a new lease, so that the process can reload its cached
+        registry data. The reload is needed because the old lease may have been lost when etcd lost all its data. An
+        etcd watch does not detect the data loss if etcd's revision number, which restarts after a loss, has already
+        caught up with the last revision that the watch saw.
         """
         self._written = b""
-        """The value that is known to be stored in the registry, or empty if that is unknown. The record is rewritten
-        after each lease renewal until the stored value equals the `value` attribute.
+        """The value that is known to be stored in the registry, or empty if the stored value is unknown. While the
+        stored value differs from the desired value in the `value` attribute, the record is rewritten after each lease
+        renewal.
         """
         self._lease: Lease | None = None
         """The current lease, or None before the first one is granted and after it is lost."""
@@ -135,8 +136,8 @@ class Registration:
 
     @property
     def is_idle(self) -> bool:
-        """Whether, at its last lease renewal, this process had had no network traffic for `IDLE_AFTER_RENEWALS`
-        renewals in a row.
+        """Whether this process was idle when it last renewed its lease. Idle means that there was no network traffic
+        during `IDLE_AFTER_RENEWALS` consecutive renewal intervals.
         """
         return self._quiet_renewals >= IDLE_AFTER_RENEWALS
 
@@ -147,10 +148,11 @@ class Registration:
 
     @property
     def lockout(self) -> str:
-        """An error message if this process's lease has expired and etcd rejects its credentials, otherwise "".
+        """An error message if this process's lease has expired and etcd rejects the process's credentials, otherwise
+        "".
 
-        Registry outages and certificate problems are not reported here, because restarting the process would not fix
-        them.
+        This property reports only a problem that restarting the process might fix. A registry outage or a certificate
+        problem is therefore not reported.
         """
         if self._rejection and self._host.now() >= self.valid_until:
             return f"is no longer registered: {self._rejection}"
@@ -253,8 +255,9 @@ class Registration:
         """Write an instance's registry record, provided that the server name is unused or is used by the same kind of
         server.
 
-        Every registration also rewrites the key that stores the server's kind, attaching its own lease to that key. If
-        two different kinds of server start under one name at the same moment, only one of them can register.
+        Every registration also rewrites the key that stores the server's kind, and attaches the registering instance's
+        lease to that key. If two different kinds of server start under one name at the same moment, only one of them
+        can register.
         """
         value, kind = self.value, published_kind(instance).encode()
         key = kind_key(cluster, instance.server)

@@ -18,10 +18,11 @@ WARN_AFTER_NS = 3_000_000_000
 
 
 class UnreachableServers:
-    """Warns about unreachable and vanished servers, based on the service discovery events that it forwards to `post`.
+    """Logs a warning when a server is unreachable or has lost its last instance.
 
-    An unreachable server is reported once. The loss of a server's last instance is reported each time, if `is_awaited`
-    says that messages are waiting.
+    This class detects both situations from the service discovery events that it forwards to the `post` callback. An
+    unreachable server is reported only once. The loss of a server's last instance is reported every time it happens,
+    provided that the `is_awaited` callback says that messages are waiting for the server.
     """
 
     def __init__(

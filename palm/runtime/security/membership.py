@@ -1,8 +1,8 @@
 """Tracks whether the cluster is in secure mode, and which processes are its members.
 
-The security state and the members are read from the registry, so security relies on etcd's permissions, which control
-the keys that each user may write. The cluster's `secure` key holds the security state. The key prefix under which a
-process has registered determines that process's permissions.
+The security state and the list of members are read from the registry. Security therefore relies on etcd's permissions,
+which control the keys that each etcd user may write. The cluster's `secure` key holds the security state. The key
+prefix under which a process has registered determines that process's permissions.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Switches secure mode on or off in a running cluster.
 
 The mode is stored in one registry record, which every process watches. When the mode changes, each instance first
-starts listening on a new address, and keeps its connections on the previous address. The previous address is closed
-only when all instances have switched and no connection to it is left.
+starts listening on a new address, and keeps its existing connections to the old address open. An instance stops
+listening on its old address only when all instances have switched and no connection to the old address is left.
 """
 
 from __future__ import annotations
@@ -35,9 +35,11 @@ class Security(NamedTuple):
     guarded: list[Instance]
     """The instances that encrypt their connections and accept only cluster members."""
     open: list[Instance]
-    """The instances that anybody can connect to."""
+    """The instances that accept connections from anybody, without authentication."""
     members: Counter[MemberRecord]
-    """The number of clients with each set of permissions, excluding the client that makes this query."""
+    """For each set of permissions, the number of clients that have those permissions. The client that asks for the
+    security state is not counted.
+    """
 
 
 async def security(engine: ClientEngine) -> Security:

@@ -1,4 +1,4 @@
-"""How many messages of each function an instance can work on at once, according to the function's options."""
+"""Computes from each function's options how many of the function's messages an instance can process at once."""
 
 from __future__ import annotations
 
@@ -24,8 +24,8 @@ class Capacity(NamedTuple):
     have this flag share one thread.
     """
     reduces: bool = False
-    """Whether the function belongs to a reduction, which combines all the messages that it receives together into one
-    partial result.
+    """Whether the function belongs to a reduction. A reduction combines each batch of messages into one partial
+    result.
     """
 
     @property
@@ -49,12 +49,12 @@ def capacity_of(function: Function, traits: Traits) -> Capacity:
 def published_slots(
     functions: Mapping[str, Function], hooks: Mapping[str, Function], traits: Traits
 ) -> tuple[int, ...]:
-    """Return the number of messages that senders may have outstanding for each function. The instance publishes these
-    limits in its registry record, as `Instance.slots`.
+    """Return the number of messages that senders may have outstanding for each function.
 
-    A function has no limit (0) if its messages may have to wait for something other than free capacity. For example, a
-    server that joins the branches of a route waits for the messages from the other branches, and the leader of a
-    parallel server holds messages until their retry delay has passed.
+    The instance publishes these limits in its registry record, as `Instance.slots`. A limit of 0 means unlimited, and
+    is used for a function whose messages may have to wait even when the function has free capacity. For example, a
+    server that joins the branches of a route holds a message until the messages from the other branches arrive.
+    Likewise, the leader of a parallel server holds a message until its retry delay has passed.
     """
 
     def slots(function: Function) -> int:

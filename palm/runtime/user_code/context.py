@@ -26,12 +26,16 @@ class CallQueue(Protocol):
     """Holds the messages of one function until they run, and hands their outcomes to the `Reporter`."""
 
     def submit(self, effect: Invoke) -> None:
-        """Queue the batch of messages in `effect`. Fast messages may already have finished when this method returns."""
+        """Queue the batch of messages that the `effect` argument contains.
+
+        Messages that run quickly may already have finished when this method returns.
+        """
         ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Cancel each message of these batches that has not started and is listed in its batch's
-        `Invocation.abandoned`.
+        """Cancel the messages in these batches that have not started and are no longer needed.
+
+        Each batch lists the messages that are no longer needed in `Invocation.abandoned`.
         """
         ...
 
@@ -57,8 +61,10 @@ class CallContext:
     """Whether this server must run each job's messages in the order in which they were sent."""
 
     def time_limit(self, effect: Invoke) -> int | None:
-        """Return how long (ns) a coroutine may run for these messages, or None if there is no limit. Only the parts of
-        a scatter-gather message have a limit, because the leader instance stops waiting for them at their deadline.
+        """Return how long (ns) a coroutine may run for these messages, or None if there is no limit.
+
+        Only messages that are parts of a scatter-gather call have a limit. The limit exists because the leader instance
+        stops waiting for a part's result at the part's deadline.
         """
         if effect.batch.header.task != TaskKind.PART or effect.expires is None:
             return None

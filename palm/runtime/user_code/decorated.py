@@ -51,11 +51,11 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
 
 def restore_wrapped(server_class: type) -> None:
     """Repair the methods of `server_class` whose decorator does not use `functools.wraps`, by copying the wrapped
-    method's metadata to the wrapper. A method is repaired only if the wrapper hides that it is `async def` or uses
-    `@palm.rpc`.
+    method's metadata to the wrapper.
 
-    Any other method with such a decorator is left unchanged, and so takes and returns bytes regardless of its type
-    hints.
+    A method is repaired only if the original method is `async def` or uses `@palm.rpc`, and the wrapper hides that
+    fact. Other methods whose decorator lacks `functools.wraps` are left unchanged. The wrapper hides the type hints of
+    those methods, so they take and return bytes.
     """
     for name, wrapper in vars(server_class).items():
         if not inspect.isfunction(wrapper) or wrapper.__name__ == name or _runs_a_loop(wrapper):

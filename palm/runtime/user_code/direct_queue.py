@@ -65,7 +65,7 @@ class DirectCall(Invocation):
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""
         self._withdrawn: Collection[int] = ()
-        """The messages that were reported as cancelled before the executor reached them."""
+        """The messages that were reported as cancelled before the executor had started to run them."""
 
     def withdraw(self) -> None:
         # The runner sets the index before it checks `abandoned`, so it skips every message that is withdrawn here.

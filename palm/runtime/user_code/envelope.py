@@ -38,16 +38,16 @@ class Work(Struct):
     """Whether the function is a coroutine, and so must not block."""
     tries: int = 1
     together: Sequence[Work] = ()
-    """If the function takes batches, the `Work` object of every message in the current call. Otherwise empty."""
+    """One `Work` object for each message in the current call. Empty unless the function takes batches."""
     invocation: Cancellable | None = None
-    """The object that is asked whether a message has been cancelled. The attribute is None in a reduction, whose calls
-    do not belong to a single message.
+    """The object that reports whether a message has been cancelled. This attribute is None during a reduction, because
+    a call to a reduce function does not belong to a single message.
     """
     first_called_at: int = 0
     """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""
     increments: tuple[int, dict[str, int]] | None = None
-    """The index of the last message that incremented counters in the key-value store, and the number of times that the
-    message incremented each key.
+    """A pair that describes the last message that incremented counters in the key-value store. The first item is the
+    message's index, and the second is the number of times that the message incremented each key.
     """
     event_id: str = ""
     """The id of the event being processed, while a `KeyedServer` or `WindowedServer` handles a message that contains
@@ -127,8 +127,10 @@ class Envelope:
 
     @property
     def part(self) -> tuple[int, ...]:
-        """The position of this message among the parts of the message that it was split from, with one number for each
-        split. The tuple is empty if the message has not been split.
+        """The position of this message among the parts into which an earlier message was split.
+
+        The position is a tuple with one number for each split that led to this message. The tuple is empty if this
+        message does not come from a split.
         """
         return tuple(step.position for step in path_of(self._work.batch.sequences[self._index]))
 
@@ -141,8 +143,9 @@ class Envelope:
 
     @property
     def attempt(self) -> int:
-        """The number of times that the client has sent this message to the first server of its route. In later servers
-        of the route, the value is always 1.
+        """The number of times that the client has sent this message to the first server of its route.
+
+        On every server after the first one in the route, the value is always 1.
         """
         attempts = self._work.batch.attempts
         return 1 if attempts is None else attempts[self._index]

@@ -1,8 +1,8 @@
 """Runs the functions of a server that reduces (folds) many messages into one result per key.
 
 The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
-message that cannot be combined fails without affecting the other messages. When several messages are combined, the
-table of partial results is reported as the result of the first of those messages.
+message that cannot be combined fails without affecting the other messages. The whole table is reported only once, as
+the result of the first message that was combined into the table.
 """
 
 from __future__ import annotations
@@ -30,8 +30,10 @@ from palm.wire.fold import decode_parts, decode_tables, encode_table
 
 
 class ReductionSettings(NamedTuple):
-    """The settings of a server that reduces messages: its `key` function, and `every`, the number of messages per
-    emitted result. If there is no `key` function, all messages are reduced together.
+    """The settings of a server that reduces messages.
+
+    `key` is the server's key function; if there is none, all messages are reduced together. `every` is the number of
+    messages that are reduced into each emitted result.
     """
 
     key: Callable[[bytes], object] | None = None
@@ -66,8 +68,8 @@ class FoldQueue:
             fold.withdraw()
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
-        """Do nothing, because messages that are being reduced together cannot be returned to their sender
-        individually.
+        """Do nothing. The messages of a batch are reduced together, so a single message cannot be cancelled and
+        returned to its sender.
         """
 
 
@@ -93,8 +95,8 @@ class RunningFold(Invocation, ABC):
         """
         self._item_outcomes: list[Any] = []
         """The outcome of each message handled so far, in the same order as `self.order`. An entry is None if the
-        message was added to a partial result, and bytes if the message held tables that were merged. Any other entry is
-        the failure or status of a message that could not be reduced.
+        message was added to a partial result. An entry is bytes if the message itself contained tables of partial
+        results, which were merged. Any other entry is the failure or status of a message that could not be reduced.
         """
 
     @abstractmethod

@@ -2,8 +2,8 @@
 child process.
 
 Each call of the function takes one message or one batch of messages from the queue. The queue never blocks or sleeps.
-Timeouts are implemented with event loop timers, and a message that needs a retry is reported with a status that asks
-for it to be run again later.
+Timeouts are implemented with event loop timers. The queue does not wait for a retry delay either: it reports the failed
+message with a status that means "run this message again later".
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class _Call:
         function's return value is ignored.
         """
         self.timeouts: Sequence[Failure] = ()
-        """The failure of each message, once the call has exceeded its timeout."""
+        """The failure to report for each message of the call. Set when the call exceeds its timeout."""
         self.run_time_ns = 0
         """How long the function ran (ns)."""
 

@@ -64,8 +64,8 @@ class FunctionStats:
         sender and not in this instance.
         """
         self.repeated_retry_due = 0
-        """The time at which the latest scheduled retry is due, counting only messages that have failed more than
-        once.
+        """The time at which the latest scheduled retry is due. Retries of messages that have failed only once are
+        ignored.
         """
         self._queued_us = 0
         self._error: tuple[Failure, int] | None = None
@@ -100,8 +100,10 @@ class FunctionStats:
             self.total_latency_ns += latency_ns * count
 
     def record_merge_failure(self, failure: Failure, now: int) -> None:
-        """Count an error that occurred while merging the partial results of a reduction. Such an error is counted
-        separately because it is stored in the merged result, and the message itself succeeds.
+        """Count an error that occurred while merging the partial results of a reduction.
+
+        A merge error is stored in the merged result, and the message is reported as successful. The error would
+        therefore not be counted without this method.
         """
         self.failed += 1
         self._error = failure, now
@@ -117,8 +119,10 @@ class FunctionStats:
         self._error = failure, now
 
     def counts(self, name: str, now: int) -> FunctionCounts:
-        """Return the function's statistics as `FunctionCounts`. The reported run time and queue time (`took_us -
-        ran_us`) never decrease from one call to the next.
+        """Return the function's statistics as `FunctionCounts`.
+
+        Two of the reported totals never decrease between calls of this method: the run time (`ran_us`) and the queue
+        time (`took_us - ran_us`).
         """
         # `run_time_ns` is ahead of `total_latency_ns` while a message that has run is waiting for a retry.
         took_us = self.total_latency_ns // 1_000

@@ -167,7 +167,9 @@ def _check_signature(function: Callable[..., object], name: str, server: object,
 
 
 def _signature_error(function: Callable[..., object], payloads: int) -> str:
-    """Return Python's error for calling the function with this number of payloads, or "" if the call is valid."""
+    """Return the error message that Python would give if the function were called with this number of payloads, or ""
+    if such a call is valid.
+    """
     if payloads == 1 and options_of(function).rpc:
         return ""
     try:
@@ -199,12 +201,12 @@ def _check_keeps_order(function: Callable[..., object], name: str, server: objec
 
 
 def default_function_names(server: object) -> list[str]:
-    """Return the names of the methods that a server offers if the user does not list any, in order of definition and
-    with base classes first.
+    """Return the names of the methods that a server offers if the user does not list any.
 
-    By default, a server offers the public methods of the user's class, except those inherited from PALM's base classes
-    and those that cannot be called with a payload. If no public method can be called with a payload, all public methods
-    are returned anyway, so that startup fails with an error that says what is wrong with their signatures.
+    The names are in order of definition, with base classes first. By default, a server offers the public methods of the
+    user's class. Methods inherited from PALM's base classes are left out, and so are methods that cannot be called with
+    a payload. If no public method can be called with a payload, all public methods are returned anyway. Startup then
+    fails with an error that says what is wrong with the methods' signatures.
     """
     names, skipped = _public_methods(server), skipped_methods(server)
     return [name for name in names if name not in skipped] or [

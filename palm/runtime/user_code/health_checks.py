@@ -93,9 +93,10 @@ def health_checks_of(server: object) -> tuple[HealthCheck, ...]:
 
 
 class HealthChecks:
-    """Runs all health checks of an instance, and reports their results to its `InstanceHealth`.
+    """Runs all health checks of an instance, and reports their results to the instance's `InstanceHealth` object.
 
-    Until a check has passed for the first time, it counts as failing for all of the instance's `functions`.
+    Until a check has passed for the first time, the check counts as failing, which makes all the functions listed in
+    `functions` unavailable.
     """
 
     def __init__(

@@ -53,8 +53,10 @@ def run_hook(
 
 
 def _format_error(result: object, error: BaseException | None) -> str:
-    """Format a hook's traceback without PALM's own frame, or return "" if the hook succeeded. The source location is
-    appended to the last line, because some error messages show only that line.
+    """Format a hook's traceback without PALM's own stack frame, or return "" if the hook succeeded.
+
+    The exception's source location is appended to the traceback's last line, because some error messages show only the
+    last line.
     """
     if error is None:
         return ""

@@ -57,8 +57,9 @@ def cached_codec(hint: Any, name: CodecName | None) -> ValueCodec | None:
 
 
 def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
-    """Find the server's methods that a decorator has marked with `attribute`, and return the value of that attribute
-    for each method's name. Methods of base classes come first.
+    """Find the server's methods on which a decorator has set the attribute named by `attribute`.
+
+    Returns a mapping from each such method's name to the attribute's value. Methods of base classes come first.
     """
     return _marked_methods(type(server).__mro__, attribute)
 

@@ -41,8 +41,8 @@ class Invocation:
         self.max_plain_bytes = (
             outcomes.config.max_payload_bytes if outcomes.passes_bytes_through(effect.batch.header) else -1
         )
-        """The size up to which a `bytes` result is sent on without further checks. The value is -1 if every result must
-        go through the `ResultRouter`.
+        """The maximum size of a `bytes` result that may be forwarded without further checks. The value is -1 if every
+        result must go through the `ResultRouter`.
         """
         self._outcomes = outcomes
         self._router: ResultRouter | None = None

@@ -81,7 +81,10 @@ def _schema(hint: Any, prefix: str, schemas: Json, mode: str = "validation") -> 
 
 
 def _date_schema(hint: type) -> Json:
-    """Describe `date` and `datetime`, which msgspec does not recognize while the simulator has replaced them."""
+    """Return the JSON schema for `date` or `datetime`.
+
+    The simulator replaces these two classes, and msgspec does not recognize the replacements.
+    """
     if hint.__module__ != "datetime":
         raise TypeError(f"{hint.__name__} has no JSON schema")
     return {"type": "string", "format": "date" if hint.__name__ == "date" else "date-time"}

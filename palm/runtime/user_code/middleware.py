@@ -247,7 +247,9 @@ class _Chain:
 
 
 def check_batch(results: object, count: int) -> None:
-    """Raise RefusedResult unless a batch function has returned one item for each of its `count` messages."""
+    """Raise RefusedResult unless a batch function has returned one item for each of the `count` messages in the
+    batch.
+    """
     size = len(results) if isinstance(results, list | tuple) else None
     if size != count:
         description = type(results).__name__ if size is None else f"{size} results"

@@ -38,7 +38,7 @@ _OWN_FRAMES = (
 
 
 class Lost(NamedTuple):
-    """The outcome of a message that will not be retried after the child processes running it have died."""
+    """The outcome of a message whose child process died while running it, and that will not be retried again."""
 
     status: Status
     evidence: Failure
@@ -169,7 +169,9 @@ class Outcomes:
         return failure
 
     def foreign_failure(self, name: str, kind: str, text: str, trace: str, attempt: int) -> Failure:
-        """Log and return the failure for an exception from another language."""
+        """Log an exception raised by a function written in a language other than Python, and return the failure to
+        report.
+        """
         failure = self.failure("HANDLER_RAISED", kind, text, name, attempt, trace)
         self._error_log.log_failure(failure, location_in(trace))
         return failure

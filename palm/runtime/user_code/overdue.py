@@ -14,8 +14,8 @@ from palm.runtime.user_code.context import CallContext
 
 MIN_GRACE_NS = 5_000_000_000
 MAX_GRACE_NS = 60_000_000_000
-"""The grace period before a timed-out call is reported as hung equals the function's timeout, clamped between
-`MIN_GRACE_NS` and `MAX_GRACE_NS`.
+"""The bounds of the grace period after which a timed-out call is reported as hung. The grace period equals the
+function's timeout, but is at least `MIN_GRACE_NS` and at most `MAX_GRACE_NS`.
 """
 
 CANCELLATION_NS = 1_000_000_000
@@ -25,9 +25,9 @@ CANCELLATION_NS = 1_000_000_000
 class OverdueCalls:
     """Tracks the calls of one function that are still running after their timeout.
 
-    A call counts as overdue `delay_ns` nanoseconds after its timeout. When `slots` calls are overdue at the same time,
-    the functions named in `blocked` are reported as unavailable, because their messages would have to wait for those
-    calls.
+    A call counts as overdue `delay_ns` nanoseconds after its timeout. The argument `blocked` names the functions whose
+    messages would have to wait for the overdue calls. Those functions are reported as unavailable when the number of
+    overdue calls reaches `slots`.
     """
 
     def __init__(

@@ -28,10 +28,10 @@ def name_in_package(path: str, source: bytes) -> tuple[str, str]:
 
 
 def enter_package(main: ModuleType, path: str, source: bytes) -> None:
-    """Set up `main` and `sys.path` as `python -m` would, for this process and those that it spawns.
+    """Set up the module `main` and `sys.path` as `python -m` would, for this process and for its child processes.
 
-    The file's directory moves from the front of `sys.path` to the back, so that a module such as `types` in the package
-    does not shadow the standard library.
+    The directory of the module's file is moved from the front of `sys.path` to the back. Otherwise, a module in that
+    directory with a name such as `types` would shadow the standard library's module.
     """
     folder, name = name_in_package(path, source)
     if name:

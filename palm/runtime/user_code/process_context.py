@@ -16,8 +16,8 @@ from palm.runtime.user_code.envelope import CURRENT
 
 _ATTRIBUTE = "_palm_inside"
 MEMORY_STORE = "_palm_memory_store"
-"""The name of the attribute that holds an in-memory key-value store when a server object is used directly, without
-being served.
+"""The name of the server attribute that holds an in-memory key-value store. That store is used when code calls the
+server object directly, instead of running it as a server.
 """
 CLOSE_TIMEOUT_NS = 2_000_000_000
 POLL_INTERVAL_NS = 5_000_000
@@ -27,8 +27,9 @@ class SharedResources(Protocol):
     """A resource that an instance's functions share, and that is closed when the instance stops."""
 
     def stop(self, stopped: Callable[[], None]) -> None:
-        """Start closing the resource, and return without waiting. The `stopped` callback is called, from any thread,
-        once the resource is closed.
+        """Start closing the resource, and return without waiting.
+
+        The `stopped` callback is called once the resource is closed, and may be called on any thread.
         """
         ...
 
@@ -53,8 +54,9 @@ def _ignore_mark(name: str) -> None:
 
 
 def bind_marks(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
-    """Return an implementation of `self.mark(name)` that calls `marks` with the name and with the header and sequence
-    number of the current message.
+    """Return an implementation of `self.mark(name)`.
+
+    The implementation calls the `marks` callback with `name` and with the current message's header and sequence number.
     """
 
     def mark(name: str) -> None:
@@ -104,7 +106,7 @@ class ProcessContext:
     async def drain(self, host: Host, drain_instance: Callable[[], Awaitable[bool]], drain_s: float) -> bool:
         """Drain the instance, and wait for the tasks that this process has sent to other instances.
 
-        Returns False if that took longer than `drain_s`.
+        Returns False if draining and waiting took longer than `drain_s` seconds.
         """
         dispatcher, until = self.dispatcher, host.now() + int(drain_s * 1e9)
         if dispatcher is None:

@@ -71,11 +71,11 @@ class Reporter:
         self._post(self._record(invocation, event, invocation.unfinished))
 
     def record_serial_time(self, name: str, began: int) -> None:
-        """Increase a function's total run time by the time that has passed since the executor last returned results. If
-        the function's start time `began` is later, the time is counted from `began` instead.
+        """Increase a function's total run time by the time that has passed since the executor last returned results.
 
-        The executor runs one message at a time, so this measurement is accurate without reading the clock for every
-        message.
+        If the function started later than that, at the time `began`, the run time is counted from `began` instead. The
+        executor runs only one message at a time, so the whole interval was spent in this function. The clock therefore
+        does not have to be read for every message.
         """
         now = self._host.now()
         self.stats_of[name].run_time_ns += now - max(began, self._timed_until)

@@ -52,11 +52,11 @@ class ResultRouter:
         *,
         preview: Callable[[], ResultStream] | None = None,
     ) -> None:
-        """Create a router for one function's results. `limit` is the maximum size of one result, and `max_total_bytes`
-        is the maximum total size of all results for one message.
+        """Create a router for one function's results.
 
-        If `preview` is given, it is called each time a generator starts, and must return the object that receives the
-        generator's streamed results.
+        `limit` is the maximum size of one result, and `max_total_bytes` is the maximum total size of all results for
+        one message. The optional `preview` callback is called each time a generator starts. The callback must return
+        the object that receives the generator's streamed results.
         """
         self._targets = targets
         self._forks = bool(branches)
@@ -69,11 +69,11 @@ class ResultRouter:
         self.max_total_bytes = max_total_bytes
 
     def collect(self, result: object) -> bytes | Status | Split:
-        """Return the outcome for a function's return value. Raises RefusedResult for an invalid result, and propagates
-        any exception from a generator.
+        """Return the outcome for a function's return value.
 
-        If the return value is a generator, it is run to its end. A generator whose message is cancelled or expires is
-        closed at its next `yield` instead.
+        Raises RefusedResult for an invalid result, and propagates any exception from a generator. If the return value
+        is a generator, this method iterates over it until it is exhausted. If the message is cancelled or expires
+        during that iteration, the generator is closed at its next `yield`.
         """
         if result is None:
             return Status.EMPTY
@@ -125,7 +125,7 @@ class ResultRouter:
         return Split(self._fork, tuple(results))
 
     def split(self, result: bytes) -> Split:
-        """Wrap a single result as a `Split` with one part."""
+        """Wrap a single result in a `Split` object, as if the function had split its message into exactly one part."""
         return Split(self._fork, ((self._targets[0], result),))
 
     def _branch_stage(self, name: str) -> int:

@@ -21,7 +21,7 @@ class Retries:
         # With jitter, messages that failed together are not retried together.
         self._backoff = Backoff(first_ns=options.backoff_ns, max_ns=MAX_BACKOFF_NS, jitter=0.25)
         self._draws = 0
-        """The number of random delays sampled so far."""
+        """The number of random backoff delays that have been generated so far."""
         self._stats = stats
 
     def decide(self, tries: int, failure: Failure, expires: int | None) -> Retry | Failure:

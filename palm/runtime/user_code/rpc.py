@@ -83,8 +83,10 @@ def rpc(method: F | None = None, /, **options: Unpack[FunctionOptions]) -> F | C
 
 
 def inherit_rpc(server_class: type) -> None:
-    """Apply `rpc` to each method of the class that overrides an `rpc` method, so that callers of the base class's
-    method can call the override. An override without options of its own also inherits the options.
+    """Apply the `rpc` decorator to each method of the class that overrides an `rpc` method.
+
+    Callers can then call the overriding method in the same way as the base class's method. An overriding method that
+    has no options of its own also inherits the base method's options.
     """
     for name, method in vars(server_class).items():
         overridden = next((vars(base)[name] for base in server_class.__mro__[1:] if name in vars(base)), None)

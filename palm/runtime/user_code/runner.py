@@ -210,8 +210,9 @@ class Runner:
     def _begin_batch(self, items: list[RunningMessage]) -> tuple[list[RunningMessage], list[Any], list[Any]]:
         """Decode the payloads for a batch call, skipping cancelled, expired and invalid messages.
 
-        Returns three lists: the messages to run, their decoded payloads, and one entry for each of `items`. The entry
-        for an item is its outcome if the message was skipped, and None if the message will run.
+        Returns three lists. The first list holds the messages to run, and the second holds their decoded payloads. The
+        third list has one entry for each message in `items`: the message's outcome if the message was skipped, or None
+        if the message will run.
         """
         running: list[RunningMessage] = []
         payloads: list[Any] = []
@@ -267,7 +268,7 @@ class Runner:
 
 
 def _fill(outcomes: list[Any], results: list[Any]) -> list[Any]:
-    """Replace each None in `outcomes` by the next of `results`."""
+    """Replace each None in the list `outcomes` with the next item from `results`."""
     if len(outcomes) == len(results):
         return results
     remaining = iter(results)

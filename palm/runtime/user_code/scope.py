@@ -1,8 +1,9 @@
-"""Runs the middleware of one call, on a server or a client: first the code before each `yield`, and later the code
-after it.
+"""Runs the middleware of one call, on a server or a client.
 
-The methods of `Scope` are coroutines, so that blocking and async code can share one implementation. These coroutines
-suspend only if a middleware is async, which lets blocking code run them with `complete` and without an event loop.
+A middleware is a generator: the code before its `yield` runs before the call, and the code after its `yield` runs after
+the call. The methods of `Scope` are coroutines, so that blocking and async code can share one implementation. These
+coroutines suspend only if a middleware is async. Blocking code can therefore run the coroutines with the `complete`
+helper, without an event loop.
 """
 
 from __future__ import annotations
@@ -91,7 +92,9 @@ class Scope:
 
 
 def is_async(function: Callable[..., object]) -> bool:
-    """Whether a function or callable object is a coroutine function or an async generator, also under decorators."""
+    """Whether a function or callable object is a coroutine function or an async generator function, even if decorators
+    wrap it.
+    """
     forms = (function, inspect.unwrap(function), type(function).__call__)
     return any(inspect.iscoroutinefunction(form) or inspect.isasyncgenfunction(form) for form in forms)
 

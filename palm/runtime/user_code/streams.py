@@ -1,9 +1,9 @@
 """Wraps the functions of a `KeyedServer` or a `WindowedServer` as ordinary functions whose payload is a `Request` with
 a batch of events.
 
-The user's state is decoded before each event and encoded again after it. As a result, the output does not depend on how
-events are grouped into requests, and a function that modifies the state and then raises an exception leaves the stored
-state unchanged.
+The user's state is decoded before each event and encoded again after the event. As a result, the output does not depend
+on how events are grouped into requests. Also, if a function modifies its decoded copy of the state and then raises an
+exception, the stored state is unchanged.
 """
 
 from __future__ import annotations
@@ -44,9 +44,9 @@ _UNORDERED = (dict, set, frozenset)
 
 MAX_REQUEST_NS = 1_000_000_000
 MAX_RESULTS_BYTES = 4 * 1024 * 1024
-"""A server stops processing a request's events after `MAX_REQUEST_NS`, or once the results total `MAX_RESULTS_BYTES`,
-and leaves the remaining events for the next request. These limits bound the amount of work that a crash can lose, and
-the size of a reply.
+"""Limits on the time and the result size of one request. A server stops processing a request's events after
+`MAX_REQUEST_NS`, or once the size of the results reaches `MAX_RESULTS_BYTES`. The remaining events are left for the
+next request. These limits bound the size of a reply, and the amount of work that a crash can lose.
 """
 
 
@@ -93,10 +93,10 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
 
 
 class _Call:
-    """One request with a batch of events, and the reply that is being built for it.
+    """One request that contains a batch of events, together with the reply that is being built for the request.
 
-    When this object is used as a context manager and the request has several events, it suppresses an exception and
-    sets `Reply.next_raises` instead. If the request has only one event, the exception propagates.
+    This object can be used as a context manager. If the request has several events, an exception in the `with` block is
+    suppressed, and `Reply.next_raises` is set instead. If the request has only one event, the exception propagates.
     """
 
     def __init__(self, payload: bytes, budget_ns: int) -> None:
@@ -220,8 +220,10 @@ def _codec_name_of(function: Function) -> CodecName | None:
 
 
 def _hook(hook: Function, name: str, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], Any]:
-    """Wrap the user's `key` or `time` method so that it takes an encoded event. If the method has no type hint or codec
-    of its own, those of the server function are used.
+    """Wrap the user's `key` or `time` method so that the method can be called with an encoded event.
+
+    If the method has no type hint or codec of its own, the event is decoded with the type hint and codec of the server
+    function.
     """
     codec_name = _codec_name_of(hook) or codec_name
     decode = decoder_and_encoder(next(iter(hints_of(hook, name, codec_name)[0]), None) or event_hint, name, codec_name)[
@@ -276,8 +278,10 @@ def _bad_result(text: str) -> RefusedResult:
 
 
 def _state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
-    """Split a return hint such as `tuple[Profile | None, list[Hit]]` into `Profile` and `Hit`. A part of the result is
-    None if the return hint does not specify that type.
+    """Split a return hint such as `tuple[Profile | None, list[Hit]]` into the state type (`Profile`) and the result
+    type (`Hit`).
+
+    None is returned in place of either type if the hint does not specify that type.
     """
     states, results = [], []
     for pair in _members(returned):
