@@ -48,9 +48,11 @@ class Version(NamedTuple):
 
 
 class Change(NamedTuple):
-    """One change reported by a watch. To resume after it, pass its `version` to `watch(after=...)`.
+    """One change reported by a watch. To resume watching after this change, pass the change's `version` to
+    `watch(after=...)`.
 
-    A "set" carries the whole new value. A "drop" means that every key with the prefix `key` was deleted.
+    A change of the kind "set" contains the key's whole new value. A change of the kind "drop" means that every key that
+    starts with the prefix in the `key` field was deleted.
     """
 
     kind: Literal["set", "delete", "drop"]
@@ -60,11 +62,15 @@ class Change(NamedTuple):
 
 
 AttachOrigin = Callable[["StoreOperations", Wake, Request], Steps[Request]]
-"""A function that adds the identity of the message being processed to a store request made by a server function."""
+"""A callback that is used when a server function sends a request to the store. The callback adds to the request the
+identity of the message that the server function is processing.
+"""
 
 
 class StoreOperations:
-    """Implements every store operation as a generator, on the whole store or on the keys of one session."""
+    """Implements every store operation as a generator. The operations apply either to the whole store or only to the
+    keys of one session.
+    """
 
     def __init__(
         self, core: ClientCore, server: str, prefix: str, timeout: float | None, attach: AttachOrigin | None = None
@@ -147,8 +153,8 @@ class StoreOperations:
         return Version(reply.epoch, reply.version)
 
     def changes(self, wake: Wake, prefix: str, after: Version) -> Steps[tuple[list[Change], Version]]:
-        """Return the changes after a version, and the version to resume from. The changes are empty if nothing has been
-        written.
+        """Return the changes that were made to the store after the given version. Also return the version from which
+        the next request for changes should resume. The changes are empty if nothing has been written.
         """
         full_key = self.prefix + self._check_text(prefix, "prefix")
         reply = yield from self._request(wake, Request(Op.WATCH, full_key, after=after.number, epoch=after.epoch))
@@ -227,7 +233,7 @@ class StoreOperations:
             yield min(RETRY_INTERVAL_S, max(0.001, remaining_s))
 
     def _diagnose(self, wake: Wake, remaining_s: float) -> Steps[str]:
-        """Ask the store why a write timed out. Returns "" if it gives no reason."""
+        """Ask the store why a write timed out. Returns "" if the store gives no reason."""
         probe = write_request(Request(Op.WATCH))
         try:
             reply = read_reply((yield from self.core.call(wake, self._route, probe, remaining_s)))

@@ -61,11 +61,13 @@ class Ping(NamedTuple):
     server that processes messages in order.
     """
     unheard: str = ""
-    """The peer id of the receiver's leader, if the sender of the ping needs that leader and cannot reach it. If the
-    sender has no problem reaching the leader, the field is "".
+    """The peer id of a leader that the ping's sender needs but cannot reach. That leader leads the server to which the
+    ping's receiver belongs. If the sender has no problem reaching the leader, the field is "".
     """
     onward: tuple[str, ...] = ()
-    """The names of the servers to which the receiver will forward results for the client's open jobs."""
+    """The names of the servers that follow the ping's receiver on the routes of the client's open jobs. The receiver
+    will forward its results to these servers.
+    """
     draining: bool = False
     """True if the sender is an instance that is about to exit, so that messages must not be returned to it."""
     drain_notice: int = 0
@@ -116,15 +118,16 @@ class Pong(NamedTuple):
     that cannot run.
     """
     held: tuple[tuple[int, int], ...] = ()
-    """How many of the pinging peer's messages the instance still holds, as pairs of a send window id (`Header.flow`)
-    and a count. A message counts as held until the instance has reported it in a `Done` control message.
+    """The number of messages from the ping's sender that the instance still holds, for each flow-control window. Each
+    entry is a pair of the window's id (`Header.flow`) and the count. A message counts as held until the instance has
+    reported it in a `Done` control message.
     """
     worker_trip_us: int = 0
     """The longest round-trip time to one of the instance's workers, if the instance is a leader."""
     referrals: tuple[Peer, ...] = ()
     """The server instances to which the client's messages have recently been forwarded. The client opens a connection
-    to each listed instance, so that it can receive results from them. A `Pong` that lists such instances and whose
-    `number` field is 0 is sent only to deliver the list, and carries no status information.
+    to each listed instance, so that it can receive results from them. A `Pong` with a non-empty list and with `number`
+    set to 0 is not a heartbeat reply. Such a `Pong` only delivers the list, and carries no status information.
     """
     drain_notice: int = 0
     """The sequence number of a drain notice, or 0 in an ordinary heartbeat reply. A `Pong` with a nonzero value does
@@ -133,11 +136,12 @@ class Pong(NamedTuple):
 
 
 class Done(NamedTuple):
-    """Tells a sender that a server instance no longer holds some of its messages, so that the sender may send more.
+    """A server instance's report that it no longer holds some of the messages that a peer sent to it. The report allows
+    the peer to send more messages.
 
-    `succeeded` and `failed` count the messages for which the user's function ran. No `Done` report is sent if the
-    results go back to the sender anyway. If a report is lost, the sender corrects its count from the next heartbeat
-    reply (`Pong.held`).
+    `succeeded` and `failed` count the messages for which the user's function ran. No `Done` report is needed if the
+    results are returned to the peer that sent the messages. If a report is lost, the sender corrects its count from the
+    next heartbeat reply (`Pong.held`).
     """
 
     flow: int
@@ -147,7 +151,8 @@ class Done(NamedTuple):
 
 
 class Recall(NamedTuple):
-    """Asks a server instance to return the sender's messages that have not started, except for the `keep` oldest ones.
+    """Asks a server instance to give back the sender's messages that have not started running. `keep` is the number of
+    oldest messages that the instance should keep.
 
     `flow` is the id of the send window (`Header.flow`) whose messages are wanted, or 0 for all of the sender's
     messages. If `if_blocked` is true, the instance returns only messages that are queued behind a long-running message.
@@ -168,8 +173,8 @@ class Over(NamedTuple):
 
 
 class Cancel(NamedTuple):
-    """Cancels some messages of a job. The client sends this request, and each server instance relays it to the
-    instances to which it forwarded those messages.
+    """Cancels some messages of a job. The client sends this request. A server instance that has already forwarded any
+    of the messages passes the request on to the instances that received them.
     """
 
     job: JobId
@@ -195,8 +200,8 @@ class Has(NamedTuple):
     number: int
     sequences: tuple[int, ...]
     alone: bool = False
-    """True if the instance sent this `Has` unprompted, to announce that it is about to run a suspected poison message
-    in isolation.
+    """True if this `Has` message is not a reply to a query. An instance sends such an unsolicited message to announce
+    that it is about to run a suspected poison message in isolation.
     """
 
 
@@ -272,8 +277,9 @@ class LostMessages(NamedTuple):
     instance: Peer
     sequences: tuple[int, ...]
     suspect: bool
-    """Whether one of the messages may have crashed the instance. The flag is False if the stopped instance was a leader
-    with workers, because such a leader runs no messages itself.
+    """Whether one of the messages may have crashed the instance. The flag is False if the stopped instance was a
+    parallel server's leader that had workers, because such a leader passes all messages to its workers and runs none
+    itself.
     """
     kept: bool = False
     """True if the sender of the report has reassigned the messages or is about to. If the messages are being

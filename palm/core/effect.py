@@ -78,7 +78,7 @@ class Withdraw(Struct):
 
     invoke_id: int
     keep: int = 0
-    """How many of the oldest unfinished messages to leave in place."""
+    """The number of unfinished messages, starting with the oldest, that are not withdrawn."""
     if_blocked: bool = False
     """If true, messages are withdrawn only if they are queued behind a long-running message."""
 
@@ -158,7 +158,7 @@ class ReadReplicaSet(Struct):
 class WriteReplicaSet(Struct):
     """Write the list of the key-value store's in-sync replicas to the registry.
 
-    The outcome of the write is reported in an `ReplicaSetWritten` event.
+    The outcome of the write is reported in a `ReplicaSetWritten` event.
 
     The write succeeds only if this instance is still the leader of election term `term`, and the record in the registry
     is still at `revision`.
@@ -222,16 +222,19 @@ class Deliver(Struct):
     ordered output is delivered exactly once.
     """
     keys: dict[int, bytes] | None = None
-    """The reduction key of each result that failed in a stage after the reduction, by sequence number."""
+    """The reduction keys of failed results, by sequence number. The mapping covers the results that a reduction
+    produced and that then failed at a later stage of the route.
+    """
     is_consumed: bool = False
-    """True if this effect delivers the result of a single call that the client has already counted as consumed. If this
-    flag is set, the caller must not report the result as consumed a second time with a `Consumed` event.
+    """True if this effect delivers the result of a single call, and the client has already counted that result as
+    consumed. If this flag is set, the caller must not report the result as consumed a second time with a `Consumed`
+    event.
     """
 
 
 class DeliverEarly(Struct):
-    """Pass the caller the results that a function has yielded so far for one message. The results are delivered again,
-    with all later ones, when the function finishes.
+    """Pass the caller the results that a function has yielded so far for one message. When the function finishes, its
+    complete list of results is delivered, which repeats these early results.
     """
 
     results: Early

@@ -136,7 +136,9 @@ class FunctionsUnavailable(Struct):
 
 
 class DrainRequested(Struct):
-    """A request to drain the instance: accept no new messages, return the unstarted ones, and finish the rest."""
+    """A request to drain the instance. A draining instance accepts no new messages, returns unstarted messages to their
+    senders, and finishes the messages that are running.
+    """
 
 
 # -- for instances that elect a leader ---------------------------------------------------------------------------------
@@ -219,20 +221,22 @@ class Opened(Struct, kw_only=True):
     at_most_once: bool
     trace: bytes = b""
     session: str = ""
-    """The session name that prefixes the keys which the job's functions use in the key-value store, or "" for no
-    session.
+    """The job's session name, or "" for no session. The name is added as a prefix to every key that the job's functions
+    use in the key-value store.
     """
     endless: bool = False
-    """True for the internal job that carries `call()` requests, which never runs out of messages."""
+    """True for the internal job that carries `call()` requests. The input of that job never ends."""
     early: bool = False
-    """True if the caller wants results while the last stage's function is still running."""
+    """True if the caller wants each result streamed as soon as the last stage's function yields it, before the function
+    has returned.
+    """
     priority: int = 0
     metadata: bytes = b""
     """The encoded metadata for all messages of the job."""
     consumes_immediately: bool = False
-    """True if the caller consumes each result as soon as it is delivered, and accepts `Deliver` effects whose result
-    the client has already counted as consumed (`Deliver.is_consumed`). This option applies only to the internal job
-    that carries `call()` requests.
+    """True if the caller consumes each result as soon as the result is delivered. The client may then count a result as
+    consumed before delivering it, and marks such a delivery with `Deliver.is_consumed`. This option applies only to the
+    internal job that carries `call()` requests.
     """
 
 

@@ -42,8 +42,8 @@ class Instance:
     silent_leader: str = ""
     """The peer id of this worker's leader if the leader has stopped responding, or else ""."""
     leader_unreachable_by_client: str = ""
-    """The peer id of the server's leader if a client has reported to this instance that it cannot reach the leader, or
-    else "".
+    """The peer id of the server's leader, if a client has told this instance that the client cannot reach the leader.
+    Otherwise the field is "".
     """
     once: tuple[str, ...] = ()
     """The names of the instance's at-most-once functions."""
@@ -66,9 +66,9 @@ class Instance:
     monitoring messages.
     """
     slots: tuple[int, ...] | None = None
-    """For each function in `functions`, how many messages the instance needs at a time to stay busy, or 0 for no limit.
-    The field is None for instances of release 0.2.0 or earlier, which do not support flow control: they send no `Done`
-    reports and ignore `Recall` requests.
+    """For each function in `functions`, the number of messages that the instance must hold at once to keep the function
+    busy. The number 0 means that there is no limit. The field is None for instances of release 0.2.0 or earlier, which
+    do not support flow control: they send no `Done` reports and ignore `Recall` requests.
     """
 
     @property

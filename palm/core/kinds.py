@@ -171,14 +171,14 @@ class Kind:
     splits: bool = False
     """Whether a route may branch after this server."""
     names_branches: bool = False
-    """Whether the server's functions may choose the branch for a result."""
+    """Whether the server's functions may choose which branch of the route a result is sent to."""
     is_sink: bool = False
     """Whether all messages of a job go to the same instance, so that the branches of a route can be joined at this
     server.
     """
     reduces: bool = False
-    """Whether the server's functions are reduce functions, which combine two payloads into one. The branches of a route
-    may be joined at such a reduce server.
+    """Whether the server's functions are reduce functions, which combine two payloads into one. A server with reduce
+    functions may be used to join the branches of a route.
     """
     stateful: bool = False
     """Whether the server's functions receive a saved state along with each event. The state is stored in the journal,

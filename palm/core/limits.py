@@ -30,8 +30,8 @@ STALLED_QUEUE_BYTES = 16 * 1024 * 1024
 
 STALLED_AFTER_NS = 100_000_000
 """A peer counts as stalled after it has read no data for this long. A peer on a slow network link may be mistaken for a
-stalled one. That mistake does not leave the link idle, because the data that is already queued keeps the link busy
-until sending resumes at the client's next heartbeat.
+stalled one. Such a mistake does not leave the link idle. The data that is already queued keeps the link busy until the
+client resumes sending, at its next heartbeat.
 """
 
 MAX_IN_FLIGHT = 16_384

@@ -50,7 +50,7 @@ class FastPath(Protocol):
         """Do the deferred bookkeeping for the event that `handle` has just accepted. Call this method after performing
         the event's I/O actions, so that the bookkeeping does not delay outgoing messages.
 
-        Returns the time of the earliest timer that the event may have set, or `NEVER_NS`. No other timer can have moved
-        the state machine's `deadline` earlier, so the caller does not need to recompute the deadline.
+        Returns the time of the earliest timer that the event may have set, or `NEVER_NS`. Handling the event sets no
+        timer earlier than the returned time, so the caller does not need to recompute the state machine's `deadline`.
         """
         ...

@@ -19,8 +19,8 @@ def encode_overloaded(server: str, wait_ns: int) -> bytes:
 
 
 def decode_overloaded(payload: object) -> tuple[str, float] | None:
-    """Return the overloaded server's name and the predicted wait in seconds from an expired message's payload. Return
-    None if the payload is not an overload rejection.
+    """Decode the payload of an expired message, and return the name of the overloaded server and the predicted wait in
+    seconds. Return None if the payload is not an overload rejection.
     """
     match = _OVERLOADED.fullmatch(payload) if isinstance(payload, bytes) else None
     return None if match is None else (match[1].decode(), int(match[2]) / 1000)

@@ -1,1 +1,3 @@
-"""Background tasks: messages that wait in the journal until a dispatcher in their server's process sends them."""
+"""Background tasks, which are messages stored in a database (the journal). A dispatcher, which runs in a server's
+process, reads that server's tasks from the journal and sends them.
+"""

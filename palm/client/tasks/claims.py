@@ -15,9 +15,9 @@ from palm.errors import DeadLettered
 from palm.ports.journal import Dialect, Row, Transaction
 
 SUSPECT_CRASHES = 2
-"""A task becomes a *suspect* after this many dispatchers have died while running it. Suspects run one at a time, so
-that a task that crashes its process does not use up the attempts of other tasks. The definition of the index
-`palm_tasks_suspects` contains the same number.
+"""A task becomes a *suspect* after this many dispatchers have died while running it. Suspects run one at a time.
+Otherwise a task that crashes its process would also interrupt the other tasks in that process, and use up their limited
+attempts. The same threshold is hard-coded in the SQL definition of the index `palm_tasks_suspects`.
 """
 
 MAX_CRASHES = 5
@@ -67,7 +67,7 @@ class Claims:
     # -- tasks --------------------------------------------------------------------------------------------------------
 
     def ready_queues(self, tx: Transaction) -> list[str]:
-        """Return the keys of the queues that have ready tasks, with one index lookup for each."""
+        """Return the keys of the queues that have ready tasks. The query costs one database index lookup per queue."""
         keys = [""]
         while rows := tx.execute(
             f"SELECT queue FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'ready' AND queue > ? "
@@ -100,7 +100,9 @@ class Claims:
         return sorted(map(Claim._make, rows))
 
     def finish(self, tx: Transaction, task_outcomes: Sequence[TaskOutcome], now: float) -> None:
-        """Record outcomes, except those of tasks that were cancelled or taken over."""
+        """Record the outcomes of tasks in the journal. An outcome is ignored if its task was cancelled, or was taken
+        over by another dispatcher.
+        """
         tx.executemany(
             "UPDATE palm_tasks SET finished_at = ?, due_at = ? + keep_s, state = ?, error = ?, result_count = ?, "
             "result_form = ?, result = ? WHERE number = ? AND attempts = ? AND state = 'running'",
@@ -175,7 +177,9 @@ class Claims:
         tx.execute("DELETE FROM palm_dispatchers WHERE id = ?", [self._dispatcher])
 
     def take_over(self, tx: Transaction, now: float) -> int:
-        """Release the running tasks of dispatchers that have been removed, and return how many there were."""
+        """Release the tasks that are marked as running on dispatchers that have since been removed from the journal.
+        Return the number of released tasks.
+        """
         orphans = tx.execute(
             f"SELECT number, attempts, crashes + 1, id FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'running' "
             f"AND dispatcher NOT IN (SELECT id FROM palm_dispatchers) {self._skip_locked}",
@@ -207,8 +211,8 @@ class Claims:
     ) -> list[Row]:
         """Run `sql` for the tasks with the given row numbers.
 
-        `{numbers}` in the statement is replaced by a condition that has one parameter, so it must come after all other
-        `?` placeholders.
+        The marker `{numbers}` in `sql` is replaced by a condition on the row numbers. That condition adds one SQL
+        parameter at the end of the parameter list, so the marker must come after every `?` placeholder in `sql`.
         """
         if not numbers:
             return []

@@ -1,4 +1,5 @@
-"""The dispatcher: a thread in a server's process that claims the server's tasks, sends them and stores the outcomes.
+"""Defines the dispatcher, a thread that runs in a server's process. The dispatcher claims the server's tasks from the
+journal, sends the tasks to be run, and stores their outcomes.
 
 The dispatcher sends tasks through an ordinary client, so they are load-balanced, retried and redelivered like any other
 message. Each iteration of its loop is one transaction that stores the new outcomes and claims more tasks.
@@ -27,11 +28,14 @@ at most this interval.
 """
 
 UNREGISTERED_TIMEOUT_S = 5.0
-"""A dispatcher is dead if its heartbeat is this old and its instance has left the registry."""
+"""A dispatcher is considered dead if its last heartbeat is at least this old and the server instance that runs the
+dispatcher has left the registry.
+"""
 
 HEARTBEAT_TIMEOUT_S = 30.0
-"""A dispatcher whose instance is still registered is considered dead after this long without a heartbeat. Only time
-during which the observing dispatcher could reach the journal counts.
+"""If a dispatcher writes no heartbeat to the journal for this long, the other dispatchers consider it dead, even if its
+server instance is still in the registry. A dispatcher that measures this timeout excludes any period in which it could
+not reach the journal itself.
 """
 
 RETRY_DELAY_S = 0.5
@@ -42,8 +46,8 @@ task or schedule and has not committed yet.
 """
 
 MAX_SKIPS = 9
-"""The number of times that a queue can be skipped in favor of higher priorities before it is served. Servers use the
-same rule to prevent starvation.
+"""The maximum number of times that the dispatcher skips a queue in favor of higher-priority queues. After that many
+skips, the dispatcher takes tasks from the skipped queue. Servers use the same rule to prevent starvation.
 """
 
 Value = TypeVar("Value")
@@ -80,13 +84,13 @@ class Dispatcher:
         """
         self._outcomes: list[TaskOutcome] = []
         self._must_reconcile = False
-        """Whether `_claimed` must be checked against the journal, because a task was cancelled or a commit may have
-        failed.
+        """Whether the dispatcher's record of its claimed tasks (`_claimed`) may be out of date and must be compared
+        with the journal. The flag is set when a task was cancelled or a commit may have failed.
         """
         self._heartbeat_at = float("-inf")
         self._other_dispatchers: dict[str, tuple[float, float]] = {}
-        """For each other dispatcher, its last heartbeat time and the monotonic time at which that heartbeat was
-        seen.
+        """For each other dispatcher, two times: the time of its last heartbeat as stored in the journal, and the
+        monotonic time at which this dispatcher saw that heartbeat.
         """
         self._skip_counts: dict[str, int] = {}
         self._warned_at: float | None = None
@@ -96,7 +100,7 @@ class Dispatcher:
         self._core.world.spawn("dispatcher", self._run)
 
     def drain(self) -> None:
-        """Claim no more tasks, but keep storing outcomes."""
+        """Stop claiming new tasks, but keep storing the outcomes of the tasks that are already claimed."""
         self.is_busy = self._is_draining = True
         self._signal.set()
 
@@ -143,7 +147,9 @@ class Dispatcher:
             log.warning("cannot dispatch the tasks of %s, and will keep trying: %s", self._server, error)
 
     def _run_iteration(self, senders: Senders) -> float:
-        """Store outcomes and claim tasks in one transaction. Returns the seconds to wait before doing so again."""
+        """Store outcomes and claim tasks in one transaction. Returns the number of seconds to wait before the next
+        iteration.
+        """
         claims, is_heartbeat = self._claims, time.monotonic() - self._heartbeat_at >= HEARTBEAT_INTERVAL_S
         dead, is_draining = self._find_dead() if is_heartbeat else {}, self._is_draining
         started = self._call_on_io_thread(senders.started_tasks) if is_draining else []
@@ -200,8 +206,8 @@ class Dispatcher:
         claimed: dict[str, list[Claim]] = {}
         backlogged: list[Queue] = []
         full: dict[object, Queue] = {}
-        """For each group of queues that compete for the same server threads, the highest-priority queue that has used
-        up the capacity of those threads.
+        """Queues whose tasks compete for the same server threads form a group. For each group, this dict holds the
+        highest-priority queue that has used up the capacity of the group's threads.
         """
         skip_counts, self._skip_counts = self._skip_counts, {}
         for queue in sorted(map(parse_queue, self._claims.ready_queues(tx)), key=lambda queue: -queue.priority):
@@ -262,8 +268,8 @@ class Dispatcher:
         }
 
     def _shut_down(self, senders: Senders) -> None:
-        """Requeue the unfinished tasks at shutdown. A task that is still running is handled as if this process had
-        crashed.
+        """Requeue the unfinished tasks at shutdown. A task that is still running at shutdown is treated in the same way
+        as a task whose dispatcher crashed.
         """
         started, (task_outcomes, _) = self._call_on_io_thread(lambda: (senders.started_tasks(), senders.poll()))
         with self._core.journal.transaction() as tx:

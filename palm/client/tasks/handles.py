@@ -106,8 +106,8 @@ class Task(_Handle):
     def cancel(self) -> bool:
         """Cancel the task. A waiting task will not run.
 
-        A function that is already running is not interrupted, but it can poll `self.message.cancelled`. Its result is
-        discarded.
+        A function that is already running is not interrupted, but it can poll `self.message.cancelled`. The result of
+        the running function is discarded.
 
         Returns:
             False if the task had already finished.

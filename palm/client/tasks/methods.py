@@ -54,9 +54,9 @@ class TaskMethods:
     ) -> Task:
         """Add a background task to the journal, and return once it is committed.
 
-        The task runs even if this process exits. The task stays in the journal until the route's first server has a
-        process that was started with `palm run --journal`, and that process then sends it. Enqueueing needs only the
-        journal, not the cluster.
+        The task runs even if this process exits. The task waits in the journal until a process of the route's first
+        server is running with `palm run --journal`. That server process then reads the task from the journal and sends
+        it along the route. Enqueueing needs only the journal, not the cluster.
 
         Args:
             route: `"server.function"` or a method such as `Mail.send`, or a list of these for a pipeline.
@@ -95,9 +95,11 @@ class TaskMethods:
         ids: Iterable[TaskId] | None = None,
         **options: Unpack[TaskOptions],
     ) -> list[Task]:
-        """Add one task for each payload. This is much faster than `enqueue`, because up to 2,000 tasks share a commit.
+        """Add one task for each payload. This method is much faster than calling `enqueue` in a loop, because up to
+        2,000 tasks are committed in one transaction.
 
-        If this fails midway, the earlier commits remain. With `ids`, you can safely repeat the whole call.
+        If the call fails midway, the tasks that were already committed stay in the journal. With `ids`, you can safely
+        repeat the whole call.
 
         Args:
             route: The route of all tasks, as for `enqueue`.
@@ -136,7 +138,7 @@ class TaskMethods:
             id: The task's id.
 
         Returns:
-            The handle. The journal is not read until you use it.
+            The handle. The journal is not read until you use the handle.
         """
         return Task(check_id(id), self._tasks, self.run_steps)
 

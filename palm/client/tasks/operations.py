@@ -29,7 +29,9 @@ POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
 
 MAX_THREADS = 4
-"""How many journal operations of one `AsyncClient` run at once. Each takes a thread and a connection."""
+"""How many journal operations of one `AsyncClient` run at once. Each running operation uses one thread and one database
+connection.
+"""
 
 Value = TypeVar("Value")
 
@@ -65,7 +67,9 @@ class TaskOperations:
         return Schedules(self._core.journal, self._core.namespace)
 
     def run(self, work: Callable[[], Value], wake: Wake) -> Steps[Value]:
-        """Call a blocking function in the client's process, on another thread if the caller must not block."""
+        """Call a blocking function in the client's process. If the caller must not block, the function runs on another
+        thread.
+        """
         core = self._core
         if not self._is_async:
             return work() if core.world.can_block and not core.is_closed else (yield from core.offload(wake, work))

@@ -1,4 +1,6 @@
-"""The values that describe tasks, and how routes and errors are stored in the journal."""
+"""Defines the data classes that describe tasks, and the formats in which routes and errors are stored in the
+journal.
+"""
 
 from __future__ import annotations
 

@@ -19,7 +19,9 @@ from palm.wire.payloads import form_of_value
 KEEP_S = 7 * 86_400.0
 
 FOREVER_S = 1e10
-"""The stored value for `keep=None`, and the upper limit for all durations. The value is about 300 years."""
+"""The longest duration that any task option may have. This duration is also stored as the retention time of a task that
+is enqueued with `keep=None`. The value is about 300 years.
+"""
 
 MAX_ID_LENGTH = 500
 """The maximum length of a task id. An id must fit in a PostgreSQL index entry even at four bytes per character."""

@@ -70,7 +70,9 @@ class Schedules:
         self._namespace = namespace
 
     def put(self, name: str, cron: str, timezone: str, request: Request, task: NewTask) -> Schedule:
-        """Create or replace a schedule. Its next run time is kept, unless the expression or time zone has changed."""
+        """Create or replace a schedule. A replaced schedule keeps its next run time, unless the cron expression or time
+        zone has changed.
+        """
         queue, next_at = request.queue, next_firing(cron, timezone, time.time())
         with self._journal.transaction() as tx:
             [(next_at,)] = tx.execute(
@@ -100,7 +102,9 @@ class Schedules:
 
 
 def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: float, skip_locked: str) -> None:
-    """Enqueue one task for each of the server's schedules that is due, even if the schedule has missed several runs."""
+    """Enqueue one task for each of the server's cron schedules that is due. A schedule that has missed several runs
+    still gets only one task.
+    """
     for name, cron, timezone, due_at, queue, keep_s, form, payload in tx.execute(
         "SELECT name, cron, timezone, next_at, queue, keep_s, payload_form, payload FROM palm_schedules "
         f"WHERE namespace = ? AND server = ? AND next_at <= ? ORDER BY name {skip_locked}",
@@ -139,7 +143,7 @@ def next_firing(cron: str, timezone: str, after: float) -> float:
 
 
 def timezone_name(timezone: str | tzinfo) -> str:
-    """Return the IANA name of a time zone. Raises BadRequest if it has none."""
+    """Return the IANA name of a time zone. Raises BadRequest if the time zone has no IANA name."""
     name = "UTC" if timezone is UTC else getattr(timezone, "key", timezone)
     if not isinstance(name, str):
         raise BadRequest(f"timezone is {timezone!r:.80}; it must be a ZoneInfo or a name such as 'Europe/Madrid'")

@@ -1,8 +1,9 @@
 """Sends claimed tasks through a client's engine, and decides how many more tasks the servers have capacity for.
 
-Once a task is claimed, no other dispatcher can run it. A dispatcher therefore claims only as many tasks as its own
-server instance can run at once, plus as many as it expects to finish within `PREFETCH_S`. Everything in this module
-runs on the client engine's thread.
+Once a task is claimed, no other dispatcher can run it. To leave work for other dispatchers, a dispatcher limits how
+many tasks it claims. The limit is the number of tasks that its server instance can run at once, plus the number of
+tasks that the instance is expected to finish within `PREFETCH_S` seconds. Everything in this module runs on the client
+engine's thread.
 """
 
 from __future__ import annotations
@@ -31,13 +32,17 @@ HALF_LIFE_S = 0.25
 """The half-life of the moving average that measures how many tasks finish per second."""
 
 MAX_CLAIM = 4_096
-"""The maximum number of one queue's claimed tasks that are waiting for, or running in, the first stage of the route."""
+"""The per-queue limit on tasks that have been claimed but have not finished the first stage of their route. The limit
+includes both waiting and running tasks.
+"""
 
 UNLIMITED_SLOTS = 1_024
 """The assumed concurrency of an instance whose function has no concurrency limit, such as an `async def` function."""
 
 IDLE_TIMEOUT_NS = 1_000_000_000
-"""The job that sends a queue's tasks is closed after being idle for this long, so that `palm why` does not list it."""
+"""How long the job that sends a queue's tasks may be idle before it is closed. Closing an idle job keeps the job out of
+the output of `palm why`.
+"""
 
 CAPACITY_CHECK_INTERVAL_NS = 50_000_000
 
@@ -53,15 +58,16 @@ class QueueSender:
     """Sends the tasks of one queue as the messages of a single job.
 
     Servers treat the job as bulk work, and give single calls precedence over it. The `on_ended` callback receives the
-    outcomes of tasks, and is called with an empty list when the job becomes ready to send.
+    outcomes of tasks. The callback is also called once the job is ready to send messages, with an empty list as its
+    argument.
     """
 
     def __init__(
         self, engine: ClientEngine, queue: Queue, instance: str, on_ended: Callable[[list[TaskOutcome]], None]
     ) -> None:
         self.error: PalmError | None = None
-        """The error with which the job was rejected or ended, or None. Any task that is sent afterwards fails with
-        it.
+        """The error with which the job was rejected or ended, or None. Once this error is set, every task that is sent
+        fails with the same error.
         """
         self._engine = engine
         self._route = queue.route
@@ -133,8 +139,8 @@ class QueueSender:
     def _local_link(self) -> Link | None:
         """Return the link to the server instance in this process, unless that instance is failing or blocked.
 
-        Each dispatcher prefers its own instance. Otherwise several dispatchers would send to the same instance while
-        others stayed idle.
+        Each dispatcher prefers to send tasks to the server instance in its own process. Without this preference,
+        several dispatchers would send to the same instance while other instances stayed idle.
         """
         function = self._route[0].function
         local_link = next(
@@ -224,7 +230,9 @@ def _fate_unknown_error(claim: Claim) -> FateUnknown:
 
 
 class Senders:
-    """Manages one dispatcher's `QueueSender` objects, one per queue. It calls `wake` when the dispatcher has work."""
+    """Manages one dispatcher's `QueueSender` objects, one per queue. The `wake` callback is called whenever the
+    dispatcher has work to do.
+    """
 
     def __init__(self, engine: ClientEngine, server: str, instance: str, wake: Callable[[], None]) -> None:
         engine.is_dispatcher = True
@@ -242,10 +250,12 @@ class Senders:
         self._is_check_scheduled = False
 
     def on_heartbeat(self, others: Collection[str]) -> None:
-        """Update this dispatcher's share of the server instances that have no dispatcher of their own. The capacity of
-        those instances is divided equally between this dispatcher and the dispatchers in `others`.
+        """Update how much capacity this dispatcher may use on the server instances that do not run a dispatcher
+        themselves. The capacity of those instances is divided equally between this dispatcher and the dispatchers in
+        `others`.
 
-        An instance is shared only after it has been seen without a dispatcher at two consecutive heartbeats.
+        The dispatchers divide an instance's capacity only after two consecutive heartbeats have shown that the instance
+        has no dispatcher.
         """
         instances: set[str] = {
             link.instance.peer for link in self._engine.node.instances() if link.instance.server == self._server

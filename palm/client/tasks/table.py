@@ -160,7 +160,9 @@ class TaskTable:
         return list(map(_info, rows))
 
     def backlogs(self) -> list[Backlog]:
-        """Count the tasks of each server that has tasks or a dispatcher. This reads one index entry for each task."""
+        """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
+        each task.
+        """
         now, counts = time.time(), Counter[tuple[str, str]]()
         with self.journal.transaction(read_only=True) as tx:
             dispatchers = self._dispatchers(tx)
@@ -215,7 +217,7 @@ class TaskTable:
         return Counter(server for (server,) in rows)
 
     def _servers(self, tx: Transaction) -> list[str]:
-        """List the servers that have tasks, with one index lookup for each."""
+        """List the servers that have tasks. The query costs one database index lookup per server."""
         servers = [""]
         while rows := tx.execute(
             "SELECT server FROM palm_tasks WHERE namespace = ? AND server > ? ORDER BY server LIMIT 1",
@@ -247,7 +249,9 @@ def insert(tx: Transaction, namespace: str, request: Request, tasks: Sequence[Ne
 
 
 def is_missing(journal: Journal) -> bool:
-    """Return whether the journal is a SQLite file that does not exist yet. Reading such a journal would create it."""
+    """Return whether the journal is a SQLite file that does not exist yet. Callers check this first because opening a
+    missing SQLite file to read it would create the file.
+    """
     return journal.url.startswith("sqlite:///") and not os.path.exists(journal.url.removeprefix("sqlite:///"))
 
 

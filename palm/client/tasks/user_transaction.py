@@ -16,7 +16,9 @@ from palm.journal.subscriptions import channel_id
 
 
 def create_tables(operations: TaskOperations) -> None:
-    """Create or migrate the journal's tables on a separate connection, where the application cannot roll them back."""
+    """Create or migrate the journal's tables. A separate database connection is used, so that a rollback of the
+    application's transaction cannot undo these changes.
+    """
     journal = operations.table.journal
     if journal.dialect != "postgresql":
         raise BadRequest(

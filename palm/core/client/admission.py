@@ -16,8 +16,8 @@ from palm.errors import BadRequest, NoSuchFunction, PalmError, did_you_mean
 
 
 def denial_reason(route: Route, links: Links) -> PalmError | None:
-    """Return the error that prevents the known server instances from running the route, or None if the route is
-    valid.
+    """Check the route against the known server instances. Return an error if those instances cannot run the route, or
+    None if the route is valid.
     """
     for stage in route:
         listed = sorted({name for link in links.for_server(stage.server).values() for name in link.instance.functions})
@@ -30,8 +30,9 @@ def denial_reason(route: Route, links: Links) -> PalmError | None:
 
 
 def _branch_error(route: Branching, links: Links) -> PalmError | None:
-    """Return an error if the route's branches start at a server that cannot split messages, end at a server that cannot
-    join them, or conflict with a server's settings. Otherwise return None.
+    """Return an error if the route's branches are invalid. Branches must start at a server that can split messages,
+    must end at a server that can join messages, and must not conflict with any server's settings. Otherwise return
+    None.
     """
     split = {kind.name for kind in KINDS.values() if kind.splits}
     join = {kind.name for kind in KINDS.values() if kind.is_sink or kind.reduces or kind.stateful}

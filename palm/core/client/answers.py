@@ -18,7 +18,9 @@ resend it.
 
 
 def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Payload], list[int] | None]:
-    """Return the first outcome of each unfinished message in the batch, and count the other outcomes as duplicates."""
+    """Return the outcomes in the batch that belong to unfinished messages, at most one per message. Count all other
+    outcomes in the batch as duplicates.
+    """
     sequences, payloads, statuses = batch.sequences, batch.payloads, batch.statuses
     are_unique = isinstance(sequences, range) or len(set(sequences)) == len(sequences)
     if not are_unique or len(job.open_messages.filter_open(sequences)) < len(sequences):
@@ -37,11 +39,11 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
 def without_stale_rejections(
     job: JobState, batch: Batch, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]
 ) -> tuple[Sequence[int], list[Payload], list[int]]:
-    """Filter out rejections that refer to an earlier delivery attempt, because those messages have since been resent
-    and may be running.
+    """Filter out rejections that refer to an earlier delivery attempt of a message. Such a rejection is out of date,
+    because the message has since been resent and may be running.
 
-    A rejection can have a higher attempt number than the client last sent, because servers also resend rejected
-    messages and increase the number when they do.
+    A rejection can have a higher attempt number than the client's latest attempt, because a server also increments the
+    attempt number when it resends a rejected message.
     """
     attempts = dict(zip(batch.sequences, batch.attempts or [1] * len(batch), strict=True))
     indices = [
@@ -53,8 +55,8 @@ def without_stale_rejections(
 
 
 def completed_split_messages(job: JobState, batch: Batch) -> tuple[list[int], list[Payload], list[int] | None]:
-    """Buffer the received parts of split messages, and return the messages that are now complete or had a part
-    rejected.
+    """Buffer the received parts of split messages. Return each message for which all parts have now arrived, and each
+    message for which a part was rejected.
 
     If any part of a message is rejected, the whole message is resent.
     """

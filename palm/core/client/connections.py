@@ -2,8 +2,8 @@
 
 A client sends messages only to the first stage of a route, but it can receive results and reports of lost messages from
 any instance on the route. A server instance cannot open a connection to a client. An instance that forwards messages
-therefore tells the client which instance received them (see `palm.core.server.referrals`), and the client connects to
-that instance.
+therefore sends the client the identity of the receiving instance (see `palm.core.server.referrals`). The client then
+opens a connection to the receiving instance.
 """
 
 from __future__ import annotations
@@ -16,8 +16,8 @@ from palm.core.peers.pool import LinkPool
 
 
 class _ProgressSnapshot(NamedTuple):
-    """A snapshot of a job's progress, taken at a heartbeat. `sent` is the number of messages that the job had at the
-    time `taken_at`.
+    """A snapshot of a job's progress, taken at a heartbeat. `sent` is the total number of messages that the job had
+    started by the time `taken_at`.
     """
 
     sent: int
@@ -35,8 +35,8 @@ class Connections:
         self._pool = pool
         self._snapshots: dict[int, _ProgressSnapshot] = {}
         self._outdated: set[str] = set()
-        """The servers that have had an instance of release 0.2.0 or earlier. An instance of those old releases does not
-        tell clients where it forwards their messages.
+        """The servers for which the client has seen an instance running PALM 0.2.0 or earlier. An instance of those old
+        releases does not tell clients where it forwards their messages.
         """
 
     def on_instance(self, instance: Instance, jobs: Collection[JobState], now: int) -> None:
@@ -57,7 +57,7 @@ class Connections:
             is_unreferred |= is_outdated
 
     def tick(self, jobs: Collection[JobState], waits_for: Callable[[Instance], bool], now: int) -> None:
-        """Keep the connections that the open `jobs` need, and close all other connections."""
+        """Keep the connections that are needed by the unfinished jobs in `jobs`, and close all other connections."""
         links = self._pool.links
         self._outdated = {
             name

@@ -8,9 +8,9 @@ from palm.core.delivery.quarantine import ISOLATE_AT_DEATHS
 from palm.core.message import Death, Peer
 
 MAX_EXCUSES = 8
-"""The maximum number of instance crashes that may be ignored for one suspected poison message. A crash is ignored if
-the instance never announced that it was running the message alone. The limit ensures that a poison message is
-eventually dead-lettered even if the instances' announcements are lost.
+"""The maximum number of instance crashes that may be ignored for one suspected poison message. A crash is not counted
+against the message if the crashed instance never announced that it was running only that message. The limit ensures
+that a poison message is eventually dead-lettered even if the instances' announcements are lost.
 """
 
 
@@ -28,8 +28,8 @@ class Deaths:
         """For each message, the instances that announced that they were about to run the message in isolation."""
         self._excused: dict[int, set[Peer]] = {}
         self._moved: dict[Peer, set[int]] = {}
-        """For each unresponsive instance, the messages that it may still be processing although they have been resent
-        to another instance.
+        """For each unresponsive instance, the messages that have been resent elsewhere but may still be running on the
+        unresponsive instance.
         """
 
     def __bool__(self) -> bool:
@@ -58,9 +58,10 @@ class Deaths:
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
 
-        If one more crash would send the message to the dead-letter queue, that crash is blamed on the message only if
-        the message was running alone on the crashed instance. If the message was not running alone, a message from
-        another client has probably caused the crash, and the caller must not record the crash.
+        A stricter rule applies to the final crash, which would send the message to the dead-letter queue. The final
+        crash is blamed on the message only if the crashed instance was running no other message. If the message was not
+        running alone, a message from another client has probably caused the crash, and the caller must not record the
+        crash.
         """
         dead = self.by_message.get(sequence, {}).get(server, ())
         if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):
@@ -85,8 +86,8 @@ class Deaths:
         self._moved.setdefault(instance, set()).update(sequences)
 
     def pop_moved(self, instance: Peer) -> list[int]:
-        """Remove and return the unfinished messages that were resent elsewhere while `instance` was unresponsive. Call
-        this method when the instance has left the registry.
+        """Remove and return the unfinished messages that were first sent to `instance`, and were then resent to another
+        instance because `instance` had stopped responding. Call this method when `instance` has left the registry.
         """
         return sorted(self._moved.pop(instance, ()))
 

@@ -64,9 +64,9 @@ class ClientFastPath:
         is recorded later by the `finish_bookkeeping` method, so that the bookkeeping does not delay the message.
         """
         self._unrecorded_success: tuple[SendWindow, int] | None = None
-        """The flow-control window and the completion time of a successful call that has not yet been added to that
-        window's statistics. The statistics are updated after the next call is sent or before the next event is handled,
-        so that the update delays neither the finished call nor the next one.
+        """A successful call that has not yet been added to the statistics of its flow-control window. The stored value
+        holds the window and the call's completion time. The statistics are updated after the next call is sent or
+        before the next event is handled, so that the update delays neither the finished call nor the next one.
         """
         self._jobs = jobs
         self._pool = pool
@@ -220,8 +220,8 @@ class ClientFastPath:
 
     def _end(self, job: JobState, peer: Peer, batch: Batch, now: int) -> Link | None:
         """End the message whose result is in `batch`, and return the connection on which the result arrived. Returns
-        None, and changes nothing, if the fast path cannot handle the result and the client's main state machine must do
-        so.
+        None, and changes nothing, if the fast path cannot handle the result. The client's main state machine must then
+        handle the result.
         """
         header, link = batch.header, self._links.get(peer)
         if batch.statuses is not None or header.parts or not header.is_result or job.id != header.job:

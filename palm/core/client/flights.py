@@ -82,8 +82,8 @@ class Flight:
 
 
 class OpenMessages(Mapping[int, Flight]):
-    """Stores a job's unfinished messages and their payloads. As a mapping, this class maps each sequence number to the
-    `Flight`, or group of messages, in which the message was last sent.
+    """Stores a job's unfinished messages and their payloads. This class is also a mapping from each message's sequence
+    number to the `Flight` (group of messages) in which the message was last sent.
     """
 
     def __init__(self) -> None:

@@ -29,16 +29,17 @@ from palm.core.peers.pool import LinkPool
 from palm.core.reduction.folding import TableCodec
 
 MAX_WINDOWS_AHEAD = 32
-"""The maximum distance between a job's newest message and its oldest unfinished message, in multiples of the job's
-limit on messages in flight. This maximum bounds the size of the servers' deduplication tables.
+"""Limits how far the sequence number of a job's newest message may be ahead of the job's oldest unfinished message. The
+allowed distance is this factor times the job's limit on messages in flight. This maximum bounds the size of the
+servers' deduplication tables.
 """
 
 
 class JobLifecycle:
     """Requests a job's input as the job's window allows, delivers the outcomes of its messages, and ends the job.
 
-    This class also creates the components that call back into it: the load balancer, the reduction pipeline, the job
-    starter and the fast path. Events from the network and the registry are handled by `ClientNode`.
+    This class also creates the load balancer, the reduction pipeline, the job starter and the fast path, because those
+    components use its methods as callbacks. Events from the network and the registry are handled by `ClientNode`.
     """
 
     def __init__(
@@ -143,8 +144,8 @@ class JobLifecycle:
     def continue_job(self, job: JobState, now: int) -> list[Effect]:
         """Continue a job after some of its messages have ended or been lost.
 
-        New input is requested only as the last step, because reduction results that are waiting for the next stage also
-        count against the job's limit on messages in flight.
+        This method requests new input last, after updating any reduction. The order matters because reduction results
+        that are waiting for the next stage use up part of the job's limit on messages in flight.
         """
         return self.balancer.dispatch(job, now) + self._end_or_request_input(job, now)
 

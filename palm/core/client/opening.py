@@ -32,7 +32,7 @@ class JobStarter:
         self._listed: set[str] = set()
         """The watched servers whose initial list of instances has arrived from the registry."""
         self._unready: dict[int, JobState] = {}
-        """Jobs that are waiting for a server on their route to get an instance."""
+        """Jobs that cannot start yet, because a server on their route has no running instance."""
 
     def open(self, number: int, job: JobState, now: int) -> list[Effect]:
         self._jobs[number] = self._unready[number] = job
@@ -55,7 +55,7 @@ class JobStarter:
         return [effect for number, job in list(self._unready.items()) for effect in self._try_start(number, job, now)]
 
     def _try_start(self, number: int, job: JobState, now: int) -> list[Effect]:
-        """Start the job if all its servers are available, or reject it if its route is invalid."""
+        """Start the job if all servers on its route are available. Reject the job if its route is invalid."""
         if job.ended:
             del self._unready[number]
             return []

@@ -31,8 +31,9 @@ class PartBuffer:
         return True
 
     def outcome(self, sequence: int) -> PartEnd | None:
-        """Return the outcome of a split message, or None if some of its parts are still missing. The outcome is that of
-        the first part that failed or expired, or else a tuple of all results in order.
+        """Return the outcome of a split message, or None if some of its parts are still missing. If any part failed or
+        expired, the message's outcome is the outcome of the first such part. Otherwise the outcome is a tuple of the
+        results of all parts, in order.
         """
         tree = self.by_message[sequence]
         if not tree.is_complete:

@@ -23,9 +23,9 @@ DELIVERED = (Status.OK, Status.EMPTY, Status.MANY)
 
 @dataclass(slots=True)
 class GroupProgress:
-    """Tracks a group of messages that were reduced together, until their results have passed through the rest of the
-    route. `pending` is the number of the group's results that have not finished, and `failure_statuses` has the status
-    of each result that failed.
+    """Tracks a group of messages that a reduce server combined, until the group's results have passed through the
+    remaining stages of the route. `pending` is the number of the group's results that have not finished, and
+    `failure_statuses` has the status of each result that failed.
     """
 
     group: Group
@@ -47,11 +47,11 @@ class Phase:
     def __init__(self, every: int) -> None:
         self.reduction = Reduction(every)
         self.absorbed = 0
-        """The number of messages that have been combined into a partial result, or whose reduced result is still
-        passing through the rest of the route.
+        """The number of messages that have been combined into a partial result but have not ended yet. A message stays
+        in this count while its reduced result is passing through the rest of the route.
         """
         self.emitted = 0
-        """The number of reduction results delivered to the caller so far, which is also the index of the next
+        """The number of reduction results delivered to the caller so far. This count is also the index of the next
         result.
         """
         self.has_ended = False
@@ -65,16 +65,16 @@ class Phase:
         directly to the caller.
         """
         self.merge_requests: dict[int, tuple[Partial, TableMerge, int]] = {}
-        """The unanswered merge requests, by sequence number. For each request, the dict stores the partial result being
-        computed, the merge that made the request, and the request's index within that merge.
+        """The unanswered merge requests, by sequence number. Each value in the dict holds the partial result being
+        computed, the merge operation that the request belongs to, and the request's index within that operation.
         """
         self.next_steps: list[tuple[Partial, TableMerge]] = []
         """The merges of partial results that have received all of their answers and are ready for their next step."""
         self.backlog: deque[Emission] = deque()
         """The reduction results that are waiting until flow control allows them to be sent to the rest of the route."""
         self.origins: dict[int, tuple[GroupProgress, bytes]] = {}
-        """For each reduction result that was sent to the rest of the route, the group of messages that produced it and
-        its reduction key.
+        """The origin of each reduction result that was sent to the rest of the route. The origin consists of the group
+        of input messages that produced the result, and the result's reduction key.
         """
 
     @property
@@ -106,8 +106,9 @@ class Phase:
         return {sequence: self.origins[sequence][1] for sequence in sequences if sequence in self.origins}
 
     def record_outcome(self, sequence: int, status: int) -> GroupProgress | None:
-        """Record the outcome of a reduction result that has passed through the rest of the route. If the result was the
-        last unfinished one of its group of messages, return that group's progress record.
+        """Record the outcome of a reduction result that has passed through the rest of the route. Each result belongs
+        to the group of input messages that produced it. If all other results of that group have already finished,
+        return the group's progress record.
         """
         origin = self.origins.pop(sequence, None)
         if origin is None:
@@ -120,7 +121,7 @@ class Phase:
 
 
 def in_order(table: list[FoldEntry]) -> Iterator[FoldEntry]:
-    """Sort the entries of a reduction's result into delivery order: by the first message that had each entry's key, and
-    then by key.
+    """Sort the entries of a reduction's result into delivery order. Entries are ordered by the first input message in
+    which their key appeared, and ties are ordered by key.
     """
     return iter(sorted(table, key=attrgetter("first", "key")))

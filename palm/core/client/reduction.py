@@ -4,8 +4,8 @@ Reduce servers keep no state between messages, so the client stores the partial 
 unfinished messages. A partial result is a *table* of values by key, and covers a range of consecutive messages. The
 client accepts a partial result only if all of the messages that it covers are still unfinished; those messages then
 count as *absorbed*. If any of the covered messages has already finished, the client discards the whole partial result.
-Discarding overlapping partial results prevents double counting after duplicate deliveries, restarts of reduce servers
-and changes of leader.
+A discarded partial result would otherwise count some messages twice. Such overlaps can arise after duplicate
+deliveries, restarts of reduce servers and changes of leader.
 
 This module treats each partial result as a list of opaque chunks of bytes. One merge of adjacent partial results is
 called a *round*, and is carried out by `palm.core.client.reduction_merge`.
@@ -26,8 +26,8 @@ again.
 
 MAX_TABLES_PER_ROUND = 64
 MAX_PARTIALS = 256
-"""If the client holds more than this many partial results, adjacent ones are merged without waiting for the usual
-number (`FAN_IN`) to accumulate.
+"""If the client holds more than this many partial results, it merges adjacent partial results early. Normally the
+client waits until it can merge `FAN_IN` partial results at once.
 """
 
 MergeFailure = tuple[Payload, int]
@@ -103,7 +103,9 @@ class Reduction:
         self._message_count: int | None = None
         """The total number of messages in the job, or None until the job's input is exhausted."""
         self._next = 0
-        """The sequence number of the first message whose reduced result has not yet been returned."""
+        """The sequence number of the first input message that is not yet covered by a result that this reduction has
+        returned.
+        """
         self._starts: dict[int, _Range] = {}
         """The ranges of finished messages, by the sequence number of their first message. Adjacent ranges are merged if
         they contribute to the same result.
@@ -119,8 +121,8 @@ class Reduction:
         """Whether all messages in `span` belong to the same group of `every` messages, and so contribute to the same
         result.
 
-        A partial result can cover several groups if it comes from an instance that is configured with a different value
-        of `every`.
+        A partial result can span several groups, and so fail this check, if the server instance that produced it is
+        configured with a different group size (`every`).
         """
         return not self.every or span // self.every == span.sequences[-1] // self.every
 
@@ -141,7 +143,7 @@ class Reduction:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the reduction's results for all of the job's messages have been returned."""
+        """Whether the reduction has returned all of its results, which together cover every message of the job."""
         return self._message_count is not None and self._next >= self._message_count
 
     # -- merges -------------------------------------------------------------------------------------------------------
@@ -171,8 +173,8 @@ class Reduction:
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     def on_merge_failed(self, partial: Partial, failure: MergeFailure) -> None:
-        """Record that merging partial results failed. The failure applies to all messages that would have contributed
-        to the same final result.
+        """Record that merging partial results failed. The failure applies to every message of the same reduction group,
+        that is, every message that would have been reduced into the same final result.
         """
         partial.failure = failure
 
@@ -206,7 +208,9 @@ class Reduction:
     # -- ranges -------------------------------------------------------------------------------------------------------
 
     def _add(self, covered: _Range) -> None:
-        """Add a range of finished messages, and merge it with adjacent ranges that contribute to the same result."""
+        """Add a range of finished messages. Merge the new range with each adjacent range whose messages are reduced
+        into the same result.
+        """
         before, after = self._stops.get(covered.first), self._starts.get(covered.stop)
         if before is not None and not self._is_group_boundary(covered.first):
             covered = self._merge_ranges(before, covered)

@@ -37,8 +37,8 @@ class TableMerge:
         self._unmerged = tables
         """Encoded entries that still have to be merged. The entries of one key are in message order."""
         self._targets: dict[int, int | None] = {}
-        """For each unanswered request, the index in `_unmerged` at which to store its answer, or None if the answer
-        needs no further merging.
+        """For each unanswered merge request, the index in `_unmerged` at which the answer will be stored. The index is
+        None if the answer needs no further merging.
         """
         self._codec = codec
         self._reducer = reducer
@@ -83,8 +83,8 @@ class TableMerge:
         return not self._targets
 
     def _add_pairs(self, entries: list[FoldEntry], requests: list[bytes]) -> None:
-        """Add one merge request for each pair of values of a key that is too large for a single request. Merging the
-        values in pairs halves the key's number of values in each step.
+        """Handle a key whose values are together too large for a single merge request, by adding one request for each
+        pair of values. Merging the values in pairs halves the key's number of values in each step.
         """
         for start in range(0, len(entries), 2):
             table = self._codec.encode(entries[start : start + 2])

@@ -37,14 +37,14 @@ applies, because the number of partial results is already limited by `MAX_PARTIA
 
 
 class ReductionPipeline:
-    """Runs a job whose route has reduce servers: collects partial results, has them merged, and sends the merged
-    results to the rest of the route.
+    """Runs a job whose route has reduce servers. This class collects partial results, sends them to the reduce server
+    for merging, and passes the merged results to the rest of the route.
 
     The route is split after each reduce server into sections, which are called *phases*. Every section after the first
-    runs as an internal job, and so does the merging of partial results. The client sends and retries the messages of
-    internal jobs like those of any other job. This class translates the outcomes of the internal jobs into outcomes of
-    the caller's job. The `dispatch` callback sends a job's waiting messages, and the `end_job_if_complete` callback
-    ends a job that has nothing left to do.
+    runs as an internal job. The merging of partial results also runs as an internal job. The client sends and retries
+    the messages of internal jobs like those of any other job. This class translates the outcomes of the internal jobs
+    into outcomes of the caller's job. The `dispatch` callback sends a job's waiting messages, and the
+    `end_job_if_complete` callback ends a job that has nothing left to do.
     """
 
     def __init__(
@@ -143,8 +143,8 @@ class ReductionPipeline:
         the remaining answers.
 
         A partial result is accepted only if all of the messages that it covers are still unfinished. If some of the
-        covered messages have already finished, the partial result is discarded and the other covered messages are
-        resent, because their values cannot be separated from those of the finished messages.
+        covered messages have already finished, the partial result is discarded, because the finished messages' values
+        cannot be removed from it. The covered messages that are still unfinished are then resent.
         """
         if batch.statuses is None or Status.FOLDED not in batch.statuses or _is_merge_job(job):
             return [], batch
@@ -176,7 +176,9 @@ class ReductionPipeline:
     def on_outcomes(
         self, job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int] | None
     ) -> list[Effect]:
-        """Record the outcomes of a reduction's messages or merges, and deliver those that the caller should see."""
+        """Record the outcomes of a reduction's input messages or merge requests. Deliver to the caller only the
+        outcomes that the caller should see.
+        """
         final_statuses = [int(Status.OK)] * len(sequences) if statuses is None else list(statuses)
         if _is_merge_job(job):
             self._on_merge_outcomes(job, sequences, payloads, final_statuses)
@@ -435,7 +437,7 @@ class ReductionPipeline:
 
 
 def count_outcomes(counts: JobCounts, status: int, count: int = 1) -> None:
-    """Count `count` messages that ended with this status."""
+    """Add `count` to the job's statistics for messages that ended with the given status."""
     if status in DELIVERED:
         counts.delivered += count
     elif status == Status.EXPIRED:

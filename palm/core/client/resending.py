@@ -37,7 +37,9 @@ from palm.core.peers.links import Links
 from palm.core.store_data.protocol import FUNCTION as STORE
 
 MAX_ATTEMPTS = 12
-"""A message is dead-lettered after this many unanswered attempts, provided that the route's instances are idle."""
+"""The number of unanswered attempts after which a message is dead-lettered. This limit applies only if the server
+instances on the message's route are idle.
+"""
 
 _ISOLATING_KINDS = ("RegisteredServer", "ButterflyServer", "ScatterGatherServer")
 """The kinds of server whose instances notify the client before they run a suspected poison message in isolation."""
@@ -65,8 +67,8 @@ class Resender:
         self._end_messages = end
         self._without_notices: set[str] = set()
         """The servers that cannot be relied on to notify clients before they run a suspected poison message in
-        isolation. A server is added when the client sees an instance of it whose kind of server or release sends no
-        such notices.
+        isolation. A server is added to this set when the client sees one of its instances that sends no such notices.
+        Whether an instance sends the notices depends on its kind of server and on its PALM release.
         """
 
     def on_instance(self, instance: Instance) -> None:
@@ -121,7 +123,8 @@ class Resender:
         return effects + self._end_messages(job, unknown, Status.UNKNOWN_FATE)
 
     def on_lost_downstream(self, job: JobState, report: LostMessages) -> list[Effect]:
-        """Handle a report that an instance of a later stage was lost while it held some of the job's messages.
+        """Handle a report that a server instance at a later stage of the route was lost while holding some of the job's
+        messages.
 
         The unfinished messages are resent to the first stage of the route. When a stage receives a resent message, it
         forwards its cached result again, or ignores the duplicate if the message is still running. If the report never
@@ -146,8 +149,8 @@ class Resender:
     def on_leader_replaced_downstream(self, job: JobState, leader: Link) -> None:
         """Resend all of the job's unfinished messages after an unresponsive leader of a later stage has been replaced.
 
-        The client cannot rely on a report of lost messages, because earlier stages may still be able to reach the old
-        leader.
+        The client cannot wait for earlier stages to report the messages as lost. Those stages may still be able to
+        reach the old leader, in which case they send no report.
         """
         if not job.at_most_once and any(stage.server == leader.instance.server for stage in job.route[1:]):
             for group in job.mark_unsent(job.open_messages.filter_open(range(job.floor, job.sent))):
@@ -204,8 +207,9 @@ class Resender:
 
         `sequences`, `payloads` and `statuses` describe the messages of the batch that are still unfinished. An instance
         that answered BUSY is sent no messages for a while, and an instance that answered AWAY is sent no more messages
-        at all. Messages that a later stage rejected are resent after a backoff delay, and the earlier stages then
-        forward their cached results instead of running again.
+        at all. Messages that a later stage of the route rejected are resent to the first stage after a backoff delay.
+        The stages that have already processed these messages forward their cached results instead of running the
+        function again.
         """
         rejected = [index for index, status in enumerate(statuses) if status in REJECTED]
         if batch.tries:
@@ -262,18 +266,19 @@ class Resender:
         ]
 
     def on_confirmed(self, job: JobState, sequences: Sequence[int], now: int) -> list[Effect]:
-        """Extend the timeout of messages that an instance has confirmed that it holds.
+        """Extend the timeout of messages after a server instance has confirmed that it still holds them.
 
-        A confirmed message may be a suspected poison message that is waiting for an earlier suspected message, which
-        the client has not sent yet. To avoid a deadlock, the confirmation also allows the client to send the earlier
-        suspected message.
+        The instance may be unable to run a confirmed message until an earlier message arrives. If both are suspected
+        poison messages, the client may still be holding the earlier message back. To avoid a deadlock, the confirmation
+        also allows the client to send the earlier suspected message.
         """
         job.timeouts.confirm_held(sequences, now)
         self._balancer.release_for_earlier_suspect(job, job.open_messages.filter_open(sequences))
         return self._balancer.dispatch(job, now)
 
     def _resend_or_fail(self, job: JobState, flight: Flight, now: int) -> list[Effect]:
-        """Resend the overdue messages that no instance reports holding, or fail them if they cannot be resent.
+        """Resend each overdue message unless an instance reports that it still has the message. Fail the overdue
+        messages that cannot be resent.
 
         A message never fails for lack of a reply while any instance on the route still has unfinished work.
         """
@@ -309,8 +314,8 @@ class Resender:
         return []
 
     def _may_be_in_transit(self, flight: Flight, link: Link) -> bool:
-        """Whether an overdue message, the client's query about it, or the reply may still be in transit on the
-        connection to a live instance.
+        """Whether data for an overdue message may still be in transit on the connection to a live instance. The data
+        can be the message itself, the client's query about the message, or the instance's reply.
 
         If data is still in transit, resending the message would only make a slow connection slower.
         """

@@ -17,7 +17,7 @@ from palm.core.scheduling.send_window import REJECTION_BACKOFF
 @dataclass(slots=True)
 class Waiting:
     """A group of messages that are waiting to be sent. `previous_link` is the instance to which the messages were last
-    sent, if any; they are resent to that instance if it is still alive.
+    sent, if any. The messages are resent to the same instance if that instance is still alive.
     """
 
     sequences: Sequence[int]
@@ -25,8 +25,8 @@ class Waiting:
     expires: int | None = None
     previous_link: Link | None = None
     pinned: bool = False
-    """True if the messages may be resent only to the instance that had them last, because they are at-most-once and
-    have already run on that instance.
+    """True if the messages may be resent only to the instance that last received them. This restriction applies to
+    at-most-once messages that have already run on that instance.
     """
     avoid: Peer | None = None
     """The instance on which the function raised an exception for these messages. If possible, the messages are retried
@@ -45,15 +45,17 @@ class SendQueue:
         were queued.
         """
         self.suspects: deque[Waiting] = deque()
-        """Messages that an instance of the first stage held when it died, in sequence order."""
+        """Suspected poison messages, in order of sequence number. Each was held by an instance of the route's first
+        stage when that instance died.
+        """
         self.quarantine: Quarantine[Waiting] = Quarantine()
-        """Messages that an instance of a later stage held when it died."""
+        """Messages that were lost because a server instance at a later stage of the route died while holding them."""
         self.delayed: list[tuple[int, int, Waiting]] = []
         """A heap of the messages that are waiting for a backoff delay to pass."""
         self._delay_count = 0
         self.refusals = 0
-        """The number of times that later stages have rejected the job's messages since one of its messages last
-        ended.
+        """The number of times that later stages of the route have rejected the job's messages. The count is reset
+        whenever a message of the job ends.
         """
         self._refused_until = 0
 
@@ -93,8 +95,8 @@ class SendQueue:
         self.refusals = 0
 
     def release_cleared(self, is_suspect: Callable[[int], bool], has_deaths: Container[int]) -> None:
-        """Move the messages that are no longer suspected of causing a crash to the normal send queue, so that they can
-        be sent in batches again.
+        """Move messages to the normal send queue once they are no longer suspected of causing a crash. From the normal
+        queue, the messages can be sent in batches again.
         """
         cleared = [group for group in self.suspects if not is_suspect(group.sequences[0])]
         if cleared:

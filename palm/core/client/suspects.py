@@ -1,4 +1,6 @@
-"""Chooses the instances on which to retry messages that may have crashed an instance of their route's first stage."""
+"""Chooses the server instances on which to retry suspected poison messages. This module handles only messages that may
+have crashed an instance at the first stage of the route.
+"""
 
 from __future__ import annotations
 
@@ -19,19 +21,22 @@ class _Reservation(NamedTuple):
 
 
 class SuspectPlacement:
-    """Chooses instances for suspected poison messages, that is, messages that an instance held when it died.
+    """Chooses the server instances on which to retry suspected poison messages. A message is suspected if an instance
+    died while holding the message.
 
     The limits on how many suspected messages may run together (see `palm.core.delivery.quarantine`) apply to each
-    instance separately. A suspected message that must run alone cannot share its instance with ordinary messages
-    either, because one of those could be a second poison message. The client therefore reserves an instance for the
-    suspected message. A reserved instance first finishes its current messages, then receives the suspected message, and
-    is then sent nothing else for `CRASH_WINDOW_NS`. Each suspected message is identified by its job number and sequence
-    number.
+    instance separately. If a suspected message must run alone, even ordinary messages are kept off its instance,
+    because any ordinary message could be an undetected poison message. The client therefore reserves an instance for
+    the suspected message. A reserved instance first finishes its current messages, then receives the suspected message,
+    and is then sent nothing else for `CRASH_WINDOW_NS`. Each suspected message is identified by its job number and
+    sequence number.
     """
 
     def __init__(self) -> None:
         self._running: dict[Peer, dict[tuple[int, int], int]] = {}
-        """For each instance, its suspected poison messages and the number of crashes that each was involved in."""
+        """For each instance, the suspected poison messages that were sent to the instance. Each message is stored with
+        the number of crashes that the message was involved in.
+        """
         self.reservations: dict[tuple[int, int], _Reservation] = {}
 
     def __bool__(self) -> bool:
@@ -43,9 +48,9 @@ class SuspectPlacement:
         """Return the instance that a suspected poison message should be sent to now, or None if the message has to
         wait.
 
-        `in_order` means that the route has a sink server that processes messages in order. If the route has an ordered
-        sink, the client does not wait for the instance's other messages to finish, because they may be waiting for the
-        suspected message.
+        `in_order` means that the route has a sink server that processes messages in order. If the route has such a
+        sink, the client sends the suspected message without waiting for the chosen instance to finish its other
+        messages. Waiting could deadlock, because the sink may hold those messages until the suspected message arrives.
         """
         free = [link for link in links if suspect_room(deaths, self._held_by(link))]
         if not free:

@@ -16,8 +16,8 @@ send a message: 5 s, then 10 s, and 20 s from then on.
 """
 
 RECHECK_DELAY_NS = 1_000_000_000
-"""How soon overdue messages are checked again. Instances have this long to confirm that they still hold an overdue
-message before the client resends it.
+"""How soon overdue messages are checked again. Within this time, a server instance must confirm that it still holds an
+overdue message; otherwise the client resends the message.
 """
 
 
@@ -64,7 +64,9 @@ class Timeouts:
         heappush(self._expiries, (expires, sequences.start, sequences))
 
     def clear(self) -> None:
-        """Discard the first-attempt timeouts and the deadlines, because the job has no unfinished messages."""
+        """Discard all deadline timers, and the reply timeouts of messages that were sent only once. Call this method
+        when the job has no unfinished messages.
+        """
         self._levels[0].clear()
         self._expiries.clear()
 
@@ -108,7 +110,9 @@ class Timeouts:
         return self._open.in_flight(flight)
 
     def confirm_held(self, sequences: Iterable[int], now: int) -> None:
-        """Restart the timeout of queried messages, because an instance has confirmed that it holds them."""
+        """Restart the timeout of overdue messages, after an instance has replied to the client's query that it still
+        holds them.
+        """
         held_by_flight: dict[Flight, list[int]] = {}
         for sequence in sequences:
             flight = self._open.get(sequence)

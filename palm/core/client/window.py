@@ -8,15 +8,15 @@ class Unset(int):
 
 
 WINDOW = Unset(1024)
-"""The default limit on a job's messages in flight. A job starts with this limit, and keeps it as long as its messages
-are slow.
+"""The default limit on a job's messages in flight. Every job with the default window starts with this limit. The limit
+grows only if the job's messages finish quickly.
 """
 
 MIN_WINDOW = 16
 
 MAX_WINDOW = 8_192
-"""The maximum to which the default limit on a job's messages in flight can grow. The maximum is half of the number of
-messages that an instance can hold, so that two jobs fit on one instance.
+"""The upper bound for a job's limit on messages in flight, if the caller did not set that limit. The maximum is half of
+the number of messages that an instance can hold, so that two jobs fit on one instance.
 """
 
 SLOW_START_INTERVAL_NS = 50_000_000
@@ -24,7 +24,7 @@ SLOW_START_INTERVAL_NS = 50_000_000
 FAST_WINDOW_NS = 25_000_000
 """The speed threshold for growing a job's window (its limit on messages in flight). The window doubles if a full window
 of messages finishes within this time. The window returns to its initial size if a full window of messages takes four
-times as long.
+times this threshold to finish.
 """
 
 
@@ -56,8 +56,8 @@ class Window:
         self.size = self.limit
         """The current limit on the number of messages in flight."""
         self._max_size = max(limit, MAX_WINDOW) if isinstance(limit, Unset) else limit
-        """The maximum to which the limit on messages can grow. If the caller chose a fixed limit on messages in flight,
-        the window never grows beyond it.
+        """The upper bound for the window size, which is the job's limit on messages in flight. If the caller chose a
+        fixed limit on messages in flight, the window never grows beyond it.
         """
         self._typical_bytes: int | None = None
         """The recent mean size of payloads, or None until the first payload arrives."""
@@ -66,20 +66,19 @@ class Window:
         self._started_at: int | None = None
         """The time at which the job's first payloads arrived."""
         self._consumed_at_resize = 0
-        """The total number of messages that had finished at the time of the last check for whether to resize the
-        window.
-        """
+        """The total number of finished messages, as recorded when the client last considered resizing the window."""
         self._resized_at = 0
-        """The time of the last check for whether to resize the window."""
+        """The time at which the client last considered resizing the window."""
 
     def free_slots(self, messages: int, used_bytes: int, demanded: int = 0) -> int:
-        """Return how many more messages fit into the window, given that `messages` messages are in flight and use
-        `used_bytes` bytes.
+        """Return how many more messages fit into the window. `messages` is the number of messages in flight, and
+        `used_bytes` is their total size.
 
-        `demanded` is the number of in-flight messages that have been requested from the job's input and have not
-        arrived yet. The byte limit is approximate, because the size of future messages is estimated from recent
-        payloads and results. An empty window always has room for one message, so that a payload larger than the byte
-        limit can still be sent. Until the first payload arrives, at most `MIN_WINDOW` messages may be in flight.
+        `demanded` is the number of payloads that have been requested from the job's input but have not arrived yet;
+        these payloads are included in the count `messages`. The byte limit is approximate, because the size of future
+        messages is estimated from recent payloads and results. An empty window always has room for one message, so that
+        a payload larger than the byte limit can still be sent. Until the first payload arrives, at most `MIN_WINDOW`
+        messages may be in flight.
         """
         room = self.size - messages
         if self._typical_bytes is None:

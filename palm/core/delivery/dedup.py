@@ -197,11 +197,12 @@ class DedupTable:
             del self._outcomes[sequence]
 
     def cancel(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
-        """Mark the messages as cancelled, and return those that were already forwarded, grouped by the instance that
+        """Mark the messages as cancelled. Return the messages that were already forwarded, grouped by the instance that
         received them.
 
-        Each forwarded message is returned only by the first call that cancels it. If a message were returned again, the
-        instances on a route that visits a server twice would relay the cancellation to each other forever.
+        Each forwarded message is returned only by the first call that cancels it. This rule prevents an endless loop on
+        a route that visits a server twice, where two instances would otherwise keep relaying the same cancellation to
+        each other.
         """
         forwarded: dict[Peer, dict[int, None]] = {}
         for sequence in sequences:
@@ -225,7 +226,8 @@ class DedupTable:
             del self._outcomes[sequence]
 
     def not_rejected(self, sequences: Sequence[int], attempts: Sequence[int] | None) -> list[int]:
-        """Return the indices of the messages whose delivery attempt this instance has not already rejected.
+        """Return the indices of the messages that may run. A message is left out if this instance has already rejected
+        the same delivery attempt of that message.
 
         A duplicate of a rejected attempt must not run, because the client may have sent the message to another instance
         after the rejection.
@@ -296,8 +298,8 @@ class DedupTable:
     def record_sent(self, sequences: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages were sent to `peer`.
 
-        If a duplicate of one of the messages arrives, its cached result is sent to the same peer. If the peer dies, the
-        messages are reported to the client as lost.
+        If a duplicate of one of the messages arrives, the cached result of that message is sent to `peer` again. If the
+        peer dies, the messages are reported to the client as lost.
         """
         if len(sequences) == 1 and not self._ranges.ranges:
             if sequences[0] in self._outcome_by_id:
@@ -337,8 +339,8 @@ class DedupTable:
         self._earlier_destinations.setdefault(peer, set()).update(map(int, items))
 
     def record_returned(self, items: Sequence[int], peer: Peer) -> None:
-        """Record that `peer` never started processing these forwarded results, so that they are not suspected of
-        causing a later crash of that peer.
+        """Record that `peer` never started processing these forwarded results. If `peer` crashes later, these results
+        are not suspected of having caused the crash.
         """
         for item in items:
             if self._destinations.get(item) == peer:
@@ -355,8 +357,8 @@ class DedupTable:
         return sorted({int(item) for item, destination in self._destinations.items() if destination == peer})
 
     def pop_moved(self, peer: Peer) -> list[int]:
-        """Remove and return the messages whose results were first sent to the now dead instance `peer` and were later
-        resent to another instance.
+        """Remove and return the messages whose results were sent to `peer` and later resent to another instance. `peer`
+        is an instance that has since died.
         """
         earlier = self._earlier_destinations.pop(peer, set()).difference(self.messages_at(peer))
         return sorted(sequence for sequence in earlier if sequence >= self.floor)

@@ -39,7 +39,9 @@ class JoinResult:
     """The result of adding a batch to a `Zip` or `JoinInOrder`."""
 
     duplicates: list[int] = field(default_factory=list)
-    """The ids of duplicate messages, which are to be answered from the deduplication table."""
+    """The ids of duplicate messages. The server answers these messages with the outcomes cached in its deduplication
+    table.
+    """
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
     """The messages to run now, in order. The messages that are ready are already marked as running in the deduplication
@@ -72,8 +74,8 @@ class Zip:
         """
 
     def joined_id(self, header: Header, item: int) -> tuple[int, Path]:
-        """Return the id that the part `item` will have once it is joined with its sibling parts, and the splits that
-        the join undoes.
+        """Return two values: the id that the part `item` will have after it is joined with its sibling parts, and the
+        splits that are undone by that join.
         """
         return _base(header, item)
 
@@ -217,12 +219,12 @@ def _mark_running(table: DedupTable, item: int) -> None:
 
 
 def _base(header: Header, item: int) -> tuple[int, Path]:
-    """Return the id that the part `item` will have once it is joined with its sibling parts, and the splits that the
-    join undoes.
+    """Return two values: the id that the part `item` will have after it is joined with its sibling parts, and the
+    splits that are undone by that join.
 
     At a stage where branches meet, the join restores the message or part that was split into those branches. At a stage
-    inside a branch, the join restores the part that entered the branch. At any other stage, the join restores the whole
-    message.
+    inside one branch of the route, the joined id is the id that the part had when it entered that branch. At any other
+    stage, the join restores the whole message.
 
     A part's id includes a path, which lists the splits that produced the part in stage order. The path of the joined id
     is therefore a prefix of the path of `item`.

@@ -1,8 +1,8 @@
 """Builds the reports that tell clients which of their messages a server instance held when it died.
 
-For each message, the client keeps a list of the instances that died while holding it, including workers whose deaths a
-leader reports. Whenever the client resends a message, it attaches the list of instances that died while holding the
-message.
+For each message, the client keeps a list of the instances that died while holding the message. The list includes
+workers of a parallel server, whose deaths are reported to the client by their leader. Whenever the client resends a
+message, it attaches the list of instances that died while holding the message.
 """
 
 from __future__ import annotations

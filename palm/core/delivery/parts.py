@@ -19,8 +19,8 @@ Value = TypeVar("Value")
 
 
 class FanOut(NamedTuple):
-    """One split in the history of a message part. The stage with index `stage` produced `parts` results, and `position`
-    is the index of this part among them.
+    """One split in the history of a message part. `stage` is the index of the route stage that split the message, and
+    `parts` is the number of parts that the split produced. `position` is the index of this part within the split.
     """
 
     stage: int
@@ -73,8 +73,8 @@ def path_of(item: int) -> Path:
 
 
 def item_at(sequence: int, path: Path) -> int:
-    """Return the id of the message part that the splits in `path` produced, or the plain sequence number if `path` is
-    empty.
+    """Return the id of the message part that was produced by the sequence of splits in `path`. If `path` is empty,
+    return the message's plain sequence number.
     """
     return Part(sequence, path) if path else int(sequence)
 
@@ -112,8 +112,9 @@ class PartTree(Generic[Value]):
         # For each (execution, part count): the number of complete parts, and the nodes by part index.
         self._forks: dict[tuple[int, int], tuple[list[int], dict[int, PartTree[Value]]]] = {}
         self._chosen: dict[int, PartTree[Value]] | None = None
-        """The child parts from the first execution whose parts have all arrived. Once the child parts are complete,
-        this node has no value of its own (`_value` is None).
+        """The parts into which this part was split. The splitting function may have run several times; this attribute
+        holds the parts of whichever execution was received completely first. Once the child parts are complete, this
+        node has no value of its own (`_value` is None).
         """
 
     @property

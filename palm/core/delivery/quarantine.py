@@ -15,7 +15,9 @@ from typing import Callable, Collection, Container, Generic, Sequence, TypeVar
 from palm.core.message import Death, Header, Peer
 
 MAX_DEATHS = 3
-"""A message is dead-lettered once this many instances have died holding it, since it probably crashed them."""
+"""A message is dead-lettered once this many instances have died while holding it, because the message has probably
+caused those crashes.
+"""
 
 MAX_SUSPECTS = 16
 """The maximum number of suspected poison messages that run together. If one message of such a group crashes the
@@ -33,20 +35,20 @@ messages are held back for this long.
 """
 
 MAX_CLEARING_NS = 5_000_000_000
-"""The longest time that a suspected poison message waits for its job's other messages to finish, so that it can run
-alone.
+"""The longest time that a suspected poison message waits for a chance to run alone. It can run alone only after the
+other messages of its job have finished.
 """
 
 MAX_ISOLATION_NS = 20_000_000_000
-"""The longest time for which an instance holds back other suspected poison messages while one of them runs alone. The
-limit prevents a deadlock if the running message is waiting for a message that is held back.
+"""While a suspected poison message runs alone, a server instance holds back all other suspected messages for at most
+this long. The limit prevents a deadlock if the running message is waiting for a message that is held back.
 """
 
 Group = TypeVar("Group")
 
 
 def dead_instances_at_target(header: Header, deaths: Sequence[Death]) -> list[Peer]:
-    """Return the crashed instances in `deaths` that belong to the server to which the message is addressed.
+    """Return those crashed instances in `deaths` that were instances of the message's destination server.
 
     Crashes of other servers in the pipeline are not counted, because a single machine failure may take down one
     instance of every server.
@@ -67,7 +69,8 @@ def needs_isolation(deaths: Sequence[object]) -> bool:
 
 
 def suspect_room(deaths: int, running: Collection[int]) -> int:
-    """Return how many more suspected poison messages may start, if each of them was involved in `deaths` crashes.
+    """Return how many more suspected poison messages may start now. `deaths` is the number of crashes that each of the
+    messages to be started was involved in.
 
     `running` contains the crash count of each suspected message that is already running.
 
@@ -85,10 +88,10 @@ class Quarantine(Generic[Group]):
     """Queues a job's messages that may have crashed a server instance after the first stage of the route, and decides
     when each message may be resent.
 
-    A client chooses an instance only for the first stage, so the limits on suspected poison messages apply to all
-    instances of later stages together. A suspected message could also be blamed for a crash that a second, still
-    undetected poison message causes. To avoid blaming the wrong message, the job's other messages are paused while a
-    suspected message is retried alone.
+    The client cannot choose which instance runs a message at a later stage. The limits on suspected poison messages
+    therefore apply to all instances of the later stages combined, rather than to each instance. A suspected message
+    could also be blamed for a crash that a second, still undetected poison message causes. To avoid blaming the wrong
+    message, the job's other messages are paused while a suspected message is retried alone.
 
     Each message is stored with a `Group`, which is any data that the caller needs in order to send the message.
     """
@@ -100,7 +103,7 @@ class Quarantine(Generic[Group]):
         in.
         """
         self._running: dict[int, int] = {}
-        """For each message that has been resent, the number of crashes that it was involved in."""
+        """For each resent message, the number of processes that crashed while holding the message."""
         self._isolated: int | None = None
         """The suspected poison message for which the job's other messages were last paused."""
         self._paused_until = 0
@@ -116,15 +119,15 @@ class Quarantine(Generic[Group]):
         return sequence in self._groups
 
     def add(self, sequence: int, group: Group, deaths: int) -> None:
-        """Queue a message that `deaths` instances have died holding."""
+        """Add a message to the quarantine. `deaths` is the number of instances that died while holding the message."""
         self._running.pop(sequence, None)
         if sequence not in self._groups:
             heappush(self._waiting, sequence)
         self._groups[sequence] = (group, deaths)
 
     def release(self, still_suspected: Container[int]) -> list[Group]:
-        """Remove and return all waiting messages except those listed in `still_suspected`, the messages that are still
-        suspected of causing a crash.
+        """Remove and return the waiting messages that are no longer suspected of causing a crash. The messages listed
+        in `still_suspected` stay in quarantine.
         """
         cleared = [sequence for sequence in sorted(self._groups) if sequence not in still_suspected]
         if cleared:

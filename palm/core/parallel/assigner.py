@@ -41,7 +41,8 @@ class Assigner:
     `slots` maps each function name to the number of messages that a worker needs in order to stay busy. If a function
     is not listed in `slots`, only the worker's overall capacity and flow control limit how many of its messages a
     worker gets. `is_concurrent` is true if a worker's functions run concurrently and may wait for one another. When
-    functions run concurrently, each function may use a worker's whole capacity instead of sharing it.
+    functions run concurrently, the worker's capacity limit applies to each function separately rather than to all
+    functions together.
     """
 
     def __init__(
@@ -51,8 +52,8 @@ class Assigner:
             lambda header: [self._window(worker, header) for worker in workers.values() if not worker.paused]
         )
         self.preferred_worker: Peer | None = None
-        """The worker that has just split a scatter-gather call into parts, or processed one of those parts. The leader
-        prefers to give the next task of a scatter-gather call to the worker that ran the previous one.
+        """The worker that most recently ran a step of a scatter-gather call. A step either splits the call into parts
+        or processes one of the parts. The leader prefers to give the call's next step to the same worker.
         """
         self._table = table
         self._workers = workers

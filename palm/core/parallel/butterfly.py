@@ -59,14 +59,14 @@ class ButterflyNode:
     detects duplicates. An instance remembers which messages it has answered even when its role changes, so a worker
     that becomes the leader does not run an answered message again.
 
-    This class redirects the effects that the `ServerNode` requests: to a `LeaderState` object while the instance is the
-    leader, and to a `LeaderLink` object while it is a worker. A `Leadership` object tracks the leader's lease and
-    decides whether the instance may still act as the leader.
+    This class intercepts the I/O actions (effects) that the `ServerNode` requests. While the instance is the leader,
+    the effects go to a `LeaderState` object. While the instance is a worker, they go to a `LeaderLink` object. A
+    `Leadership` object tracks the leader's lease and decides whether the instance may still act as the leader.
 
-    `concurrent` is true if the server's functions can process several messages at once. `scatter` is the policy for a
-    scatter-gather server, which splits each message into parts and combines their results, and is None for other
-    servers. The caller must watch the registry for this server's instances and pass the changes to this class as
-    events.
+    `concurrent` is true if the server's functions can process several messages at once. `scatter` is the policy of a
+    scatter-gather server, or None for other servers. A scatter-gather server splits each message into parts and
+    combines the results of the parts. The caller must watch the registry for this server's instances and pass the
+    changes to this class as events.
     """
 
     def __init__(
@@ -225,8 +225,8 @@ class ButterflyNode:
 
     @property
     def must_keep_leading(self) -> bool:
-        """Whether this instance should remain the leader because its workers are processing at-most-once messages. A
-        new leader would have no way to find out the results of at-most-once messages, since it may not resend them.
+        """Whether this instance should remain the leader because its workers are processing at-most-once messages.
+        At-most-once messages must not be resent, so a new leader would have no way to obtain their results.
         """
         return self.leader_state is not None and self.leader_state.dispatch.has_at_most_once
 
@@ -317,8 +317,8 @@ class ButterflyNode:
         return [effect for event in ended for effect in self._pass_to_server(event, now)]
 
     def _pass_siblings_to_server(self, now: int) -> list[Effect]:
-        """Start passing the registry's list of this server's instances, and later changes to that list, to the wrapped
-        `ServerNode`.
+        """Pass the registry's list of this server's instances to the wrapped `ServerNode`. From now on, also pass on
+        every change to that list.
         """
         self._server_watches_siblings = True
         return [
@@ -459,9 +459,9 @@ class ButterflyNode:
     def _on_lease_expired(self, now: int) -> list[Effect]:
         """Stop being the leader, because this instance's lease in the registry may have expired.
 
-        If no instance can reach the registry, no other leader can be elected, so this instance stays the leader for one
-        more heartbeat interval. A process that has just resumed after being frozen always steps down, because another
-        leader may have been elected in the meantime.
+        There is one exception: if no instance can reach the registry, this instance stays the leader for one more
+        heartbeat interval, since no other leader can be elected. A process that has just resumed after being frozen
+        always steps down, because another leader may have been elected in the meantime.
         """
         term, was_frozen = self.leadership.term, now >= self.leadership.until + WAKE_UP_GRACE_NS
         if (
@@ -482,8 +482,8 @@ class ButterflyNode:
         return self._on_elected(Elected(term, now + HEARTBEAT_INTERVAL_NS), now) if term else []
 
     def _tick_leader(self, leader_state: LeaderState, now: int) -> list[Finished]:
-        """Run the leader's timers. While the registry is unavailable and cannot report dead workers, also remove any
-        worker that has not responded for as long as a registry lease lasts.
+        """Run the leader's timers. An unavailable registry cannot report dead workers. During a registry outage, this
+        method therefore removes any worker that has not responded for the duration of a registry lease.
         """
         ended = leader_state.tick(now)
         for worker in leader_state.silent_workers(now) if self.outage.registry_unreachable else []:
@@ -530,8 +530,8 @@ class ButterflyNode:
         return effects
 
     def _on_drain_requested(self, event: DrainRequested, now: int) -> list[Effect]:
-        """Start a graceful shutdown. A leader first returns its queued messages to their senders, so that the messages
-        can be sent to the next leader at once.
+        """Start a graceful shutdown. Start draining this instance. If the instance is the leader, it first returns its
+        queued messages to their senders, so that the senders can send them to the next leader at once.
         """
         effects = (
             []
@@ -582,7 +582,7 @@ class ButterflyNode:
         return effects + (self._pass_to_server(event, now) if self._server_watches_siblings else [])
 
     def _find_leader(self, now: int) -> list[Effect]:
-        """Become a worker of the leader with the highest election term."""
+        """Make this instance a worker of the known leader that has the highest election term."""
         leaders = [sibling for sibling in self._siblings.values() if sibling.term and sibling.peer != self.peer]
         leader = max(leaders, key=_term_of, default=None)
         if leader is not None and leader.term < self.leadership.latest:

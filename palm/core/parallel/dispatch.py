@@ -74,7 +74,8 @@ class Dispatch:
         return self._balancer.review(now)
 
     def assignments_to_resend(self, header: Header, sequences: Iterable[int], cutoff: int) -> list[Assigned]:
-        """Return the assignments to send to workers again, because a client has resent these messages.
+        """Handle messages that a client has resent: return the existing assignments that the leader must send to its
+        workers again.
 
         A message that was assigned before the time `cutoff` is sent to the same worker again, since the message or its
         result may have been lost.
@@ -193,8 +194,8 @@ class Dispatch:
     def on_undelivered(self, worker: Peer, header: Header, sequences: Sequence[int], cutoff: int = 0) -> None:
         """Requeue the messages of a batch that could not be delivered to the worker.
 
-        Messages that were first assigned before the time `cutoff` are not requeued, because the undelivered batch was
-        only a retransmission and the worker may have the original.
+        Messages that were first assigned before the time `cutoff` are not requeued. For those messages, the undelivered
+        batch was only a retransmission, and the worker may still have the first copy.
         """
         state = self.workers[worker]
         unit_of = self.table.unit_of.get(header, {})
@@ -210,7 +211,8 @@ class Dispatch:
     def on_handed_back(
         self, worker: Peer, header: Header, sequence: int, attempt: int | None, retry: Retry | None, now: int
     ) -> None:
-        """Requeue a message that a worker has handed back, either without starting it or so that it can be retried.
+        """Requeue a message that a worker has returned to the leader. A worker returns a message either because the
+        worker has not started it, or because the message needs a retry.
 
         For an at-most-once message, the attempt number is used to ignore duplicate reports from the worker.
         """
@@ -293,7 +295,8 @@ class Dispatch:
             del units[unit]
 
     def withdraw(self, header: Header, sequences: Iterable[int]) -> None:
-        """Mark the work units that contain these messages as cancelled.
+        """Mark these messages as cancelled, by flagging each group of queued or assigned messages (work unit) that
+        contains them.
 
         A cancelled work unit that is already assigned still counts towards its worker's limit of messages in progress.
         If cancelled messages did not count, a hung worker would keep being sent more work.
@@ -312,19 +315,19 @@ class Dispatch:
         return {int(item) for unit in units if unit.header.job == job for item in unit.messages.sequences}
 
     def on_idle(self, worker: Peer, cutoff: int) -> None:
-        """Handle a worker's report that it is idle, by forgetting the cancelled messages that were assigned to it
-        before the time `cutoff`.
+        """Handle a worker's report that it is idle. Stop tracking the cancelled messages that were assigned to the
+        worker before the time `cutoff`.
         """
         units = self.workers[worker].units
         self._drop([unit for unit in units if not unit.is_wanted and unit.assigned_at < cutoff])
 
     def drop_lost_in_transit(self, worker: Peer, cutoff: int) -> list[RemovedMessages]:
-        """Give up on the at-most-once messages that were assigned before the time `cutoff` to a worker that now reports
-        being idle.
+        """Handle a worker's report that it is idle: give up on the at-most-once messages that were assigned to the
+        worker before the time `cutoff`.
 
         If a worker is idle although messages are assigned to it, the messages or their results were lost when a
-        connection broke. At-most-once messages are never resent, so unless the leader gives up on them, they would
-        count as in progress at the worker forever.
+        connection broke. At-most-once messages are never resent. If the leader did not give up on the lost messages, it
+        would count them as in progress at the worker forever.
         """
         units = self.workers[worker].units
         return self._drop([unit for unit in units if unit.header.at_most_once and unit.assigned_at < cutoff])

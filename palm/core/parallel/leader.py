@@ -31,13 +31,13 @@ from palm.core.peers.links import HEARTBEAT_INTERVAL_NS, SUSPECT_AFTER_NS
 from palm.core.server.in_flight import withdrawals
 
 REPEAT_AFTER_NS = 2_000_000_000
-"""When a client resends a message, the leader passes the duplicate on to the worker only if the message was assigned at
-least this long ago.
+"""The minimum time between assigning a message to a worker and retransmitting it. If a client resends the message
+sooner than this, the leader does not pass the duplicate on to the worker.
 """
 
 LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
-"""An at-most-once message counts as lost if its worker is still idle this many nanoseconds after the message was sent.
-The timeout is long because a large payload may need many seconds to arrive.
+"""The leader treats an at-most-once message as lost if the worker that was sent the message is still idle this many
+nanoseconds later. The timeout is long because a large payload may need many seconds to arrive.
 """
 
 WORKER_WAIT_NS = 3_000_000_000
@@ -46,8 +46,8 @@ If the leader started processing at once, a message that crashes workers would c
 """
 
 SUSPECT_WORKER_WAIT_NS = 10_000_000_000
-"""How long a leader that has no workers waits for a worker before it processes, in its own process, messages that are
-suspected of having crashed a worker.
+"""How long a leader without workers holds back messages that are suspected of having crashed a worker. If no worker
+joins within this time, the leader runs the suspected messages in its own process.
 """
 
 WORKER_LOST_AFTER_NS = 5_000_000_000
@@ -76,14 +76,14 @@ class LeaderState:
     """The state that an instance keeps while it is the leader of a parallel server, for one election term.
 
     The workers are the other instances of the same server that have asked the leader for work. A leader without workers
-    processes messages itself, and then appears as a worker under its own ID, `own_peer`. An unresponsive worker gets no
-    new messages, and its messages are reassigned once it disappears from the registry. The outcome of each message is
-    returned to the caller as a `Finished` event.
+    processes messages itself, and then appears as a worker under its own ID, `own_peer`. The leader sends no new
+    messages to an unresponsive worker. Once that worker disappears from the registry, the leader reassigns the messages
+    that the worker held. The outcome of each message is returned to the caller as a `Finished` event.
 
-    `scatter` tracks the messages of a scatter-gather server, and is None for other servers. `invoke_id` is the ID to
-    use for the first batch of messages that the leader processes itself, and later IDs count down from there.
-    `expects_worker` is true if a worker is listed in the registry and should connect soon. The `is_concurrent` and
-    `slots` arguments are passed on to `Dispatch`, the leader's work queue.
+    `scatter` tracks the messages of a scatter-gather server, and is None for other servers. `invoke_id` is the ID for
+    the first batch of messages that the leader processes itself. Each later batch gets a lower ID, counting down from
+    `invoke_id`. `expects_worker` is true if a worker is listed in the registry and should connect soon. The
+    `is_concurrent` and `slots` arguments are passed on to `Dispatch`, the leader's work queue.
     """
 
     def __init__(
@@ -191,8 +191,8 @@ class LeaderState:
     ) -> tuple[list[Finished], list[tuple[JobId, int]]]:
         """Remove a worker that has crashed or left.
 
-        Returns the messages that have failed as a result, and the messages that were requeued with the worker's crash
-        counted against them.
+        Returns two groups of the worker's messages: the messages that have failed because the worker is gone, and the
+        messages that were requeued with an increased crash count.
         """
         last_seen_at = self._last_seen_at.pop(peer, 0)
         if peer not in self.dispatch.workers:
@@ -275,7 +275,9 @@ class LeaderState:
         )
 
     def rebalance(self, now: int) -> list[Effect]:
-        """Ask workers to return queued messages that another worker could start sooner."""
+        """Ask workers to give back messages that are still in their queues, if another worker could start those
+        messages sooner.
+        """
         return [effect for worker, recall in self.dispatch.rebalance(now) for effect in self._recall(worker, recall)]
 
     def recall_all(self) -> list[Effect]:
@@ -304,7 +306,9 @@ class LeaderState:
             self.dispatch.table.record_deaths(task, items, batch.deaths)
 
     def resend(self, header: Header, sequences: Sequence[int], now: int) -> list[Effect]:
-        """Handle messages that a client has resent, by sending each one again to the worker to which it is assigned."""
+        """Handle messages that a client has resent. The leader retransmits each message to the worker that the message
+        is already assigned to.
+        """
         tasks = [(header, sequences)] if self.scatter is None else self.scatter.tasks_of(header, sequences)
         assignments = [
             item
@@ -314,8 +318,9 @@ class LeaderState:
         return self._effects_for(assignments, now, is_resend=True)
 
     def without_assigned(self, client: Peer, has: Has) -> Has:
-        """Remove the messages that were assigned to workers from a `Has` reply, which tells a client which messages
-        this instance holds. Only the worker itself can know whether it received the messages that were assigned to it.
+        """Return a copy of a `Has` reply without the messages that the leader has assigned to workers. A `Has` reply
+        tells a client which messages this instance holds. The leader cannot confirm an assigned message, because only
+        the worker knows whether the message arrived.
         """
         remote = self.dispatch.assigned_elsewhere(JobId(client, has.incarnation, has.number), self._own_peer)
         return has._replace(sequences=tuple(sequence for sequence in has.sequences if sequence not in remote))
@@ -343,8 +348,9 @@ class LeaderState:
         """Requeue a batch that could not be delivered to a worker, and send that worker nothing more until it responds
         again.
 
-        If the batch was a retransmission, the original may have reached the worker and crashed it. Retransmitted
-        messages are therefore not requeued, but stay assigned to the worker until the leader declares the worker lost.
+        If the batch was a retransmission, the first copy of the batch may have reached the worker and crashed the
+        worker. Retransmitted messages are therefore not requeued, but stay assigned to the worker until the leader
+        declares the worker lost.
         """
         worker_state = self.dispatch.workers.get(worker)
         if worker_state is not None:
