@@ -16,8 +16,8 @@ from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import parse_member_key
 
 AdminTask = Callable[[ClientEngine, set[Peer]], Awaitable[None]]
-"""The type of an async function that performs an administrative task, such as turning secure mode on. The function adds
-each process that it affects to the set that it is given.
+"""The type of an async function that performs an administrative task, such as turning secure mode on. The function
+receives a set as an argument, and adds to that set every process that the task affects.
 """
 
 TIMEOUT_NS = 30_000_000_000
@@ -27,8 +27,8 @@ RETRY_DELAY_NS = 300_000_000
 async def administer(engine: ClientEngine, task: AdminTask, affected: set[Peer]) -> None:
     """Run the administrative task `task`, retrying while the registry is unavailable.
 
-    When the task succeeds, the processes that it affected are added to the set `affected`. The client engine does not
-    have to be started before this call.
+    When the task succeeds, the processes that the task affected are added to the set `affected`. The client engine does
+    not have to be started before this call.
     """
     affected_so_far = set[Peer]()  # includes changes made by attempts that failed partway
     try:

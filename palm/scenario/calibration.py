@@ -2,8 +2,8 @@
 
 A scenario refers to a calibration file with a line such as `calibration: fit.yaml`. The network settings in the
 calibration file are defaults, which the scenario's own `links` section overrides. The calibrated number of CPU cores
-applies to every host, and each server gets the timings and CPU costs that were measured for the server with the same
-name.
+applies to every host. Timings and CPU costs are matched by server name: each server in the scenario gets the
+measurements that the calibration file lists under that server's name.
 """
 
 from __future__ import annotations
@@ -67,7 +67,8 @@ class Calibration:
 
 
 def apply_calibration(root: Node) -> Node:
-    """Return the scenario's YAML tree with the values from its calibration file, if it names one, merged in.
+    """Merge the values from the scenario's calibration file into the scenario's YAML tree, and return the merged tree.
+    If the scenario does not name a calibration file, return the tree unchanged.
 
     Raises ScenarioError if the calibration file is missing or invalid.
     """
@@ -118,7 +119,7 @@ def _with_defaults(node: Node, defaults: Mapping[str, Node]) -> Node:
 
 
 def _with_entries(mapping: YamlMapping, key: str, entries: Mapping[str, Node]) -> YamlMapping:
-    """Replace the entries of the nested mapping at `key`, if it exists."""
+    """Replace the entries of the nested mapping at `key`, if that nested mapping exists."""
     inner = mapping.entries.get(key)
     if not isinstance(inner, YamlMapping):
         return mapping

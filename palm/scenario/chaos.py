@@ -2,7 +2,7 @@
 faults.
 
 The mapping `FAULT_GENERATORS` has a generator function for each kind of fault. Each random fault is generated as a line
-of YAML and then parsed, so that a failing run can be saved as an ordinary scenario file.
+of YAML and then parsed. Because the faults exist as YAML, a failing run can be saved as an ordinary scenario file.
 """
 
 from __future__ import annotations

@@ -26,8 +26,8 @@ class _Cpu:
     """The CPU costs of a simulated server.
 
     The key `handling` is the CPU time that user code needs for each message, in addition to the time set by the
-    server's `service` key. The keys `handover`, `frame` and `message` are PALM's own overhead per call of user code,
-    per network frame, and per message in a frame.
+    server's `service` key. Three keys give PALM's own overhead: `handover` is the CPU time per call of user code,
+    `frame` is the CPU time per network frame, and `message` is the CPU time per message in a frame.
     """
 
     handling: Annotated[Distribution, FieldKey("handling", DELAY)] = ZERO

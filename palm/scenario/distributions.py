@@ -150,7 +150,9 @@ SIZES: Parser[Distribution] = choice(
 
 
 def shared_schemas() -> Mapping[str, Any]:
-    """Return the JSON Schema definitions that the schemas of distributions refer to."""
+    """Return the shared JSON Schema definitions for probability distributions. The schema of each distribution refers
+    to these definitions.
+    """
     return {"delay": dict(_DELAY.schema()), "part": _part_schema()}
 
 

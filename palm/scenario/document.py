@@ -1,8 +1,8 @@
 """Represents a scenario file as an editable tree of dicts, lists and strings.
 
-The shrinker, which minimizes a failing scenario, edits this tree instead of the parsed `Scenario` object. Every
-simplified scenario can therefore be written out as YAML text, which is validated like a handwritten file and can be
-saved or passed to another process.
+The shrinker, which minimizes a failing scenario, edits this tree instead of the parsed `Scenario` object. Every tree
+that the shrinker produces can be written out as YAML text. The YAML text is validated like a handwritten file, and can
+be saved or passed to another process.
 """
 
 from __future__ import annotations

@@ -50,7 +50,7 @@ IN_FLIGHT = scalar("a quantity such as main.in-flight", _parse_in_flight, patter
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Conserved:
     """Checks that the number of messages sent always equals the number delivered, failed, expired, dead-lettered or
-    still in flight. This check runs for every job, even if the scenario does not list it.
+    still in flight. This check runs for every job, even if the scenario does not list the check.
     """
 
     name: ClassVar[str] = "conserved"
@@ -174,7 +174,8 @@ class OneHolder:
     noticed that it was replaced.
 
     Serving as the primary replica of the server's key-value store also counts as acting as leader. With `fenced: true`,
-    the check also requires that no worker accepts work from an old leader once it has accepted work from a newer one.
+    the check also requires that no worker accepts work from an old leader after that worker has accepted work from a
+    newer leader.
     """
 
     name: ClassVar[str] = "one-holder"
@@ -186,8 +187,9 @@ class OneHolder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Linearizable:
-    """Checks that a key-value store is linearizable: the results that its clients saw must match some order in which
-    each operation takes effect between its call and its return.
+    """Checks that a key-value store is linearizable. The results that the store's clients saw must match some
+    sequential order of the operations. In that order, each operation must take effect after it was called and before it
+    returned.
 
     The key `model` names the data type of each store entry. The only supported model is "register", an entry that holds
     one value or none.
@@ -214,8 +216,8 @@ class AtMostOnce:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class PerKeyOrder:
-    """Checks that messages whose payloads begin with the same word had their results delivered in the order in which
-    they were sent.
+    """Checks that the results of messages with the same key were delivered in the order in which the messages were
+    sent. A message's key is the first word of its payload.
     """
 
     name: ClassVar[str] = "per-key-order"
@@ -226,8 +228,8 @@ class PerKeyOrder:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DeadlineHonest:
-    """Checks that no message of a job expired before its deadline, and that each one finished no later than the grace
-    period (`grace`) after its deadline.
+    """Checks that no message of a job expired before its deadline. Also checks that each message finished no later than
+    the grace period (`grace`) after its deadline.
     """
 
     name: ClassVar[str] = "deadline-honest"
@@ -403,8 +405,8 @@ def _parse_fault_policy(text: str) -> bool:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Expect:
-    """The requirements for a run: checks that must hold always, eventually or at the end, and events that must or must
-    not occur.
+    """The requirements that a run of a scenario must meet. A requirement is either a check, or an event that must or
+    must not occur. Each check must hold at all times, eventually, or at the end of the run.
     """
 
     always: Annotated[tuple[Check, ...], FieldKey("always", list_of(_check_parser("always")))] = ()

@@ -22,7 +22,7 @@ garbage collection during parsing lets another thread start parsing too.
 
 
 def find(name: str, scenario: str) -> Path:
-    """Find `name` relative to the scenario's directory, or to the nearest parent directory that contains it.
+    """Find the file `name`, looking first in the scenario's directory and then in each parent directory, nearest first.
 
     The result does not depend on the working directory. Raises ValueError if there is no such file.
     """
@@ -79,7 +79,9 @@ class Source:
     functions: tuple[str, ...]
     served: Mapping[str, tuple[str, ...]]
     bases: Mapping[str, tuple[str, ...]]
-    """The names of each class's base classes, if they are plain names."""
+    """The names of the base classes of each class. A dotted name is shortened to its last part, and any other kind of
+    expression is recorded as an empty string.
+    """
     methods: Mapping[str, tuple[str, ...]]
     """The methods that each class defines, excluding inherited ones."""
     may_call_servers: bool

@@ -65,8 +65,8 @@ PAYLOAD = Parser(
 class Messages:
     """The number of messages in a job and the source of their payloads.
 
-    Payloads come from a built-in generator, a user-defined function, the lines of a file (repeated if necessary), or
-    random bytes of the given sizes.
+    There are four possible sources of payloads: a built-in generator, a user-defined function, the lines of a file
+    (repeated if necessary), or random bytes with configurable payload sizes.
     """
 
     count: Annotated[int, FieldKey("count", integer(1, MAX_MESSAGES))]
@@ -170,14 +170,17 @@ class JobBlock:
     def shares_client(self, other: JobBlock) -> bool:
         """Return whether this job and `other` run in the same client process.
 
-        Jobs on the same host share a client process, except for jobs that have several clients or a delayed start.
+        Jobs on the same host normally share a client process. However, a job that has several clients or a delayed
+        start never shares a process.
         """
         has_own_client = [job.clients > 1 or job.start_ns > 0 for job in (self, other)]
         return self.client == other.client and not any(has_own_client)
 
     @property
     def client_job_names(self) -> tuple[str, ...]:
-        """The names under which the job's messages are counted: the job's id, or one name for each of its clients."""
+        """The names under which the job's messages are counted. A job with one client uses the job's id as its only
+        name. A job with several clients has one name for each client.
+        """
         return (self.id,) if self.clients == 1 else tuple(f"{self.id}[{n}]" for n in range(self.clients))
 
 

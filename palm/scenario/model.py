@@ -44,7 +44,9 @@ _FORMAT = Parser(f"format {FOUND_FORMAT_VERSION}", read_format, lambda: {"const"
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class FoundBlock:
-    """Metadata that is added to a scenario file when a search over random seeds finds a failure and saves it."""
+    """Metadata that is added to a scenario file when a search over random seeds finds a failure and saves the failing
+    scenario.
+    """
 
     format: Annotated[int, FieldKey("format", _FORMAT)]
     check: Annotated[str, FieldKey("check", TEXT)]
@@ -80,11 +82,13 @@ class Scenario:
     expect: Annotated[Expect, FieldKey("expect", block_of(Expect, "expect"))] = Expect()
     found: Annotated[FoundBlock | None, FieldKey("found", block_of(FoundBlock, "found"))] = None
     file: str = field(default="", compare=False)
-    """The file name, for errors that are only detected during a run."""
+    """The name of the scenario file. The name is kept for the messages of errors that are detected only while the
+    scenario runs.
+    """
 
     @property
     def can_be_secure(self) -> bool:
-        """Whether the scenario's script ever turns the cluster's secure mode on. If it does not, the simulated
-        processes do not watch the registry for a change of mode.
+        """Whether the scenario's script ever turns the cluster's secure mode on. If the script never turns secure mode
+        on, the simulated processes do not watch the registry for a change of mode.
         """
         return any(isinstance(step.action, EnableSecureMode) for step in self.script)

@@ -47,8 +47,8 @@ D = TypeVar("D", bound=DataclassType)
 class Parser(Generic[T_co]):
     """A parser for one kind of value in a scenario file.
 
-    The function `read` converts a YAML node to the value. For invalid input, `read` raises a ScenarioError that
-    includes the description in `expected`.
+    The function `read` converts a YAML node to a Python value. For invalid input, `read` raises a ScenarioError whose
+    message includes `expected`, a description of the valid input.
     """
 
     expected: str
@@ -61,8 +61,8 @@ class Parser(Generic[T_co]):
 
 @dataclass(frozen=True, slots=True)
 class FieldKey:
-    """`Annotated` metadata with a field's YAML key and its parser. Fields without this metadata are not read from the
-    file.
+    """Metadata that gives the YAML key and the parser for a dataclass field. The metadata is attached to the field's
+    type with `Annotated`. Fields without this metadata are not read from the file.
     """
 
     name: str

@@ -41,7 +41,9 @@ class Undo:
 
 
 def end_fault(fault: F, active: dict[F, Undos]) -> None:
-    """End an active fault, except on processes or links that another active fault still affects in the same way."""
+    """End an active fault. A process or link recovers only if no other active fault has the same effect on that process
+    or link.
+    """
     own_undos = active.pop(fault)
     others = [undo for undos in active.values() for undo in undos]
     for undo in own_undos:
@@ -98,7 +100,7 @@ class ProcessFaults(Protocol):
         ...
 
     def refuse_writes(self) -> ActionResult:
-        """Have the registry refuse all writes of this process."""
+        """Make the registry (etcd) reject every write request that this process sends."""
         ...
 
 
@@ -110,7 +112,7 @@ class ConnectionFaults(Protocol):
         ...
 
     def drop_watches(self) -> ActionResult:
-        """Break every connection to the registry that carries an etcd watch."""
+        """Break each registry connection on which a client has an open etcd watch."""
         ...
 
     def lag_watches(self, by_ns: int) -> ActionResult:
@@ -226,8 +228,8 @@ class InstanceFaults(Protocol[A_contra]):
 class RegistryFaults(Protocol):
     """The interface for injecting faults into the registry (etcd).
 
-    In the methods of this interface, the argument `target` selects all etcd members, one member, the leader, or the
-    members that an earlier script step affected.
+    In the methods of this interface, the argument `target` selects the etcd members that the fault affects. A target
+    can be all members, one member, the leader, or the members that an earlier script step affected.
     """
 
     @property

@@ -16,9 +16,9 @@ class ProgramBlock:
     """A client program in a scenario: a function that is called with a `palm.Client`, in its own process on the given
     host.
 
-    The program is restarted if its process is killed, or if it raises an error that an outage can cause. The program
-    must return before the scenario's run ends. If the program raises any other exception, such as a failed `assert`,
-    the scenario's built-in `program` check fails.
+    The program is restarted if its process is killed, or if the program raises an error that an outage can cause. The
+    program must return before the scenario's run ends. If the program raises any other exception, such as a failed
+    `assert`, the scenario's built-in `program` check fails.
     """
 
     id: Annotated[str, FieldKey("id", NAME)]

@@ -30,7 +30,7 @@ def load(path: str | Path) -> Scenario:
 
 def parse(text: str, file: str = "scenario") -> Scenario:
     """Parse and validate the YAML text of a scenario. The file name `file` appears in error messages, and relative
-    paths in the scenario are resolved from its directory.
+    paths in the scenario are resolved from the directory that contains `file`.
     """
     root = yaml_strict.parse(text, file)
     if isinstance(root, YamlMapping) and "palm" in root.entries:

@@ -66,15 +66,17 @@ class After:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class When:
-    """Triggers a script step when a matching event occurs for the `nth` time. If the key `during` names another step,
-    only events that occur while that step's fault is active are counted.
+    """Triggers a script step when a matching event occurs for the n-th time, where n is the value of the key `nth`. If
+    the key `during` names another step, only events that occur while that step's fault is active are counted.
     """
 
     event: Annotated[str, FieldKey("event", one_of("an event", EVENTS))]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     name: Annotated[str | None, FieldKey("name", NAME)] = None
-    """The name that user code passes to `self.mark`."""
+    """The name of the point in user code that triggers the step. User code marks the point by passing this name to
+    `self.mark`.
+    """
     nth: Annotated[int, FieldKey("nth", integer(1, 10**12))] = 1
     during: Annotated[str | None, FieldKey("during", NAME)] = None
 
@@ -95,8 +97,8 @@ class Step:
     """The name of the action, as written in the scenario file."""
     line: int
     random_faults: bool = False
-    """Whether the step is a randomly generated fault instead of a handwritten one. A random fault that has no effect
-    does not by itself make the run inconclusive.
+    """Whether the step is a randomly generated fault instead of a handwritten one. A handwritten fault that has no
+    effect makes the run's verdict inconclusive, but a single random fault without an effect does not.
     """
 
 

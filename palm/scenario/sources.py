@@ -26,8 +26,8 @@ class CodeRef:
     class_name: str
     served: tuple[str, ...] | None
     parallel: bool | None = None
-    """Whether the class is a parallel server, whose leader distributes messages among workers. The value is None if
-    this cannot be determined because a base class is defined in another file.
+    """Whether the class is a parallel server, whose leader distributes messages among workers. The value is None if the
+    kind of server cannot be determined because a base class is defined in another file.
     """
     methods: tuple[str, ...] | None = None
     """The names of the server class's public methods. The value is None if they cannot be determined because a base
@@ -40,8 +40,8 @@ class CodeRef:
     without running the code.
     """
     command: tuple[str, ...] = ()
-    """The command that starts a server written in another language. If a command is set, `class_name` holds the program
-    reference as written in the scenario file.
+    """The command that starts a server written in another language. If a command is set, `class_name` holds the text
+    that refers to the server's program, exactly as written in the scenario file.
     """
 
 
@@ -92,7 +92,9 @@ def _read_program(node: Text) -> CodeRef | None:
 
 
 def _methods(class_name: str, source: Source) -> tuple[str, ...] | None:
-    """Return the methods of the class and its bases, or None if a base is defined neither in the file nor by PALM."""
+    """Return the methods of the class and of its base classes. Return None if any base class is unknown, meaning that
+    neither the source file nor PALM defines it.
+    """
     methods: dict[str, None] = {}
     pending, seen = [class_name], set[str]()
     while pending:
@@ -108,7 +110,9 @@ def _methods(class_name: str, source: Source) -> tuple[str, ...] | None:
 
 
 def _is_parallel(class_name: str, bases: Mapping[str, tuple[str, ...]]) -> bool | None:
-    """Infer from the base classes named in the file whether the class is a parallel server."""
+    """Return whether the class is a parallel server, judging only by the names of its base classes in the source
+    file.
+    """
     pending, seen = [class_name], set[str]()
     is_parallel: bool | None = None
     while pending:

@@ -25,7 +25,7 @@ class StoreWorkload:
     server: Annotated[str, FieldKey("server", NAME)]
     clients: Annotated[tuple[str, ...], FieldKey("clients", list_of(NAME, min_items=1))]
     readers: Annotated[tuple[str, ...], FieldKey("readers", list_of(NAME))] = ()
-    """The hosts of clients that only read."""
+    """The hosts on which the store's read-only clients run."""
     operations: Annotated[int, FieldKey("operations", integer(1, 1_000_000))]
     keys: Annotated[int, FieldKey("keys", integer(1, 1_000))] = 2
     pause_ns: Annotated[int, FieldKey("pause", DURATION)] = 0

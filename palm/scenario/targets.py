@@ -174,8 +174,8 @@ def parse_target(text: str) -> Target:
 
 
 def registry_members_of(end: str) -> RegistryMembers | None:
-    """Return the etcd members that one end of a link expression refers to, or None if that end is a host, a zone or
-    `*`.
+    """Return the etcd members named by one endpoint of a network link in a scenario. Return None if the endpoint is a
+    host, a zone or `*`.
     """
     if end in (REGISTRY, f"{REGISTRY}.leader"):
         return RegistryMembers(leader=end != REGISTRY)
@@ -186,7 +186,8 @@ def registry_members_of(end: str) -> RegistryMembers | None:
 def covers(link: Ends, other: Ends, zones: Mapping[str, str] | None) -> bool:
     """Return whether every network link that `other` selects is also selected by `link`.
 
-    The argument `zones` maps each host to its zone. If `zones` is None, any host is assumed to be in any zone.
+    The argument `zones` maps each host to its zone. If `zones` is None, the zones are unknown, and the function assumes
+    that every zone contains every host.
     """
 
     def within(end: str, pattern: str) -> bool:

@@ -1,6 +1,7 @@
 """Parses and formats quantities with units, such as `12s`, `64KiB`, `500/s` and `0.5%`.
 
-The parsers raise ValueError with a hint. The parsers use exact arithmetic, so `0.1s` is exactly 100,000,000 ns.
+For invalid text, the parsers raise a ValueError whose message suggests how to correct the text. The parsers use exact
+arithmetic, so `0.1s` is exactly 100,000,000 ns.
 """
 
 from __future__ import annotations
@@ -100,7 +101,9 @@ def probability(text: str) -> float:
 
 
 def format_duration(ns: int) -> str:
-    """Format a number of nanoseconds in the largest unit that represents it as a whole number, for example `1500ms`."""
+    """Format a number of nanoseconds as text, using the largest unit that gives a whole number. For example, 1.5
+    seconds is formatted as `1500ms`.
+    """
     for unit in ("h", "m", "s", "ms", "us"):
         if ns and ns % DURATIONS[unit] == 0:
             return f"{ns // DURATIONS[unit]}{unit}"

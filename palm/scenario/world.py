@@ -174,7 +174,7 @@ class HostBlock:
 
 
 def _read_host(node: Node) -> HostBlock:
-    """Parse the settings of one host, which are either a YAML mapping such as `{zone: a}` or left empty."""
+    """Parse the settings of one host. The settings are either empty or a YAML mapping such as `{zone: a}`."""
     if isinstance(node, Text) and node.kind == "null":
         return HostBlock()
     return parse_block(node, HostBlock, description="host")
@@ -217,7 +217,8 @@ class ServerBlock:
     """
     workers: Annotated[int | None, FieldKey("workers", integer(1, 1_024))] = None
     """The number of worker processes per host, as in `palm run --workers`. A parallel server with several workers gets
-    one extra process on each host, because its leader only dispatches messages.
+    one extra process on each host. The extra process is needed because the process that is elected leader only
+    dispatches messages and does not act as a worker.
     """
     functions: Annotated[tuple[str, ...], FieldKey("functions", list_of(NAME, min_items=1))] = ()
     """The names of the methods that clients may call. The default is the list that the server's source file passes to
@@ -232,7 +233,8 @@ class ServerBlock:
     """The simulated CPU time that the server uses, which is zero by default."""
     port: Annotated[int | None, FieldKey("port", integer(1, 65_000))] = None
     """The port on which the server's first instance listens, even after a restart. The server's other instances listen
-    on the consecutive port numbers after it. If no port is given, each process gets a new port when it starts.
+    on the following ports: the given port plus 1, plus 2, and so on. If no port is given, each process gets a new port
+    when it starts.
     """
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
     """The time at which the server's processes start."""

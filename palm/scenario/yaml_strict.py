@@ -59,8 +59,8 @@ class YamlPosition:
 
 @dataclass(frozen=True, slots=True)
 class Text:
-    """A YAML scalar, kept as text. The attribute `kind` is the type that YAML would give the scalar: str (always, if it
-    was quoted), int, float, bool, null or merge.
+    """A YAML scalar, kept as text. The attribute `kind` is the type that YAML would give the scalar: str, int, float,
+    bool, null or merge. A quoted scalar always has the type str.
     """
 
     value: str
@@ -98,7 +98,9 @@ class YamlList:
 
 @dataclass(frozen=True, slots=True)
 class YamlMapping:
-    """A YAML mapping whose entries keep their order from the file. Each value is given the line number of its key."""
+    """A YAML mapping whose entries keep their order from the file. The line number stored with each value is that of
+    the line on which the value's key appears.
+    """
 
     entries: Mapping[str, Node]
     position: YamlPosition
@@ -118,7 +120,8 @@ def truncate(text: str) -> str:
 
 
 def node_at(node: Node, *path: str | int) -> Node:
-    """Return the YAML node at the given path below `node`, or its nearest existing ancestor if the path does not exist.
+    """Return the YAML node at the given path below `node`. If the path does not exist, return the deepest node along
+    the path that does exist.
 
     Callers use the returned node to report the line number of an error that is found after parsing.
     """
@@ -151,7 +154,7 @@ def read_file(path: str | Path) -> str:
 
 
 def _sibling_files(path: Path) -> list[str]:
-    """List the other files in the same directory, if it is readable."""
+    """List the other files in the directory of the given file, if that directory is readable."""
     try:
         return [item.name for item in path.parent.iterdir() if item.is_file()]
     except OSError:
@@ -179,7 +182,9 @@ def parse(text: str, file: str) -> Node:
 
 
 def _pasted_text_hint(text: str, problem: str) -> str:
-    """Return a hint if the text contains commonly pasted characters that YAML does not accept."""
+    """Return a hint for an error message if the text contains characters that YAML rejects and that often come from
+    copying and pasting.
+    """
     before, space, _ = text.partition("\xa0")
     if space:
         return f" (line {before.count(chr(10)) + 1} has a no-break space: replace it with a plain space)"

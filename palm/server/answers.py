@@ -21,7 +21,9 @@ log = logging.getLogger("palm.server")
 
 
 async def execute_request(server: object, request: FunctionRequest) -> bytes:
-    """Execute a request as a Python function of `server` would, and return the encoded reply."""
+    """Execute a request on behalf of `server`, in the same way as if one of the server's Python functions had made the
+    request. Return the encoded reply.
+    """
     try:
         if (work := CURRENT.get()) is not None and work.expires is not None and work.now() >= work.expires:
             raise DeadlineExpired(f"{request.key} was not requested: the deadline of the current message has passed")

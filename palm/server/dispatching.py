@@ -13,7 +13,8 @@ from palm.server.nested import new_core
 
 
 def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function], context: ProcessContext) -> None:
-    """Start sending due background tasks to this server's functions, until the process context `context` is closed.
+    """Start the dispatcher, which sends background tasks to this server's functions when the tasks become due. The
+    dispatcher runs until the process context `context` is closed.
 
     Call this function after the instance has registered.
     """

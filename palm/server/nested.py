@@ -57,14 +57,16 @@ def new_core(context: ProcessContext, name: str) -> ClientCore:
 
 
 def nested(server: object) -> Nested:
-    """Return the clients (`Nested`) that this server object's process uses for calls and store operations."""
+    """Return the `Nested` object of the process that runs this server object. `Nested` holds the PALM clients through
+    which the server calls other servers and accesses the store.
+    """
     return context_of(server).get_or_create(Nested, Nested)
 
 
 def is_on_event_loop(work: Work | None) -> bool:
     """Whether a blocking call would stall an `async def` function's event loop. The result is False in a thread that
-    the function started with `asyncio.to_thread`, because such a thread is allowed to block even though it handles the
-    same message.
+    the function started with `asyncio.to_thread`. Such a thread works on the same message as the function, but does not
+    run the event loop and is therefore allowed to block.
     """
     return work is not None and work.awaits and asyncio._get_running_loop() is not None
 
@@ -132,7 +134,9 @@ def _store_operations(server: object) -> StoreOperations:
 
 
 def _time_left() -> float | None:
-    """Return the seconds left until the current message's deadline (at least 1 ms), or None if it has none."""
+    """Return the seconds left until the current message's deadline (at least 1 ms), or None if the message has no
+    deadline.
+    """
     work = CURRENT.get()
     return None if work is None or work.expires is None else max(0.001, (work.expires - work.now()) / 1e9)
 
@@ -159,10 +163,12 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
 
 
 def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
-    """Return the current message's headers merged with `headers`, and the current message's trace id.
+    """Return the headers and the trace id for a call that a server function makes. The headers are the current
+    message's headers merged with the argument `headers`, and the trace id is the current message's trace id.
 
-    A batch function handles messages from several callers at once. Its calls inherit only the headers that are equal in
-    all of those messages, so that one caller's credentials are never used on behalf of another.
+    A batch function handles messages from several callers at once. Calls made by a batch function inherit only the
+    headers that are equal in all messages of the batch. This rule ensures that one caller's credentials are never used
+    on behalf of another caller.
     """
     metadata = metadata_of(work.batch, work.index)
     inherited = metadata.headers

@@ -60,4 +60,6 @@ def _function(declared: FunctionDescription, *, reduces: bool) -> Any:
 
 
 _NON_REDUCING_HOOKS = ("key", "on_term")
-"""The methods of a `ReduceServer` that do not take two payloads."""
+"""The names of the `ReduceServer` methods that are not reduce functions. A reduce function is a method that combines
+two payloads.
+"""

@@ -1,7 +1,7 @@
 """The server base classes.
 
 A server is a plain object whose methods handle messages. This module does not use sockets or the registry; `palm run`
-or the simulator connects a server object to them.
+or the simulator connects a server object to the network and the registry.
 """
 
 from __future__ import annotations
@@ -58,18 +58,19 @@ class MessageLog(logging.LoggerAdapter[logging.Logger]):
 
 
 class RegisteredServer(ServerTaskMethods):
-    """The basic server. Subclass it, and clients can call its methods as `"server_name.method"`.
+    """The basic server. Clients can call the methods of a subclass as `"server_name.method"`.
 
-    A function is a `def` or `async def` method that takes one payload and returns one result. Both are bytes unless
-    type hints say otherwise. A generator produces one result per `yield`, and returning None produces no result. An
-    exception fails only that message, and the caller gets `HandlerFailed`.
+    A server function is a `def` or `async def` method that takes one payload and returns one result. The payload and
+    the result are bytes unless type hints say otherwise. A generator produces one result per `yield`, and returning
+    None produces no result. If a function raises an exception, only the message being processed fails, and the caller
+    gets `HandlerFailed`.
 
-    Each instance runs its `def` functions one at a time, so they can use `self` without locks. Its `async def`
-    functions run concurrently. If you run several instances, clients balance the load across them.
+    Each instance runs its `def` functions one at a time, so they can use `self` without locks. An instance's `async
+    def` functions run concurrently. If you run several instances, clients balance the load across them.
 
     Attributes:
-        db: The directory given to `palm run --db`. It is not set without that option, and it never replaces a
-            `db` attribute that your `__init__` sets.
+        db: The directory given to `palm run --db`. PALM sets `db` only if that option is given, and never overwrites a
+            `db` attribute that your `__init__` has set.
         max_payload_bytes: Set this class attribute to allow results over 32 MiB, up to 63 MiB.
 
     Example:
@@ -91,10 +92,11 @@ class RegisteredServer(ServerTaskMethods):
     def message(self) -> Envelope:
         """The message being processed.
 
-        Its `id` identifies the message, and stays the same if the message is redelivered. `headers` and `caller` come
-        from the client. `cancelled` becomes true when the result is no longer wanted. The other attributes are
-        `client`, `job`, `sequence`, `part`, `stage`, `attempt`, `tries`, `deadline_s`, `session` and `trace`. In a unit
-        test, this property returns a placeholder with sequence number 0 and the session name "test".
+        Its `id` identifies the message, and stays the same if the message is redelivered. The message's `headers` and
+        `caller` attributes come from the client. The `cancelled` attribute becomes true when the result is no longer
+        wanted. The other attributes are `client`, `job`, `sequence`, `part`, `stage`, `attempt`, `tries`, `deadline_s`,
+        `session` and `trace`. In a unit test, this property returns a placeholder with sequence number 0 and the
+        session name "test".
         """
         return unserved.message() if unserved.is_under_test(self) else current()
 
@@ -120,13 +122,13 @@ class RegisteredServer(ServerTaskMethods):
     def on_stop(self) -> Awaitable[None] | None:
         """Override this method to clean up after the instance has finished its last messages.
 
-        The method can be `def` or `async def`. It has ten seconds to finish, and is not called if the process is
-        killed.
+        The method can be `def` or `async def`. The method has ten seconds to finish, and is not called if the process
+        is killed.
         """
         return None
 
     def on_term(self, term: int) -> Awaitable[None] | None:
-        """Override this method to act when this instance is elected leader among the server's instances.
+        """Override this method to run code when this instance is elected leader among the server's instances.
 
         The method can be `def` or `async def`. There is only one leader at a time, so `on_term` is the place to
         initialize `self.store`.
@@ -180,16 +182,17 @@ class RegisteredServer(ServerTaskMethods):
     ) -> Any:
         """Call another server from a `def` function and return the result.
 
-        The call inherits the headers, trace id, priority and remaining deadline of the current message. Do not call
-        your own server this way if it has only one instance: `def` functions run one at a time, so the call would wait
-        for itself.
+        The call inherits the headers, trace id, priority and remaining deadline of the current message. Do not use this
+        method to call the calling server itself if that server has only one instance. An instance runs its `def`
+        functions one at a time, so the called function could not start until the calling function had returned.
 
         Args:
             route: `"server.function"`, or a list of these for a pipeline.
             payload: Bytes or a value, as for `Client.call`.
-            returns: The type to decode the result as. By default it is bytes.
+            returns: The type to decode the result as. The default type is bytes.
             timeout: Seconds to wait for the result. Defaults to 60.
-            headers: Headers to add to those of the current message, or to replace them by name.
+            headers: Headers to add to the current message's headers for this call. A header given here replaces an
+                inherited header with the same name.
 
         Returns:
             The result of the call.
@@ -286,7 +289,8 @@ class RegisteredServer(ServerTaskMethods):
         timeout: float | None = None,
         headers: Headers = None,
     ) -> Callable[..., Any]:
-        """Get a function that calls another server's method from a `def` function, like `Client.remote`.
+        """Get a proxy function that calls a method of another server, as `Client.remote` does. Use the proxy in `def`
+        functions.
 
         Each call inherits the headers, trace id, priority and remaining deadline of the current message.
 
@@ -294,7 +298,8 @@ class RegisteredServer(ServerTaskMethods):
             method: The method, such as `Stock.count`.
             server: The server's name. Defaults to the name of the class that defines the method, in snake case.
             timeout: Seconds to wait for each result. Defaults to 60.
-            headers: Headers to add to those of the current message, or to replace them by name.
+            headers: Headers to add to the current message's headers for each call. A header given here replaces an
+                inherited header with the same name.
 
         Returns:
             The function.
@@ -363,7 +368,8 @@ class RegisteredServer(ServerTaskMethods):
 
     @property
     def session(self) -> StoreSession:
-        """The store keys of the session that the client named in `client.job(..., session=NAME)`.
+        """The part of this server's key-value store that belongs to the current message's session. The client chooses
+        the session with `client.job(..., session=NAME)`.
 
         Reading this property raises `LookupError` if the current message was sent without a session.
         """
@@ -398,8 +404,8 @@ class ButterflyServer(RegisteredServer):
 
     Use this class for CPU-heavy work or messages of uneven cost. The leader gives each worker only as many messages as
     that worker can handle. If there are no other instances, the leader runs the messages itself. If a worker dies, its
-    messages go to the others. If the leader dies, another instance takes over. Functions must therefore be safe to run
-    on any instance, and more than once.
+    messages are sent to the other workers. If the leader dies, another instance takes over. Because messages can be
+    reassigned, each function must be safe to run on any instance, and safe to run more than once for the same message.
     """
 
     kind = "ButterflyServer"
@@ -408,17 +414,18 @@ class ButterflyServer(RegisteredServer):
 class ScatterGatherServer(ButterflyServer):
     """A parallel server that splits each message into parts, processes them on all workers and combines the results.
 
-    Define two extra methods. `scatter(self, payload)` yields 1 to 65,536 parts, and the function named in the route
-    runs on each part. `gather(self, results)` receives a tuple of the results in part order, with None for a part that
-    had no result. Like any function, `gather` can return, yield or return None. Both methods can run on any worker and
-    more than once, and both can have type hints.
+    A subclass must define two extra methods, `scatter` and `gather`. `scatter(self, payload)` yields 1 to 65,536 parts,
+    and the function named in the route runs on each part. `gather(self, results)` receives a tuple of the results in
+    part order, with None for a part that had no result. Like any server function, `gather` can return one result, yield
+    several results, or return None for no result. Both methods can run on any worker and more than once, and both can
+    have type hints.
 
     Attributes:
-        partial: What to do when a part fails. `"fail"` (the default) fails the message. `"skip"` passes the
-            other results to `gather`, and fails only if there are none. `"show"` passes a `PartFailed` in place
-            of the result.
-        part_deadline: Seconds after `scatter` at which unfinished parts count as failed. With None (the default),
-            only the message's deadline applies.
+        partial: What to do when a part fails. `"fail"` (the default) fails the message. `"skip"` passes the results of
+            the successful parts to `gather`, and fails the message only if there are no such results. `"show"` passes a
+            `PartFailed` object to `gather` in place of the failed part's result.
+        part_deadline: A time limit for the parts, in seconds from the call of `scatter`. Parts that have not finished
+            by then count as failed. With None (the default), only the message's deadline applies.
 
     Example:
         class Count(ScatterGatherServer):
@@ -440,14 +447,15 @@ class ScatterGatherServer(ButterflyServer):
 class ReduceServer(ButterflyServer):
     """A parallel server that combines all messages of a job into one result, or into one result per key.
 
-    Each function is a `def` method that takes two payloads and returns one of the same type. The function must be
-    associative, `f(f(a, b), c) == f(a, f(b, c))`, because PALM keeps the order of messages but groups them freely.
-    `palm.testing.check_reduction` tests associativity. If there is only one message to combine, its payload is returned
-    unchanged. If an instance dies, its messages are combined again and still count only once.
+    Each function is a `def` method that takes two payloads and returns a single combined payload of the same type. The
+    function must be associative: `f(f(a, b), c)` must equal `f(a, f(b, c))`. PALM preserves the order of the messages,
+    but may combine adjacent messages in any grouping. `palm.testing.check_reduction` tests associativity. If there is
+    only one message to combine, its payload is returned unchanged. If an instance dies, the messages that the instance
+    held are combined again, and each message still contributes to the result only once.
 
     Attributes:
-        every: Produce results after each `every` messages. With None (the default), produce them at the end of
-            the job.
+        every: The number of messages after which results are produced. For example, 100 produces results after every
+            100 messages. With None (the default), results are produced at the end of the job.
 
     Example:
         class Total(ReduceServer):
@@ -465,21 +473,22 @@ class ReduceServer(ButterflyServer):
             payload: The message's payload.
 
         Returns:
-            The key, as bytes, a string, or the type in the method's return hint. None is a valid key.
+            The key, which is bytes, a string, or a value of the type given by this method's return type hint. None is a
+            valid key.
         """
         return None
 
 
 class SourceServer(RegisteredServer):
-    """A server after which a route can split into branches.
+    """A server whose results can be sent to several parallel branches of a route.
 
     In the route `["a.split", [["b.left"], ["c.right"]]]`, each result of `a.split` is copied to both branches. To send
-    a result to only one, return or yield a pair `(branch_name, payload)`. A branch is named after its first stage,
-    unless the route gives names with a mapping such as `{"even": ["b.left"], "odd": ["c.right"]}`.
+    a result to only one branch, return or yield a pair `(branch_name, payload)`. A branch is named after its first
+    stage, unless the route gives names with a mapping such as `{"even": ["b.left"], "odd": ["c.right"]}`.
 
     Attributes:
-        outputs: Optionally, the branch names that each function uses, such as `{"split": ["even", "odd"]}`. A
-            route whose branches differ from `outputs` is rejected before any message is processed.
+        outputs: Optionally, the branch names that each function uses, such as `{"split": ["even", "odd"]}`. A route
+            whose branches differ from `outputs` is rejected before any message is processed.
 
     Example:
         class Numbers(SourceServer):
@@ -495,11 +504,11 @@ class SinkServer(RegisteredServer):
     """A server that joins the branches of a route. All messages of a job go to the same instance.
 
     Attributes:
-        join: How the function is called. `"arrival"` (the default) calls it for each result as it arrives.
-            `"zip"` calls it once per original message, with a tuple of that message's results in branch order
-            and None for a branch that produced nothing. `"order"` calls it for one result at a time, in the
-            order in which the client sent the messages. An `"order"` sink cannot be inside a branch, and its
-            functions cannot have `retries` or a `concurrency` above 1.
+        join: How the function is called. `"arrival"` (the default) calls the function for each result as it arrives.
+            `"zip"` calls the function once per original message, with a tuple of that message's results in branch
+            order. The tuple holds None for a branch that produced no result. `"order"` calls the function for one
+            result at a time, in the order in which the client sent the messages. An `"order"` sink cannot be inside a
+            branch, and its functions cannot have `retries` or a `concurrency` above 1.
         consume: If True, return values are discarded and the messages count as delivered.
 
     Example:

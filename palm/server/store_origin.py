@@ -1,4 +1,4 @@
-"""Identifies the message on whose behalf a function writes to the store."""
+"""Identifies which message a server function is processing when the function writes to the key-value store."""
 
 from __future__ import annotations
 
@@ -16,18 +16,18 @@ from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
 class Origins:
     """Tags each store request of a process with an `Origin`, which identifies the message being processed.
 
-    The store uses the tag to ignore a repeated increment when a message is redelivered, and to reject late writes from
-    an instance whose job has moved to another instance.
+    The store uses the tag to ignore a repeated increment when a message is redelivered. The tag also lets the store
+    reject late writes from an instance after that instance's job has been reassigned to another instance.
     """
 
     def __init__(self) -> None:
         self._tokens: OrderedDict[str, int] = OrderedDict()
-        """The fencing token for each job. This cache holds the tokens of at most as many jobs as the store itself
-        tracks.
+        """The fencing token for each job. The number of jobs in this cache is limited to the maximum number of jobs
+        that the store tracks.
         """
 
     def attach(self, server: object, operations: StoreOperations, wake: Wake, request: Request) -> Steps[Request]:
-        """Return `request`, tagged with the identity of the message being processed if the store needs it.
+        """Return `request`, adding the identity of the message being processed if the store needs that identity.
 
         The store needs the identity to reject a stale write (fencing) or to deduplicate an increment.
         """
@@ -53,13 +53,14 @@ class Origins:
 def _has_message(server: object, work: Work) -> bool:
     """Return whether the running code is processing a client's message.
 
-    The functions of a `ReduceServer` and the `on_term` hook run with a placeholder message instead.
+    Return False in the functions of a `ReduceServer` and in the `on_term` hook, which run with a placeholder message.
     """
     return getattr(server, "kind", "") != "ReduceServer" and work.batch.header.target.function != "on_term"
 
 
 def _next_increment(work: Work, key: str) -> int:
-    """Return an id for an increment that stays the same if the message is processed again.
+    """Return an id for an increment of a key in the store. If the current message is processed again, the repeated
+    increment gets the same id.
 
     The id is a hash of the message's identity, the key, and the number of times that this call of the function has
     incremented the key.

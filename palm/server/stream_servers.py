@@ -9,14 +9,17 @@ from palm.server.servers import RegisteredServer
 
 
 class KeyedServer(RegisteredServer):
-    """A server that keeps a state for each key of a stream. This server works only in a route of `Client.run`.
+    """A server that keeps a state for each key of a stream. This server can be used only in the route of a job that is
+    started with `Client.run`.
 
     Each function takes the key's state and an event, and returns a pair of the new state and the result. The state is
-    None for a new key, and returning None as the state deletes it. The result is None, one value, or a list of values.
+    None for a new key, and returning None as the state deletes the key's state. The result is None, one value, or a
+    list of values.
 
-    The events of one key are applied in source order, and each changes the state exactly once. The state is stored in
-    the job's journal, so any number of instances can run the functions, and a function may run more than once for an
-    event. If the function raises, only that event fails, and the state stays as it was.
+    The events of one key are applied in the order in which the job's source produced them, and each event changes the
+    state exactly once. The state is stored in the job's journal, so any number of instances can run the functions. A
+    function may run more than once for an event, but only one of those runs updates the stored state. If the function
+    raises, only that event fails, and the state stays as it was.
 
     Example:
         class Balances(KeyedServer):
@@ -37,17 +40,20 @@ class KeyedServer(RegisteredServer):
             event: The event.
 
         Returns:
-            A string, bytes, a number or a tuple of them, of at most 1,024 bytes in JSON.
+            A string, bytes, a number or a tuple of such values. The key must take at most 1,024 bytes when encoded as
+            JSON.
         """
         return None
 
 
 class WindowedServer(RegisteredServer):
-    """A server that combines the events in each time window. This server works only in a route of `Client.run`.
+    """A server that combines the events in each time window. This server can be used only in the route of a job that is
+    started with `Client.run`.
 
-    Each function takes two events and returns one of the same type, like a function of a `ReduceServer`. When a window
-    closes, the stage produces a `WindowResult` for each key. An event that arrives after one of its windows has closed
-    fails with `LateEvent`, and is kept in the journal.
+    Each function takes two events and returns a single combined event of the same type, like a function of a
+    `ReduceServer`. When a window closes, the stage produces a `WindowResult` for each key. An event is late if it
+    arrives after a window that it belongs to has closed. A late event fails with `LateEvent`, and is kept in the job's
+    journal.
 
     Attributes:
         window: The size of the windows, and when they close. Every subclass must set this attribute.
@@ -84,6 +90,7 @@ class WindowedServer(RegisteredServer):
             event: The event.
 
         Returns:
-            A string, bytes, a number or a tuple of them, of at most 1,024 bytes in JSON.
+            A string, bytes, a number or a tuple of such values. The key must take at most 1,024 bytes when encoded as
+            JSON.
         """
         return None

@@ -1,6 +1,7 @@
 """The methods through which a server's functions enqueue and look up background tasks.
 
-These are ordinary methods, so a user's subclass can override them with a method or attribute of the same name.
+The method names are not reserved: a user's subclass may define its own method or attribute with one of these names,
+which then overrides PALM's method.
 """
 
 from __future__ import annotations
@@ -29,7 +30,8 @@ class ServerTaskMethods:
         Args:
             route: The task's route, as for `Client.enqueue`.
             payload: Bytes or a value.
-            id: The task's id. A function can run twice, so derive the id from `self.message.id` to enqueue only once.
+            id: The task's id. The calling function can run twice for the same message. To avoid adding the task twice,
+                derive the task's id from `self.message.id`.
             options: The other options of `Client.enqueue`.
 
         Returns:

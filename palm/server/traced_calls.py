@@ -36,10 +36,11 @@ def record_timeline(cluster: Cluster, *, shuffles_tasks: bool = False) -> Timeli
 
 
 class _TracedNested(Nested):
-    """Records a server's calls and store operations by wrapping `ClientCore.call`, which all of them use.
+    """Records a server's calls to other servers and its store operations. Both kinds of operation go through
+    `ClientCore.call`, so this class wraps that method.
 
-    An injected delay or lost reply (`Effect.fault`) is simulated by yielding the time to wait. Only the calling task is
-    suspended, and other tasks keep running.
+    An injected delay or lost reply (`Effect.fault`) is simulated by a generator, which yields the length of time that
+    the caller must wait. Only the calling task is suspended, and other tasks keep running.
     """
 
     def __init__(self, context: ProcessContext) -> None:

@@ -1,4 +1,5 @@
-"""The in-memory store and the default message of a server object that a unit test has instantiated directly.
+"""Provides an in-memory store and a placeholder message for server objects that unit tests instantiate directly,
+without a cluster.
 
 The in-memory store uses the same state machine and the same `Store` class as production, so it has the same limits and
 raises the same errors.

@@ -1,7 +1,7 @@
 """A simulated cluster of servers and clients, built from the same components as in production.
 
 A server instance keeps its name, such as `count[1]`, across restarts, but each restart creates a new simulated process.
-This module does not send messages or decide when faults occur; tests and scenario files do that.
+This module does not send messages or decide when faults occur; tests and scenario files are responsible for both.
 """
 
 from __future__ import annotations
@@ -68,7 +68,9 @@ class SimInstance:
     host: Host | None = None
     context: ProcessContext | None = None
     make: Callable[[], object] | None = None
-    """The server factory set by an upgrade, or None to use the server's own."""
+    """The factory that creates this instance's server object after an upgrade. If the value is None, the instance uses
+    the factory that the server was originally configured with.
+    """
     is_draining: bool = False
     """Whether the instance's current process has been asked to shut down gracefully."""
     children: int = 0
@@ -152,8 +154,8 @@ class Cluster:
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
         self.can_be_secure = False
-        """Whether new processes ask the registry if the cluster requires encrypted connections, as real processes do.
-        Checking for encryption adds one registry watch per process.
+        """Whether each new process queries the registry to find out if the cluster requires encrypted connections. Real
+        processes always make this query. Checking for encryption adds one registry watch per process.
         """
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(
@@ -182,10 +184,13 @@ class Cluster:
         """
         self.start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None
         """A callback that starts running background tasks in a server process, as `palm run --journal` does. The
-        callback is only called once a task or a schedule has been added, so that simulations without tasks stay fast.
+        callback is not called until a background task or a task schedule has been added. Simulations without tasks
+        therefore avoid the cost of running task dispatchers.
         """
         self.on_new_client: list[Callable[[], None]] = []
-        """Callbacks that run before any client first connects, including a client created inside a server."""
+        """Callbacks that run before a client makes its first connection. The callbacks also run for clients that are
+        created inside a server.
+        """
         self._ttl_s = ttl_s
         self._renew = renew
         self._specs: dict[str, ServerSpec] = {}
@@ -221,12 +226,16 @@ class Cluster:
         return instances
 
     def upgrade(self, instance: SimInstance, make: Callable[[], object]) -> None:
-        """Shut an instance down gracefully, and restart it immediately with `make` as its server factory."""
+        """Shut an instance down gracefully, and restart the instance immediately. The restarted instance creates its
+        server object by calling the factory function `make`.
+        """
         instance.make = make
         self.drain(instance, partial(self.start, instance))
 
     def scale(self, server: str, to: int) -> int:
-        """Start or stop instances until the server has `to` of them, and return how many were started or stopped."""
+        """Start or stop instances of the server until the number of instances equals the argument `to`. Return the
+        number of instances that were started or stopped.
+        """
         instances, spec, before = self.instances[server], self._specs[server], self.sizes[server]
         for index in range(before, to):
             if index == len(instances):
@@ -305,7 +314,9 @@ class Cluster:
         host.spawn(self._start_serving(instance, host, serving, functions), "start")
 
     def _start_child(self, instance: SimInstance, host: Host, config: ChildConfig, parent: Parent) -> SimChild:
-        """Start a simulated child process of the instance, which creates its own object of the user's server class."""
+        """Start a simulated child process for the server instance. The child process instantiates the user's server
+        class separately from its parent.
+        """
         spec = self._specs[instance.server]
         instance.children += 1
         name = f"{instance.name}/child-{instance.children}"
@@ -460,7 +471,8 @@ class Cluster:
     def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
         """Return the simulated clock, network and registry for a client that is created by a server's own code.
 
-        `within` is the simulated server process that creates the client, and `server` is the name of the server.
+        The argument `within` is the simulated server process that creates the client, and `server` is the name of the
+        server.
         """
         return SimWorld(self, name, within.machine, within, server)
 

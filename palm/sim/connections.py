@@ -1,18 +1,19 @@
 """Simulates how connections are established, break and reconnect.
 
-A connection that is down is retried every 100 ms, and queues frames for its peer until the connect timeout. When a
-connection breaks, the data in transit is lost.
+A connection that is down is retried every 100 ms. Meanwhile, frames for the peer are queued until the connect timeout
+expires. When a connection breaks, the data in transit is lost.
 
-A connection breaks when the process at one end closes it or crashes. The process at the other end notices after the
-network delay, once the data already sent to it has arrived.
+A connection breaks when the process at one end crashes or closes the connection. The process at the other end notices
+the break after the network delay, but not before receiving the data that was already sent.
 
 A connection also breaks when it is silent for longer than ZeroMQ's heartbeat timeout (a random 1.5 to 2 s). A
 connection goes silent during a partition, while its peer is frozen, and while a single large message part is being
 transferred.
 
-To save events, the simulator does not schedule connection attempts that are certain to fail. A failed connection is
-only re-evaluated when a network fault ends, a process starts listening or a frozen process resumes. Once the peer is
-reachable again, the next connection attempt happens when the connection's 100 ms retry timer would have fired.
+To reduce the number of simulation events, the simulator does not schedule connection attempts that are certain to fail.
+A failed connection is only re-evaluated when a network fault ends, a process starts listening or a frozen process
+resumes. Once the peer is reachable again, the next connection attempt happens when the connection's 100 ms retry timer
+would have fired.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ from palm.wire.fragments import PART_BYTES, Fragmenter
 
 RETRY_NS = 100_000_000
 SILENCE_LOW_NS, SILENCE_HIGH_NS = 1_500_000_000, 2_000_000_000
-"""The lower and upper bounds (ns) of the time after which ZeroMQ drops a silent connection, given HEARTBEAT_IVL 500 and
-HEARTBEAT_TIMEOUT 1500.
+"""The shortest and longest time (ns) that ZeroMQ takes to drop a connection on which nothing arrives. These bounds
+assume the socket options HEARTBEAT_IVL = 500 ms and HEARTBEAT_TIMEOUT = 1500 ms.
 """
 FIRST_PORT = 20_000
 
@@ -69,7 +70,9 @@ class Fabric:
         includes the listener's public key.
         """
         self._bound_without_key: dict[Address, Endpoint] = {}
-        """A map from each address in use, stripped of any public key, to the transport that listens there."""
+        """A map from each address in use to the transport that listens at that address. If an address includes a public
+        key, the public key is removed before the address is stored.
+        """
         self._ports: dict[str, int] = {}
         self._connections: dict[Connection, None] = {}
         self._dialing: dict[Address, dict[Connection, None]] = {}
@@ -99,7 +102,9 @@ class Fabric:
             connection.reevaluate()
 
     def reset(self, ends: Ends) -> int:
-        """Break all connections between the hosts that `ends` selects, as a TCP reset does, and return their number."""
+        """Break all connections between the hosts that `ends` selects, as a TCP reset does, and return the number of
+        broken connections.
+        """
         broken = 0
         for connection in list(self._connections):
             listener = connection.listener
@@ -113,8 +118,8 @@ class Fabric:
         return broken
 
     def refuses(self, machine: str, address: Address) -> bool:
-        """Return whether a connection from host `machine` to `address` is refused: the host is up, but nothing
-        listens.
+        """Return whether a connection from host `machine` to `address` would be refused. A connection is refused if the
+        destination host is up but no process listens at the address.
         """
         address, _ = without_key(address)
         target = address.removeprefix("sim://").partition(":")[0]
@@ -196,8 +201,8 @@ class Connection:
         self.on_up: Callable[[], None] = lambda: None
         """A callback that runs when the connection is established, before queued frames are sent."""
         self.held: list[tuple[int, Frame]] = []
-        """The frames that wait for the connection to be established, each with its deadline on the connecting process's
-        clock.
+        """The frames that are queued until the connection is established. Each frame is stored with its deadline, which
+        is measured on the clock of the connecting process.
         """
         self._fragmenter_out = Fragmenter()
         self._fragmenter_back = Fragmenter()
@@ -220,7 +225,9 @@ class Connection:
 
     @property
     def is_refused(self) -> bool:
-        """Whether nothing listens at the address, so that frames should fail instead of being queued."""
+        """Whether the connection is refused because no process listens at the peer's address. Frames sent on a refused
+        connection should fail instead of being queued.
+        """
         return self._has_reported_gone and not self.dialer.settings.hold_when_refused
 
     def hold(self, frame: Frame, frame_bytes: int) -> bool:
@@ -362,7 +369,7 @@ class Connection:
             self.dialer.send_through(self.out, frame, sum(map(len, frame)))
 
     def _check_refused(self) -> None:
-        """Check whether nothing listens at the peer's address, and if so report a refusal after one network round
+        """If no process is listening at the peer's address, report a refused connection after one network round
         trip.
         """
         source = self.dialer.process.machine
@@ -414,10 +421,11 @@ class Connection:
         return round(SILENCE_LOW_NS + self._key.unit(self._incarnation) * (SILENCE_HIGH_NS - SILENCE_LOW_NS))
 
     def _on_transfer(self, incarnation: int, fragmenter: Fragmenter, frame: Frame, begins: int, rate: int) -> None:
-        """Break the connection if a large frame, whose transfer is starting, is too slow for ZeroMQ's heartbeat.
+        """Check a large frame as its transfer starts, and break the connection if the transfer will outlast ZeroMQ's
+        heartbeat timeout.
 
-        libzmq only counts a completely received message part as a sign of life. A connection times out if a single part
-        of a ZeroMQ message takes longer to transfer than the heartbeat timeout.
+        libzmq resets its heartbeat timeout only when a message part has arrived completely. A connection times out if a
+        single part of a ZeroMQ message takes longer to transfer than the heartbeat timeout.
         """
         kernel, parts = self._fabric.kernel, fragmenter.cut(frame[-1], self._fabric.kernel.now)
         largest_part_bytes = max(len(part) for part in (frame[0], *parts))
@@ -451,8 +459,8 @@ class Connection:
                 pipe.closed = True
 
     def listener_closed(self) -> None:
-        """Handle the listener closing or crashing. The connecting side notices after the data in transit has
-        arrived.
+        """React when the peer stops listening or crashes. The connecting process notices that the connection is broken
+        after the data in transit has arrived.
         """
         if self.state == "up":
             self._hang_up(self.back, self.out, partial(self._on_disconnect, self._incarnation))

@@ -22,7 +22,7 @@ class TransportSettings:
     connect_timeout_s: float = 2.0
     high_water_frames: int = 2000
     """The maximum number of unread frames in one direction of a connection. The default is the sum of ZeroMQ's queue
-    limits (high-water marks) at both ends, which are 1,000 each.
+    limits (high-water marks) at the two ends of a connection. Each end has a limit of 1,000.
     """
     high_water_bytes: int = QUEUED_BYTES
     """The maximum number of bytes queued for one peer, including frames that wait for a connection."""

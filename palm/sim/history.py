@@ -1,7 +1,7 @@
-"""The history of events in one run of a test scenario, against which the scenario's assertions are checked.
+"""The history of events in one run of a test scenario. The scenario's assertions are checked against this history.
 
-Simulated runs and runs on real processes record their history in the same format. The history contains events of
-messages, server instances and registry leases. Individual network frames are recorded separately, in
+Simulated runs and runs on real processes record their history in the same format. The history contains events that
+concern messages, server instances and registry leases. Individual network frames are recorded separately, in
 `palm.sim.kernel.Trace`.
 """
 
@@ -23,7 +23,9 @@ class EntryKind(Enum):
 
     # Events of a message at its client, identified by job and sequence number
     SENT = "sent"
-    """The client read the message from the job's input, and must now track it until it succeeds or fails."""
+    """The client read the message from the job's input. From then on, the client must track the message until the
+    message succeeds or fails.
+    """
     REDELIVERED = "redelivered"
     """The client sent the message again, with a higher attempt number."""
     DELIVERED = "delivered"
@@ -31,16 +33,16 @@ class EntryKind(Enum):
     FAILED = "failed"
     """The message failed, and the entry's `detail` describes the error."""
     EXPIRED = "expired"
-    """The message's deadline passed. The entry's `detail` is `OVERLOADED` if a server rejected the message early
-    because the message could not have met its deadline.
+    """The message's deadline passed. The entry's `detail` is `OVERLOADED` if a server predicted that the message would
+    miss its deadline and therefore rejected the message early.
     """
     DEAD_LETTERED = "dead-lettered"
     ABSORBED = "absorbed"
     """The message was merged with others into a partial result of a reduce operation."""
     SETTLED = "settled"
-    """Messages that a reduce operation had merged into one partial result have reached their final outcome together,
-    such as being delivered. The entry's `detail` gives the number of merged messages and their outcome, as in "12
-    delivered".
+    """A group of messages reached the same final outcome, such as delivery, at the same time. The messages form a group
+    because a reduce operation had merged them into one partial result. The entry's `detail` gives the number of merged
+    messages and their outcome, as in "12 delivered".
     """
     STALE = "stale"
     """A reply was dropped because its message had already succeeded or failed."""
@@ -48,13 +50,15 @@ class EntryKind(Enum):
     HANDLING = "handling"
     """The user's function started processing the message."""
     ANSWERED = "answered"
-    """The user's function finished processing the message, and the result was sent on."""
+    """The user's function finished processing the message, and the result was sent to its next destination."""
     REMEMBERED = "remembered"
-    """A duplicate was answered from the deduplication table, without running user code again."""
+    """A server received a duplicate message and answered it from the deduplication table, without running user code
+    again.
+    """
     BUSY = "busy"
     """The message was rejected because the instance was overloaded."""
     MARK = "mark"
-    """User code called `self.mark()`, and the entry's `detail` is the name that it passed."""
+    """User code called `self.mark(name)`. The entry's `detail` is the `name` argument of that call."""
     # Events of an instance. Unless stated otherwise, `detail` is the peer id of the instance's current process.
     STARTED = "started"
     CRASHED = "crashed"
@@ -64,7 +68,9 @@ class EntryKind(Enum):
     """The process was suspended. A suspended process keeps its memory but loses its connections."""
     RESUMED = "resumed"
     REFUSED = "refused"
-    """The key-value store answered a client's operation with an error, whose text is in the entry's `detail`."""
+    """The key-value store answered a client's operation with an error. The entry's `detail` holds the text of the
+    error.
+    """
     COMMITTING = "committing"
     """The instance started a write to its disk."""
     CUT_SHORT = "cut-short"
@@ -86,7 +92,7 @@ class EntryKind(Enum):
     DIVERGED = "diverged"
     """A process's cached copy of the registry is out of date, and the entry's `detail` names that process."""
     OBEYED = "obeyed"
-    """The instance accepted work from a leader, whose election term is in the entry's `detail`."""
+    """The instance accepted work from a leader. The entry's `detail` holds that leader's election term."""
     LED = "led"
     """The instance acted as leader: it dispatched messages, ran them itself because it had no workers, forwarded
     results, or served as the primary of a key-value store. `detail` is the leader's election term.
@@ -128,7 +134,9 @@ class Entry(NamedTuple):
     """Time since the start of the run (ns)."""
     kind: EntryKind
     job: str = ""
-    """The job's name in the scenario. If several clients run the job, the client's number follows, as in `main[3]`."""
+    """The job's name in the scenario. If several clients run the job, the name is followed by the client's index, as in
+    `main[3]`.
+    """
     sequence: int = -1
     server: str = ""
     instance: str = ""
@@ -150,15 +158,15 @@ class Received(NamedTuple):
     sequence: int
     result: bytes | None
     error: str = ""
-    """Why the message has no result: either the exception that it failed with, such as `KeyError: 'price'`, or another
-    final outcome, such as `expired`. The string is empty if the message succeeded.
+    """The reason why the message has no result. The reason is either an exception, such as `KeyError: 'price'`, or the
+    name of another final outcome, such as `expired`. The string is empty if the message succeeded.
     """
 
 
 class ProgramEnd(NamedTuple):
     """The outcome of a user program that a scenario ran.
 
-    If the program raised an exception the last time that it was started, `error` describes that exception.
+    A program can be restarted. If the program's last attempt raised an exception, `error` describes that exception.
     """
 
     has_ended: bool
@@ -197,6 +205,8 @@ class History:
     """Each job's results and errors, with the sequence numbers of their messages."""
     programs: Mapping[str, ProgramEnd] = field(default_factory=dict)
     refused: Sequence[str] = ()
-    """Calls from user code that the simulator does not support, each with its file, line and a suggested fix."""
+    """The calls that user code made but that the simulator does not support. Each entry gives the file and line of the
+    call, and a suggested fix.
+    """
     left_open: Sequence[str] | None = None
     """Descriptions of the resources that were still open at the end of the run, or None if leaks were not checked."""

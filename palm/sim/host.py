@@ -41,8 +41,8 @@ class Identity:
     """The identity of a simulated process.
 
     `machine` is the name of the machine that the process runs on. `incarnation` is the number of times that a process
-    with this name has been restarted. The restart count is part of the seed of the process's random numbers, which
-    gives the process a new peer id after each restart.
+    with this name has been restarted. The restart count is part of the seed of the process's random numbers. The peer
+    id is drawn from those random numbers, so the process gets a new peer id after each restart.
     """
 
     name: str
@@ -75,7 +75,7 @@ class SimClock:
         return EPOCH_NS + self._kernel.now + self.wall_offset
 
     def drift(self, ppm: int) -> None:
-        """Make the clock run fast by `ppm` parts per million from now on, or slow if it is negative."""
+        """Make the clock run fast by `ppm` parts per million from now on. A negative `ppm` makes the clock run slow."""
         self._local, self._since, self._ppm = self.now(), self._kernel.now, ppm
         self._offset = self._local - self._since
 
@@ -84,7 +84,9 @@ class SimClock:
         self.drift(self._ppm + ppm)
 
     def kernel_time_of(self, local: int) -> int:
-        """Return the simulated time at which this clock will show `local`, assuming that its speed does not change."""
+        """Return the simulated time at which this clock's reading will equal the argument `local`, assuming that the
+        clock's speed does not change.
+        """
         ahead = local - self._local
         if not self._ppm:
             return self._since + ahead
@@ -92,7 +94,9 @@ class SimClock:
 
 
 class _HostTimer(Struct, eq=False):
-    """A callback scheduled on a simulated process's clock, which may drift from the simulation's time."""
+    """A callback that is scheduled for a time on a simulated process's own clock. That clock may drift away from the
+    simulation's global time.
+    """
 
     _host: Host
     when: int
@@ -251,7 +255,9 @@ class Host:
         self.alive = True
         self.frozen = False
         self.suspended = False
-        """Whether the process is paused and has lost its connections, from a call of `suspend` until `resume`."""
+        """Whether the process is suspended, which means that it is paused and has lost its connections. The `suspend`
+        method sets this flag, and `resume` clears the flag.
+        """
         self._stopped = False
         """Whether the process has been paused by `freeze` and not yet resumed by `thaw`."""
         self.busy: tuple[Slowdown, ...] = ()
@@ -398,7 +404,8 @@ class Host:
             attached.freeze()
 
     def thaw(self) -> None:
-        """Undo `freeze`, and run the callbacks that became due in the meantime, in order.
+        """Undo `freeze`, and run the callbacks that became due while the process was frozen, in the order in which they
+        became due.
 
         If `suspend` has also been called, the process stays paused until `resume` is called.
         """
@@ -440,7 +447,8 @@ class Host:
                 attached.suspend()
 
     def resume(self) -> None:
-        """Undo `suspend` and reconnect the process, whose clocks have kept advancing in the meantime.
+        """Undo `suspend` and reconnect the process. The process's clocks are not turned back, so they include the time
+        spent suspended.
 
         If `freeze` has also been called, the process stays paused until `thaw` is called.
         """
@@ -520,7 +528,9 @@ class Host:
             sandbox.enter(environment)
 
     def block(self, duration: int) -> None:
-        """Block the calling thread or event loop for `duration` ns, and for as long as the process is frozen."""
+        """Block the calling thread or event loop for `duration` ns. If the process is frozen, keep blocking until the
+        process resumes.
+        """
         if self.stacks.can_park:
             self.call_at(self.now() + duration, partial(self.stacks.resume, self.stacks.current()))
             self.park()
@@ -528,7 +538,7 @@ class Host:
     def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
         """Suspend the current greenlet until it is woken, or until `limit` ns have passed.
 
-        The function that wakes the greenlet is kept in the list `waiting` for the duration of the wait.
+        During the wait, the list `waiting` holds a function that other code can call to wake the greenlet.
         """
         if not self.stacks.is_in_thread:
             raise HarnessError(

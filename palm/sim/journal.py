@@ -25,8 +25,8 @@ from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.import_time import EPOCH_NS
 
 MIN_COMMIT_NS, MAX_COMMIT_NS = 200_000, 2_000_000
-"""The minimum and maximum time (ns) that a commit takes to reach the disk. The reply to a commit gets a second random
-delay with the same bounds.
+"""The minimum and maximum time (ns) that a commit takes to reach the disk. The reply to a commit is then delayed by a
+second random time, which has the same minimum and maximum.
 """
 
 IDLE_TIMEOUT_NS = 10 * NANOSECONDS

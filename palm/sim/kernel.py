@@ -4,8 +4,9 @@ Every event is an entry in one heap, ordered by (time, priority, counter), which
 deterministic. Callbacks use a lightweight event class and a custom loop, which together are 1.5 times as fast as
 simpy's `Environment.run` with standard events. Standard simpy events can still be scheduled on the same loop.
 
-Coroutines are run by the small `Task` class instead of `simpy.Process`. A `simpy.Process` costs three events per wait,
-and `except Exception` in user code would swallow its interrupts.
+Coroutines are run by the small `Task` class instead of `simpy.Process`. `simpy.Process` is avoided because it creates
+three events for each wait. In addition, simpy interrupts a process with an ordinary exception, which `except Exception`
+in user code would swallow.
 """
 
 from __future__ import annotations
@@ -33,9 +34,9 @@ FOREVER = 1 << 63
 
 _MAX_CANCELLED_TIMERS = 4096  # number of cancelled timers at which the heap is rebuilt without them
 GC_THRESHOLDS = (50_000, 20, 20)
-"""Garbage collection thresholds during a simulation. With Python's default thresholds, repeatedly scanning the objects
-of thousands of simulated processes doubles the run time, and short simulations leave their garbage in the oldest
-generation, which is expensive to collect.
+"""Garbage collection thresholds during a simulation. Python's default thresholds cause two problems. In large
+simulations, the collector repeatedly scans the objects of thousands of simulated processes, which doubles the run time.
+Short simulations leave their garbage in the oldest generation, which is expensive to collect.
 """
 _MAX_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
@@ -79,7 +80,9 @@ class Trace:
         """An optional callback that receives each record as one line of JSON, without a newline."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
-        """Add a network event to the hash: the bytes `parts`, sent from `src` to `dst` now, with the outcome `fate`."""
+        """Add a network event to the hash. The event records that the bytes in `parts` were sent from `src` to `dst` at
+        the current time. The argument `fate` is the outcome of sending those bytes.
+        """
         data = b"".join(parts)
         size = len(data)
         # Hash the sizes too, so that different splits of the same bytes have different hashes.
@@ -185,7 +188,9 @@ class Future(Generic[T]):
 
 
 class Task:
-    """A running coroutine. `done` becomes true once the coroutine has returned, been cancelled or been killed."""
+    """A running coroutine. A coroutine that the simulator runs. The attribute `done` becomes true once the coroutine
+    has returned, been cancelled or been killed.
+    """
 
     __slots__ = ("_cancelling", "_coroutine", "_ended", "_scheduler", "_waiting", "_woken", "done", "name")
 
@@ -309,7 +314,9 @@ class Kernel:
         self._cancelled = 0
         self._broken: HarnessError | None = None
         self._thread = threading.get_ident()
-        """The only thread that may run the kernel, because the greenlets that run user code belong to one thread."""
+        """The only thread that may run the simulation kernel. User code runs in greenlets, and a greenlet cannot be
+        resumed from another thread.
+        """
 
     def call_at(self, when: int, callback: Callable[[], None]) -> Timer:
         """Schedule a callback for the simulated time `when`, or for the current time if `when` is in the past."""
@@ -354,8 +361,8 @@ class Kernel:
             timer.cancel()
 
     def run(self, until: int = FOREVER) -> None:
-        """Run all events up to and including the simulated time `until`. If `until` is given, the clock then shows that
-        time even if the last event was earlier.
+        """Run all events up to and including the simulated time `until`. If `until` is given, the simulated clock is
+        finally advanced to `until`, even if the last event occurred before that time.
         """
         self._advance(until, None)
         if until < FOREVER and self.now < until:
@@ -365,7 +372,8 @@ class Kernel:
         """Run the simulation until `predicate()` is true, checking the predicate after each event.
 
         The result is False if the time `limit_ns` is reached or no events are left before the predicate becomes true.
-        Afterwards the clock shows the time at which the predicate became true, or else `limit_ns` if a limit was given.
+        When the method returns, the simulated clock shows the time at which the predicate became true. If the predicate
+        never became true and a limit was given, the clock shows `limit_ns`.
         """
         if predicate():
             return True

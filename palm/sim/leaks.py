@@ -25,8 +25,8 @@ ALLOWED_REFERENCES = {
     (Balancer, "_flows"),
     (DoneCounter, "header"),
 }
-"""The (class, attribute) pairs that may refer to finished jobs without counting as leaks, because their size is
-bounded.
+"""The attributes that may still refer to finished jobs without being reported as memory leaks, given as (class,
+attribute name) pairs. These attributes are exempt because each holds a bounded amount of data.
 """
 
 
@@ -60,8 +60,8 @@ def held_by_instance(name: str, serving: ServerInstance, still_open: Container[J
 
 
 def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> list[str]:
-    """Search the objects reachable from `root` for ids of jobs not in `still_open`, and return their attribute
-    paths.
+    """Search the objects reachable from `root` for references to finished jobs, meaning job ids that are not in
+    `still_open`. Return the attribute path that leads to each such reference.
     """
     found: dict[str, None] = {}
     seen: dict[int, object] = {}

@@ -5,8 +5,9 @@ checker does. Keys are checked separately, because a history is linearizable if 
 linearizable (Herlihy and Wing, 1990). The search is limited by a number of steps and not by time, which keeps its
 result deterministic.
 
-The recorded operations only give an earliest and a latest time at which a key with a time to live expires. To allow for
-an uncertain expiry time, the search tracks the set of all states that the key may be in.
+If a key has a time to live, the recorded operations do not show exactly when the key expires; they give only an
+earliest and a latest possible time. To allow for an uncertain expiry time, the search tracks the set of all states that
+the key may be in.
 """
 
 from __future__ import annotations
@@ -22,20 +23,22 @@ Kind = Literal["get", "set", "append", "delete", "compare_and_set", "increment"]
 
 
 class Operation(NamedTuple):
-    """One operation on a key-value store as a client observed it, which is the input to `linearizable`.
+    """One operation on a key-value store as a client observed it. The function `linearizable` takes a collection of
+    these operations as its input.
 
     Args:
         client: The client's name.
         key: The key.
         kind: `"get"`, `"set"`, `"append"`, `"delete"`, `"compare_and_set"` or `"increment"`.
-        value: The value that was written or appended, or the amount of an increment in decimal.
-        result: The value or None for a get, the new length for an append, whether the key existed for a delete, whether
-            a compare-and-set wrote, or the new number for an increment.
+        value: The value that was written or appended, or, for an increment, the amount to add, written as a decimal
+            number.
+        result: The operation's result, which depends on `kind`. A get returns the value or None, and an append returns
+            the new length. A delete returns whether the key existed. A compare-and-set returns whether it wrote the
+            value, and an increment returns the new number.
         called: The time at which the operation started.
         returned: The time at which the operation returned. None means that the outcome is unknown: the operation may
             have taken effect at any later time, or never.
-        expected: The value that the key must have for a compare-and-set to succeed, or None if the key must not
-            exist.
+        expected: The value that the key must have for a compare-and-set to succeed, or None if the key must not exist.
         ttl: The time to live of a set, compare-and-set or increment, in the unit of `called`, or None for no expiry.
     """
 
@@ -53,8 +56,8 @@ class Operation(NamedTuple):
 class Finding(NamedTuple):
     """The result of a linearizability check. `holds` is None if the search reached its step limit without an answer.
 
-    If `holds` is not True, `key` is the store key that failed, and `last` is the final operation of the longest valid
-    order found.
+    If `holds` is not True, `key` is the store key that failed. In that case, `last` is the final operation in the
+    longest valid sequence of operations that the search found.
     """
 
     holds: bool | None
@@ -65,10 +68,10 @@ class Finding(NamedTuple):
 def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_error: int = 0) -> Finding:
     """Check that a history of operations on a key-value store is linearizable.
 
-    A history is linearizable if each key's operations can be put in an order that explains their results, with each
-    operation taking effect between its call and its return. A key must exist until its time to live has passed, and not
-    afterwards. The checker only models the expiry of single keys, and not the expiry of a session (a group of keys with
-    a common prefix).
+    A history is linearizable if each key's operations can be put in a sequential order that explains their results. In
+    that order, each operation must take effect after it was called and before it returned. A key must exist until its
+    time to live has passed, and not afterwards. The checker only models the expiry of single keys, and not the expiry
+    of a session (a group of keys with a common prefix).
 
     Args:
         operations: The operations, in any order.
@@ -76,7 +79,8 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
         clock_error: How much earlier or later than its ttl a key may expire, in the unit of the operations' times.
 
     Returns:
-        An object whose `holds` is True or False, or None if the search reached its step limit. If the check did not
+        An object with the attribute `holds`. That attribute is True if the history is linearizable, False if it is not,
+        and None if the search reached its step limit. If the check did not
             succeed, the object's `key` names the key that failed.
     """
     by_key: dict[str, list[Operation]] = {}
@@ -96,7 +100,8 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
     """Apply an operation to a key's value, which is None if the key does not exist.
 
     Returns:
-        Whether the operation's recorded result is consistent with that value, and the key's new value.
+        A pair. The first item says whether the operation's recorded result is consistent with the key's old value. The
+        second item is the key's new value.
     """
     is_known = operation.returned is not None
     match operation.kind:
@@ -121,7 +126,9 @@ def step(state: bytes | None, operation: Operation) -> tuple[bool, bytes | None]
 
 
 class _State(NamedTuple):
-    """A key's value (None if absent), and the earliest and latest times at which it may expire."""
+    """The state of one key in the store: the key's value (None if the key is absent), and the earliest and latest times
+    at which the key may expire.
+    """
 
     value: bytes | None = None
     expires_from: float = inf
@@ -158,9 +165,10 @@ def _next_states(states: frozenset[_State], operation: Operation, clock_error: i
 
 
 class _Event:
-    """The call or the return of an operation, as a node in a doubly linked list.
+    """A node of a doubly linked list that represents either the start (call) or the end (return) of a store operation.
 
-    The search removes an operation's two nodes when it tries the operation, and restores them when it backtracks.
+    When the linearizability search tries an operation, the operation's two nodes are removed from the list. The nodes
+    are restored when the search backtracks.
     """
 
     __slots__ = ("index", "match", "before", "after")
@@ -168,13 +176,17 @@ class _Event:
     def __init__(self, index: int) -> None:
         self.index = index
         self.match: _Event | None = None
-        """The matching return event if this event is a call, and None if it is a return."""
+        """If this event is the call of an operation, the event for the return of the same operation. If this event is
+        itself a return, the value is None.
+        """
         self.before: _Event | None = None
         self.after: _Event | None = None
 
 
 class _Search:
-    """A backtracking search for an order of one key's operations that explains their recorded results."""
+    """A backtracking search over the operations on one key. The search looks for a sequential order in which each
+    operation would return its recorded result.
+    """
 
     def __init__(self, key: str, operations: list[Operation], steps: int, clock_error: int) -> None:
         self._key = key

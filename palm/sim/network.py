@@ -5,9 +5,9 @@ configured delay and loss of its link. Each frame's random numbers are derived f
 frame's number, so losing one frame does not affect any other frame. Each frame gets its own delay, but frames on one
 connection stay in order unless reordering is enabled. The network never corrupts the bytes of a frame.
 
-A network partition (a `Cut` rule) drops frames at the sender, as it does in tests on real processes, so frames already
-in transit still arrive. `palm.sim.connections` breaks connections that stay silent for longer than ZeroMQ's heartbeat
-timeout.
+A network partition (a `Cut` rule) drops frames at the sender, so frames already in transit still arrive. Partitions in
+tests on real processes behave in the same way. `palm.sim.connections` breaks connections that stay silent for longer
+than ZeroMQ's heartbeat timeout.
 """
 
 from __future__ import annotations
@@ -35,8 +35,8 @@ from palm.sim.rules import Twice as Twice
 T = TypeVar("T")
 
 LOOPBACK = Fixed(30_000)
-"""The network delay between processes on the same host, which is about half of a measured local round trip. Network
-faults do not affect traffic within a host.
+"""The network delay between processes on the same host. The value is about half of the round-trip time that was
+measured between real processes on one host. Network faults do not affect traffic within a host.
 """
 
 _MIN_DISPLACEMENT_NS = 1_000_000  # ns; reorders a shuffled or duplicated frame even on a fast link
@@ -57,7 +57,9 @@ class Path:
         self.cuts: tuple[Rule, ...] = ()
         self.link = network.default_link
         self.only_delays = True
-        """Whether the route does nothing to a frame but delay it: there are no faults, losses or bandwidth limits."""
+        """Whether the only effect of this network path is to delay frames. The value is true if the path has no faults,
+        no frame loss and no bandwidth limit.
+        """
         self.version = -1
         self.refresh()
 
@@ -78,21 +80,25 @@ class Observer(Protocol):
     def frame(self, pipe: Pipe[Any], now: int, fate: str, arrival: int, parts: tuple[bytes, ...]) -> None:
         """Observe a frame that is being sent.
 
-        `fate` is "sent" if the frame will arrive at the time `arrival`, "held" if a fault is holding it back, and
-        otherwise the reason why the frame was lost.
+        The argument `fate` is "sent" if the frame will arrive at the time `arrival`, and "held" if a fault is holding
+        the frame back. Any other value of `fate` is the reason why the frame was lost.
         """
 
     def missed(self, pipe: Pipe[Any], now: int) -> None:
-        """Called when frames that were due to arrive now are lost, because their connection has closed."""
+        """Observe the loss of frames whose connection closed while they were in transit. This method is called at the
+        time when the frames would have arrived.
+        """
 
 
 class Pipe(Generic[T]):
-    """One direction of a simulated connection, which carries items in order, each with its encoded bytes.
+    """One direction of a simulated connection. The pipe delivers items in the order in which they were sent, and
+    carries each item together with the item's encoded bytes.
 
     The `deliver` callback receives a list of the items that arrive at the same time. `in_flight` and `in_flight_bytes`
     count the items that were sent and have been neither lost nor read by the receiver. The sender compares the number
-    and size of unread items with its queue limits (ZeroMQ's high-water marks). `moved_at` is the time at which the
-    receiver last read an item, or at which the first unread item was sent.
+    and size of unread items with its queue limits (ZeroMQ's high-water marks). The attribute `moved_at` is the time of
+    the pipe's most recent progress. Progress means that the receiver read an item, or that an item was sent while no
+    other items were unread.
     """
 
     __slots__ = (
@@ -196,7 +202,9 @@ class Pipe(Generic[T]):
         return True
 
     def mark_read(self, count: int, count_bytes: int = 0) -> None:
-        """Record that the receiver has read `count` items. Pass `count_bytes` if the sender has a byte limit."""
+        """Record that the receiver has read `count` items. If the sender limits the number of unread bytes, pass the
+        total size of those items as `count_bytes`.
+        """
         self.in_flight -= count
         self.in_flight_bytes -= count_bytes
         self.moved_at = self._network.kernel.now
@@ -308,10 +316,11 @@ class Network:
     # -- hosts --------------------------------------------------------------------------------------------------------
 
     def add_host(self, name: str, zone: str = "", part_of: str = "") -> None:
-        """Add a host to the network. Adding the same host again is allowed only with the same zone.
+        """Add a host to the network. Adding the same host again is allowed only if the host is given the same zone as
+        before.
 
-        `part_of` names a group that the host belongs to, and link settings and faults can select all hosts of a group
-        by that name. The wildcard `*` does not match traffic between two hosts of the same group.
+        `part_of` names a group that the host belongs to. Link settings and faults can use the group's name to select
+        all hosts in the group. The wildcard `*` does not match traffic between two hosts of the same group.
         """
         if self._zones.setdefault(name, zone) != zone:
             raise BadRequest(f"host {name!r} is in zone {self._zones[name]!r}, not in {zone!r}")
@@ -324,11 +333,13 @@ class Network:
 
     @property
     def hosts(self) -> dict[str, str]:
-        """Each host's name and its zone, in the order they were added."""
+        """The name and zone of each host, in the order in which the hosts were added to the network."""
         return dict(self._zones)
 
     def path(self, src: str, dst: str) -> Path:
-        """Return the path from `src` to `dst`, which must be known hosts."""
+        """Return the network path from the host `src` to the host `dst`. Both hosts must already have been added to the
+        network.
+        """
         path = self._paths.get((src, dst))
         if path is None:
             for name in (src, dst):
@@ -340,7 +351,8 @@ class Network:
     def pipe(
         self, src: tuple[str, str], dst: tuple[str, str], name: str, deliver: Callable[[list[T]], None]
     ) -> Pipe[T]:
-        """Create one direction of a connection from `src` to `dst`, each of which is a (host, process) pair.
+        """Create one direction of a connection from `src` to `dst`. Each of these two arguments is a (host, process)
+        pair.
 
         `name` must be unique, because it seeds the random delays and losses of the connection.
         """
@@ -359,7 +371,8 @@ class Network:
     def add_rule(self, ends: Ends, action: Action, name: str = "") -> Rule:
         """Inject a fault on the links that `ends` selects, until `remove_rule` removes the returned rule.
 
-        `name` seeds the fault's random numbers, and defaults to a name with a serial number.
+        The argument `name` is used to seed the fault's random number generator. If `name` is omitted, a name is
+        generated from a serial number.
         """
         self._check_ends(ends)
         self._rules_added += 1
@@ -396,22 +409,26 @@ class Network:
 
     @property
     def rules(self) -> tuple[Rule, ...]:
-        """The active rules, oldest first."""
+        """The rules of the network faults that are currently active, oldest first."""
         return tuple(self._rules.values())
 
     def is_connected(self, src: str, dst: str) -> bool:
-        """Return whether traffic can flow both ways between two hosts, which heartbeats and handshakes require."""
+        """Return whether traffic can flow both ways between two hosts. Heartbeats and handshakes need both directions
+        to work.
+        """
         return not self.path(src, dst).cuts and not self.path(dst, src).cuts
 
     def count_partition_hit(self, src: str, dst: str) -> None:
-        """Count a broken or failed connection between two hosts as an effect of each partition that separates them."""
+        """Record that a connection between two hosts broke or could not be established. The failure is counted once for
+        each network partition that separates the two hosts.
+        """
         for path in (self.path(src, dst), self.path(dst, src)):
             for rule in path.cuts:
                 rule.hits += 1
 
     def on_change(self, owner: object, listener: Callable[[], None] | None) -> None:
-        """Call `listener` whenever a fault rule is installed or removed. A `listener` of None removes the subscription
-        of `owner`.
+        """Call `listener` whenever a fault rule is installed or removed. If `listener` is None, remove the listener
+        that was registered earlier for the same `owner`.
         """
         if listener is None:
             self._listeners.pop(owner, None)

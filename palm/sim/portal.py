@@ -44,7 +44,8 @@ class SimWorld:
     """The clock, network, registry and threads that one client uses in the simulator.
 
     `name` is the client's name in the simulation, and `machine` is the machine that the client runs on. If a server's
-    own code created the client, `within` is that server's process and `server` is that server's name.
+    own code created the client, the argument `within` is that server's process, and the argument `server` is that
+    server's name.
     """
 
     def __init__(
@@ -276,8 +277,8 @@ class SimFeed:
         """Read payloads from the job's input, up to the requested count and byte limit.
 
         Returns:
-            The number of payloads left unread because of the byte limit, whether the input has ended, and the exception
-                that the input raised, if any.
+            A tuple of three values. The first is the number of payloads left unread because of the byte limit. The
+            second says whether the input has ended. The third is the exception that the input raised, if any.
         """
         count, until_bytes = demand
         if self._has_ended:

@@ -17,8 +17,8 @@ from palm.sim.draws import ZERO, Distribution
 from palm.sim.kernel import Kernel, Timer
 
 _UNITS_PER_NS = 1 << 10
-"""The number of units per nanosecond in which CPU time is counted. Counting in fractions of a nanosecond keeps rounding
-errors from accumulating.
+"""The resolution of the CPU time counters, as the number of counter units in one nanosecond. Counting in fractions of a
+nanosecond keeps rounding errors from accumulating.
 """
 
 
@@ -67,7 +67,9 @@ class Cpu:
     # -- for processors -----------------------------------------------------------------------------------------------
 
     def now(self) -> int:
-        """Return the machine's virtual time: the CPU time that an always-busy process would have received so far."""
+        """Return the machine's virtual time. Virtual time is the CPU time that a process on this machine would have
+        received so far if that process had always been busy.
+        """
         kernel_now, active_count = self._kernel.now, len(self._active)
         if active_count:
             self._virtual += (
@@ -135,7 +137,8 @@ class Processor:
     def compute(self, duration: int, done: Callable[[], None], *, is_internal: bool = False) -> None:
         """Queue a computation that needs `duration` ns of CPU time, and call `done` when it finishes.
 
-        Set `is_internal` for PALM's internal work, which interrupts any running user code.
+        Set `is_internal` to true if the computation is PALM's internal work. Internal work preempts any user code that
+        is running.
         """
         (self._internal if is_internal else self._user_work).append(_Work(duration * _UNITS_PER_NS, done))
         if self._current is None:
@@ -185,7 +188,9 @@ class Processor:
             self._cpu.activate(self)
 
     def _preempt(self) -> _Work:
-        """Interrupt the current computation, and return it with the CPU time that it still needs."""
+        """Interrupt the current computation. Return the interrupted computation and the CPU time that the computation
+        still needs.
+        """
         work, self._current = self._current, None
         assert work is not None, "a computation is running"
         work.remaining = max(0, self.finishes_at - self._cpu.now())

@@ -99,7 +99,9 @@ class ServerInstrument:
                 self._record_immediate_replies(effect)
 
     def _record_leadership(self, event: Event, effects: list[Effect]) -> None:
-        """Record the leadership events that occurred while the server handled one event."""
+        """Add to the run's history any changes of leadership that occurred while the server's state machine handled one
+        input event.
+        """
         terms = {
             effect.batch.header.term: None
             for effect in effects
@@ -126,10 +128,11 @@ class ServerInstrument:
                 self._term = effect.term
 
     def _primary_term(self, effect: Effect) -> int:
-        """Return the election term if `effect` shows this instance acting as the primary of a key-value store.
+        """Return this instance's election term if the I/O request `effect` is one that only the primary of a key-value
+        store makes.
 
-        A primary either replicates writes or replies to clients. If the instance is not acting as a primary, the result
-        is 0.
+        Two kinds of request identify a primary: sending writes to replicas, and replying to the store's clients. If the
+        instance is not acting as a primary, the result is 0.
         """
         if not isinstance(effect, Send):
             return 0
@@ -161,7 +164,8 @@ class ServerInstrument:
 
 
 def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
-    """Return whether an event or its effects may involve a server's elected leader.
+    """Return whether a state machine's input event, or the I/O requests that the event caused, may involve a server's
+    elected leader.
 
     This quick test lets most events skip the slower search for leadership changes.
     """
@@ -180,7 +184,8 @@ def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
 def _has_forwarded_results(effects: list[Effect]) -> bool:
     """Return whether the leader forwarded a worker's results.
 
-    The rejections that a former leader sends for its queued messages do not count as forwarded results.
+    An instance that is no longer the leader rejects the messages in its queue, and those rejections do not count as
+    forwarded results.
     """
     sends = [effect.batch for effect in effects if isinstance(effect, Send) and not effect.batch.header.direction]
     return any(set(batch.statuses or [Status.OK]) - {Status.BUSY, Status.AWAY} for batch in sends)
@@ -189,15 +194,16 @@ def _has_forwarded_results(effects: list[Effect]) -> bool:
 class ClientInstrument:
     """Records the events of one client in the history. Implements `palm.runtime.driver.Instrument`.
 
-    By default, this class does not record the delivery of results, because the code that reads the results records it.
+    By default, this class does not record the delivery of results. Deliveries are normally recorded by the code that
+    reads the results.
     """
 
     def __init__(self, recorder: Recorder) -> None:
         self.numbers: dict[int, str] = {}
         """The name that the scenario gives to each of the client's jobs, by job number."""
         self.notes_deliveries = False
-        """Whether this object records the delivery of each result. Set this attribute if the code that reads the
-        results does not record deliveries itself.
+        """Whether this object records the delivery of each result. Set this attribute to true unless deliveries are
+        already recorded by the code that reads the results.
         """
         self._recorder = recorder
         self._accepted: dict[int, int] = {}

@@ -13,7 +13,8 @@ POLL_INTERVAL_NS = 50_000_000
 class Rollout:
     """A rolling deploy in progress, returned by `Simulation.upgrade`.
 
-    The deploy polls the state of each instance, so it continues even if an instance is killed while being replaced.
+    The deploy polls the state of each instance, so the deploy continues even if an instance is killed while being
+    replaced.
 
     Attributes:
         replaced: The number of instances that run the new version.
@@ -43,7 +44,8 @@ class Rollout:
         """Run the simulation until the deploy has finished.
 
         Args:
-            instances: Return as soon as this many instances run the new version.
+            instances: The number of instances to wait for. If given, the method returns as soon as that many instances
+                run the new version.
 
         Raises:
             StartFailed: If the new version does not start.

@@ -104,8 +104,8 @@ class FrameFate:
 class Action(Protocol):
     """The effect of a network fault on one frame.
 
-    The `apply` method updates the frame's outcome using `draw`, a random number in [0, 1), and returns whether the
-    frame was affected.
+    The `apply` method decides what happens to the frame, based on the argument `draw`, a random number in [0, 1). The
+    method returns whether the fault affected the frame.
     """
 
     def apply(self, fate: FrameFate, draw: float) -> bool: ...

@@ -113,10 +113,11 @@ def parameters_of(method: Function, name: str) -> Parameters:
 
 
 def with_reduce_codec(function: Function, name: str) -> Function:
-    """Wrap a reduce function of two values so that it takes two bytes payloads and returns bytes.
+    """Wrap a reduce function, which combines two values into one. The wrapper takes two payloads as bytes and returns
+    bytes.
 
-    Raises BadRequest unless both parameters and the result have the same type hint, because each result is passed back
-    in as an argument of the next call.
+    Raises BadRequest unless both parameters and the result have the same type hint. The types must match because each
+    result is passed back in as an argument of the next call.
     """
     codec_name: CodecName | None = options_of(function).codec or None  # type: ignore[assignment]  # checked by the decorator
     hints, result = hints_of(function, name, codec_name)
@@ -242,7 +243,7 @@ def _parts_decoder(decoders: list[Callable[[Any], Any]], hint: Any) -> Callable[
 
 
 def _sequence_type(hint: Any, default: type) -> Callable[[Any], Any]:
-    """Return `list` or `tuple` if the hint names one of them, and otherwise `default`."""
+    """Return `list` for a list type hint, `tuple` for a tuple type hint, and `default` for any other hint."""
     kind = get_origin(unwrap_hint(hint)) or hint
     return list if kind is list else tuple if kind is tuple else default
 
@@ -265,8 +266,8 @@ def _encoder(codec: ValueCodec | None) -> Callable[[Any], Any]:
 
 
 def _result_encoder(hint: Any, name: str, codec_name: CodecName | None, names: bool) -> Callable[[Any], Any]:
-    """Return an encoder for one result. If `names` is true, the result may be a (branch name, value) pair, of which
-    only the value is encoded.
+    """Return an encoder for one result. If `names` is true, the result may be a (branch name, value) pair. The encoder
+    then encodes the value and leaves the branch name unchanged.
     """
     if not names:
         return _encoder(_codec(hint, name, codec_name))
@@ -317,7 +318,7 @@ def _return_value_encoder(
 
 
 def _batch_encoder(encode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Return an encoder for the list that a batch function returns, which has a result or an exception for each
+    """Return an encoder for the list that a batch function returns. The list holds a result or an exception for each
     message.
     """
     encode_returned = _return_value_encoder(encode, False)

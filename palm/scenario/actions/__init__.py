@@ -50,7 +50,9 @@ ProcessAction = (
 )
 """The actions that affect processes. Each has a `who` key that selects the target processes."""
 InProcessFault = StarveCpu | Drift | JumpClock | ReadOnly
-"""The actions that must be applied from inside the target process, by calling their `inject` method there."""
+"""The actions that must be applied from inside the target process. Each of these actions has an `inject` method, which
+is called in the target process.
+"""
 RegistryAction = (
     RegistryDown
     | BackUp
@@ -66,7 +68,9 @@ RegistryAction = (
     | DisableSecureMode
 )
 ConnectionFault = Reset | LagWatch | DropWatch
-"""The actions that affect open connections. Their `inject` method is called in the processes at both ends."""
+"""The actions that affect open connections. The `inject` method of each such action is called in the processes at both
+ends of a connection.
+"""
 ProcessOrRegistryAction = Crash | Restart | Freeze | DiskFull
 """The actions whose target can be either a server process or the registry (etcd)."""
 ServiceFault = ServiceDown | ServiceSlow | LoseReplies

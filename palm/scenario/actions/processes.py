@@ -39,8 +39,8 @@ TARGET = scalar(
 class Crash:
     """Kills the target process without warning. The process stays down until a `restart` action starts it again.
 
-    With the setting `memory: kept`, the process is suspended instead of killed: its connections break, but it resumes
-    with its state intact at the `restart` action.
+    With the setting `memory: kept`, the process is suspended instead of killed. A suspended process loses its
+    connections, but the `restart` action resumes the process with its memory intact.
     """
 
     has_duration: ClassVar[bool] = True
@@ -80,7 +80,9 @@ class Drain:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Restart:
-    """Restarts a crashed process, or resumes a suspended one. A running process is killed first."""
+    """Restarts a crashed process, or resumes a suspended one. If the target process is still running, it is killed and
+    then restarted.
+    """
 
     has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("{} was restarted")

@@ -56,7 +56,7 @@ class BackUp:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoseData:
     """Stops all members of the registry (etcd) and discards their data. The registry restarts with the data saved by
-    the last `registry.backup` action, or empty if there was none.
+    the last `registry.backup` action. If no backup was made, the registry restarts empty.
     """
 
     has_duration: ClassVar[bool] = True
@@ -69,7 +69,7 @@ class LoseData:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class LoseQuorum:
-    """Makes the registry (etcd) lose its quorum, so that it commits nothing and no lease expires.
+    """Makes the registry (etcd) lose its quorum, so that etcd commits no writes and no lease expires.
 
     If the registry has a single member, that member reports that it has no leader. If the registry has several members,
     a majority of them are frozen.
@@ -142,7 +142,7 @@ class DropWatch:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DropWriteReplies:
-    """Drops the registry's replies to the next writes, so that the writers cannot know whether they succeeded.
+    """Drops the registry's replies to the next writes, so that the writers cannot know whether their writes succeeded.
 
     The key `writes` is the number of replies to drop. The key `applied` selects which of the unanswered writes take
     effect: all, none, or a random subset.
@@ -161,8 +161,8 @@ class DropWriteReplies:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RejectPasswords:
-    """Temporarily changes the password of the registry (etcd), so that it rejects all authentication tokens and issues
-    no new ones.
+    """Temporarily changes the password of the registry (etcd), so that etcd rejects all authentication tokens and
+    issues no new ones.
     """
 
     has_duration: ClassVar[bool] = True

@@ -8,9 +8,10 @@ from typing import NamedTuple
 class ReportText(NamedTuple):
     """The phrases that describe one scenario action in reports.
 
-    The attribute `template` is a format string, such as "{} was cut", whose placeholder receives the action's target.
-    The attributes `singular` and `plural` are the singular and plural phrases printed after the number of things that
-    the action affected, such as "frame was lost" and "frames were lost".
+    The attribute `template` is a format string, such as "{} was cut", whose placeholder receives the action's target. A
+    report also prints how many things the action affected, followed by a phrase. The attribute `singular` is the phrase
+    for a count of one, such as "frame was lost", and `plural` is the phrase for other counts, such as "frames were
+    lost".
     """
 
     template: str

@@ -65,10 +65,10 @@ class LoseReplies:
 class Intercept:
     """Injects one fault just before or after a chosen I/O operation of user code.
 
-    An I/O operation matches if its description contains the text in the key `effect`, and the key `nth` selects which
-    match gets the fault. The key `by` is the length of a freeze or delay, or the time from a crash until the restart.
-    The key `server` may name a client program instead of a server, and a crashed program always restarts after one
-    second.
+    An I/O operation matches if its description contains the text in the key `effect`. The key `nth` selects which of
+    the matching operations gets the fault. The key `by` is the length of a freeze or delay, or the time from a crash
+    until the restart. The key `server` may name a client program instead of a server. A client program that this action
+    crashes always restarts after one second.
     """
 
     has_duration: ClassVar[bool] = True

@@ -35,8 +35,8 @@ from palm.sim.linearizable import Operation, linearizable
 def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
     """Check that every message is accounted for.
 
-    Each sent message must have at most one outcome, a message that was never sent must have none, and the clients' own
-    message counts must agree with the recorded events.
+    Each sent message must have at most one outcome, and no outcome may be recorded for a message that was never sent.
+    In addition, the clients' own message counts must agree with the recorded events.
     """
     name = "conserved"
     parts = []
@@ -60,7 +60,8 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
 def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
     """Count a job's messages by outcome, using the recorded events.
 
-    Returns the counts and a description of the first inconsistency in the events, which is "" if there is none.
+    Returns the counts and a description of the first inconsistency in the events. The description is "" if the events
+    are consistent.
     """
     in_flight: set[int] = set()
     ended: dict[int, EntryKind] = {}
@@ -94,8 +95,8 @@ def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
 
 
 def _settled_counts(entry: Entry) -> dict[str, int]:
-    """Return the outcome and the number of the messages that a reduce operation merged, as recorded in a `SETTLED`
-    history entry.
+    """Return the outcome and the count that a `SETTLED` history entry records. Such an entry describes a group of
+    messages that a reduce operation merged.
     """
     count, _, end = entry.detail.partition(" ")
     return {ENDS[EntryKind(end)]: int(count)}
@@ -104,7 +105,8 @@ def _settled_counts(entry: Entry) -> dict[str, int]:
 def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
     """Check that a job sent all `count` of its messages, and that the result of each was delivered exactly once.
 
-    If a reduction combined several messages into one result, they all count as delivered when that result is delivered.
+    If a reduction combined several messages into one result, all those messages count as delivered when that result is
+    delivered.
     """
     name = "exactly-once"
     kinds = [EntryKind.DELIVERED]
@@ -183,8 +185,8 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
     """Check that a job reaches a state in which none of its messages are in flight.
 
     By default, the job must have no messages in flight at the end of the run. If `within_ns` is given, that state must
-    be reached at most `within_ns` nanoseconds after the end of the script step named by `after`. The time before the
-    job sends its first message does not count as reaching that state.
+    be reached at most `within_ns` nanoseconds after the end of the script step named by `after`. The check ignores the
+    time before the job sends its first message, even though no messages are in flight then.
     """
     name = "drained"
     levels = list(_in_flight_levels(history, job))
@@ -212,8 +214,8 @@ def latency(
 ) -> CheckResult:
     """Check that a job's median and 99th-percentile latencies are within the given limits.
 
-    Percentiles are computed by the nearest-rank method. Messages that were in flight during one of the faults listed in
-    `outside` are excluded.
+    Percentiles are computed by the nearest-rank method. The argument `outside` lists faults, and the check ignores
+    messages that were in flight during any of those faults.
     """
     name = "latency"
     sent = {entry.sequence: entry.at for entry in job_entries(history, job, EntryKind.SENT)}
@@ -276,7 +278,9 @@ _REGISTRATION_EVENTS = (
 
 
 def _update_live_instances(entry: Entry, live: set[tuple[str, str, str]]) -> None:
-    """Update the set of running, registered server instances (`live`) according to one of `_REGISTRATION_EVENTS`."""
+    """Update the set of running, registered server instances (`live`) for one history entry. The kind of the entry is
+    one of those in `_REGISTRATION_EVENTS`.
+    """
     incarnation = (entry.server, entry.instance, entry.detail)
     if entry.kind is EntryKind.REGISTERED:
         live.add(incarnation)
@@ -299,8 +303,8 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
     """Check that each of a server's election terms has one leader, and that no leader acts after its successor is
     elected.
 
-    If `fenced` is true, also check that no worker accepts work from an old leader once it has accepted work from a
-    newer one.
+    If `fenced` is true, also check that no worker accepts work from an old leader after that worker has accepted work
+    from a newer leader.
     """
     name = "one-holder"
     latest, leaders, actions = 0, dict[int, str](), 0

@@ -1,9 +1,9 @@
-"""Measures fault coverage across many random seeds, by recording which server events occurred while which faults were
-active.
+"""Measures fault coverage across many random seeds, by recording each server event together with the faults that were
+active when the event occurred.
 
 A combination of an event and a fault is untested if the event never occurred during that fault. The number of untested
-combinations is estimated from how many combinations occurred in only one or two runs, the way ecologists estimate the
-number of unseen species (Chao 1987; Good 1953).
+combinations is estimated from how many combinations occurred in only one or two runs. Ecologists use the same method to
+estimate the number of unseen species (Chao 1987; Good 1953).
 """
 
 from __future__ import annotations
@@ -71,8 +71,8 @@ class Coverage:
 
     @property
     def probability_of_new(self) -> float:
-        """The estimated probability that an (event, fault) combination in the next run has never been seen before,
-        using the Good-Turing estimator.
+        """The probability that an (event, fault) combination that occurs in the next run will be one that no earlier
+        run has produced. The probability is estimated with the Good-Turing estimator.
         """
         observations = sum(sum(counts.values()) for counts in self._seen.values())
         once = sum(_count_seen_in(counts, 1) for counts in self._seen.values())

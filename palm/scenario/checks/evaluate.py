@@ -124,8 +124,8 @@ def jobs_with_checked_results(scenario: Scenario) -> frozenset[str]:
 
 
 def last_check_deadline(scenario: Scenario, active: Mapping[str, tuple[Interval, ...]]) -> int:
-    """Return the time (ns) until which a run must continue so that the deadlines of all its `eventually` checks have
-    passed.
+    """Return the latest deadline (ns) among the scenario's `eventually` checks. The run must continue at least until
+    that time.
     """
     last = 0
     for check in scenario.expect.eventually:
@@ -146,7 +146,9 @@ def _subject_of(check: Check) -> str:
 
 
 def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
-    """Expand a check on a job that several clients run into a list with one check for each client."""
+    """Return one copy of the check for each client that runs the checked job. A check that does not refer to a job is
+    returned as the only item of the list.
+    """
     job = getattr(check, "job", None)
     if job is None:
         return [check]
@@ -225,7 +227,9 @@ def _job_of(jobs: Mapping[str, JobBlock], instance_name: str) -> JobBlock:
 
 
 def _message_keys(job: JobBlock, instance_name: str, seed: int) -> list[bytes]:
-    """Return the first word of each payload, regenerating the payloads from the seed."""
+    """Return the key of each of a job's messages. A key is the first word of the message's payload. The payloads are
+    generated again from the run's random seed.
+    """
     return [(payload.split(maxsplit=1) or [b""])[0] for payload in payloads(job.messages, seed, instance_name)]
 
 

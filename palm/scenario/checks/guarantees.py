@@ -64,7 +64,8 @@ def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> Check
 
 
 def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: int) -> CheckResult:
-    """Check that every message ended within its deadline plus the grace period, and that none expired early.
+    """Check that every message reached its final outcome no later than a grace period after the message's deadline.
+    Also check that no message expired before its deadline.
 
     A message that an overloaded server rejects before its deadline does not count as having expired early.
     """
@@ -126,8 +127,8 @@ def goodput(history: History, *, job: str, min_rate: Rate, during: str | None) -
 
 
 def stale_route(history: History, *, server: str | None, within_ns: int) -> CheckResult:
-    """Check that no server instance processes a message more than `within_ns` nanoseconds after it was removed from the
-    registry.
+    """Check that no server instance processes a message more than `within_ns` nanoseconds after the instance was
+    removed from the registry.
     """
     name = "stale-route"
     removed_at: dict[tuple[str, str], int] = {}

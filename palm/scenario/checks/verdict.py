@@ -33,7 +33,9 @@ class CheckResult:
     verdict: Verdict
     why: str
     subject: str = ""
-    """The name of the job, server or function that was checked, which distinguishes several checks of the same kind."""
+    """The name of the job, server or function that was checked. The name distinguishes several checks of the same
+    kind.
+    """
 
 
 def job_entries(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
@@ -41,8 +43,8 @@ def job_entries(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry
 
 
 def window_after(history: History, within_ns: int | None, after: str | None) -> Interval | None:
-    """Return the time interval that starts when the script step named by `after` ends and lasts `within_ns`
-    nanoseconds.
+    """Return a time interval of `within_ns` nanoseconds. The interval starts at the end of the script step named by
+    `after`.
 
     Returns None if the named step never ran.
     """
@@ -57,7 +59,8 @@ def window_after(history: History, within_ns: int | None, after: str | None) -> 
 def missed_deadline(name: str, problem: str, window: Interval, history: History) -> CheckResult:
     """Return the result of a check whose expected event did not occur within the time interval `window`.
 
-    The result is a failure, unless the run ended before the interval was over, in which case it is inconclusive.
+    The result is normally a failure. However, the result is inconclusive if the run ended before the end of the
+    interval.
     """
     span = f"from {format_seconds(window.start)} to {format_seconds(window.end)}"
     if history.end_ns < window.end:

@@ -21,12 +21,14 @@ from palm.sim.draws import DrawKey
 
 PREFIX = "chaos-"
 EARLIEST_START_NS = 500 * MS
-"""The earliest time at which a random fault may start, which gives the cluster time to start up."""
+"""The earliest time at which a random fault may start. The initial period without faults gives the cluster time to
+start up.
+"""
 
 
 def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]]:
-    """Generate the random faults for one seed, and return the scenario with those faults added, together with their
-    YAML lines.
+    """Generate the random faults for one seed, and return two values: the scenario with those faults added, and the
+    YAML lines that describe the faults.
 
     A scenario that does not configure random faults (has no `chaos` block) is returned unchanged.
     """
@@ -40,9 +42,10 @@ def with_chaos(scenario: Scenario, seed: int) -> tuple[Scenario, tuple[str, ...]
 def generate_faults(chaos: Chaos, world: WorldBlock, seed: int, short_load: int = 0) -> tuple[str, ...]:
     """Generate random faults as YAML lines, within the limits that `chaos` sets on their number, spacing and overlap.
 
-    Faults normally start at fixed times, so short jobs could finish before most faults begin. To prevent that, pass the
-    total number of messages in such jobs as `short_load`. If `short_load` is nonzero, the first fault starts while a
-    randomly chosen message is being handled, and the other faults are timed relative to the first.
+    Faults normally start at fixed times, so short jobs could finish before most faults begin. To make faults start
+    while short jobs are still running, pass the total number of messages in those jobs as `short_load`. If `short_load`
+    is nonzero, the first fault starts while a randomly chosen message is being handled, and the other faults are timed
+    relative to the first.
     """
     targets = _fault_targets(chaos, world)
     mix = _choose_fault_kinds(chaos, DrawKey(seed, "chaos/swarm").random(0))

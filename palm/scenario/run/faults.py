@@ -78,8 +78,8 @@ class SimRegistryFaults:
         self._cluster = cluster
         self._registry = cluster.registry
         self._member_by_step: dict[str, int | None] = {}
-        """Maps the id of each script step to the index of the etcd member that it affected, or to None if it affected
-        all members.
+        """Maps the id of each script step to the index of the etcd member that the step affected. The value is None for
+        a step that affected all members.
         """
 
     @property
@@ -145,8 +145,9 @@ class SimRegistryFaults:
     def crash(self, step: str, target: Target) -> ActionResult:
         """Crash one or all members of the simulated registry (etcd).
 
-        The returned result counts how often a process was affected by using or trying to reach the crashed member. If
-        the crashed member was the leader, the count also includes the requests that failed for lack of a leader.
+        The returned result counts the times that a process was affected by the crash, because the process was using a
+        crashed member or trying to connect to one. If the crashed member was the leader, the count also includes the
+        requests that failed for lack of a leader.
         """
         registry, member = self._registry, self._member(step, target)
         if member is None:
@@ -174,8 +175,8 @@ class SimRegistryFaults:
         return ActionResult.with_count(int(was_down))
 
     def freeze(self, step: str, target: Target) -> ActionResult:
-        """Freeze a member of the simulated registry (etcd). The frozen member's connections stay open, but it does not
-        reply until it resumes.
+        """Freeze a member of the simulated registry (etcd). The frozen member's connections stay open, but the member
+        sends no replies until it resumes.
         """
         member = self._member(step, target)
         if member is None:
@@ -207,7 +208,9 @@ class SimRegistryFaults:
 
 
 def hit_counter(cluster: Cluster, fault: str) -> Callable[[], int]:
-    """Return a function that reports how often the given kind of registry fault has affected a process from now on."""
+    """Return a function that counts the effects of one kind of registry fault. The function returns the number of times
+    that this kind of fault has affected a process since `hit_counter` was called.
+    """
     before = cluster.registry.hits.get(fault, 0)
     return lambda: cluster.registry.hits.get(fault, 0) - before
 

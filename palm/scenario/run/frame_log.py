@@ -27,7 +27,9 @@ class LoggedFrame(NamedTuple):
     src: str
     dst: str
     fate: str
-    """The outcome of sending the frame: `sent`, or `held`, `cut` or `lost` if a network fault stopped it."""
+    """The outcome of sending the frame: `sent` normally, and one of `held`, `cut` or `lost` if a network fault stopped
+    the frame.
+    """
     arrival: int
     pipe: str
     parts: Frame
@@ -41,8 +43,8 @@ class FrameLog:
     """
 
     def __init__(self, *, max_frames: int = MAX_FRAMES, record: Callable[[Cluster], Timeline] | None = None) -> None:
-        """Create an empty log. If the function `record` is given, it is used to also record a timeline of the
-        operations of user code.
+        """Create an empty log. If the function `record` is given, the log uses that function to record a timeline of
+        the operations that user code performs, in addition to the network frames.
         """
         self.timeline: Timeline | None = None
         self._record = record

@@ -145,7 +145,9 @@ class JobLoad:
             self._next_result += 1
 
     def _consume_next(self) -> None:
-        """Start the simulated processing time of the next result, for a caller that processes one result at a time."""
+        """Start a timer for the time that the simulated caller spends on the next result. This method is used when the
+        caller processes one result at a time.
+        """
         self._consumed_count += 1
         duration = self.job.consume_time.sample(self._consume_draws.unit(self._consumed_count))
         self._clock.call_at(self._clock.now + duration, self._on_consumed)
@@ -247,8 +249,8 @@ class JobLoad:
         return self._began_at + (0 if rate is None else rate.due_ns(n))
 
     def _due_count(self) -> int:
-        """Return the number of messages that should be sent now. If the job has no fixed rate, that is as many as flow
-        control allows.
+        """Return the number of messages that should be sent now. If the job has no fixed rate, return the largest
+        number of messages that flow control allows.
         """
         if self.job.rate is None:
             return self._allowed

@@ -27,8 +27,8 @@ class SimUserCode:
 class MarkFaults:
     """Holds the faults that are to be injected when user code calls `self.mark`.
 
-    The `on_entry` method is called from inside `self.mark`, so an exception that it raises propagates into the user's
-    code.
+    The `on_entry` method is called from inside `self.mark`, so an exception raised by `on_entry` propagates into the
+    user's code.
     """
 
     def __init__(self) -> None:

@@ -26,8 +26,8 @@ def class_of(run: CodeRef, seed: int) -> Callable[[], object]:
 def import_external_programs(scenario: Scenario) -> None:
     """Import the modules that run servers written in other languages, if the scenario has such servers.
 
-    Modules that start real processes must be imported before the simulator patches the standard library, or they would
-    keep references to the patched functions.
+    Modules that start real processes must be imported before the simulator patches the standard library. If those
+    modules were imported later, they would keep references to the patched functions.
     """
     runs = [server.run for server in scenario.world.servers.values()]
     runs += [step.action.to for step in scenario.script if isinstance(step.action, Upgrade)]

@@ -84,8 +84,8 @@ def fail_service(cluster: Cluster, fault: ServiceFault) -> ActionResult:
 
 
 class Interceptor:
-    """Implements a scenario's `intercept` action, by watching the I/O operations of user code and injecting a fault at
-    the one that the action selects.
+    """Implements a scenario's `intercept` action. This class watches the I/O operations of user code, and injects a
+    fault into the operation that the action selects.
     """
 
     def __init__(self, cluster: Cluster, action: Intercept, clients: Mapping[str, SimWorld]) -> None:

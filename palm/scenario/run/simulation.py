@@ -1,8 +1,8 @@
 """Runs a scenario in the simulator: builds the cluster, injects the scripted faults, and checks the result.
 
 A run has a fault injection phase followed by a recovery phase. The fault injection phase ends when all jobs and
-scripted actions have finished, or when the time remaining equals the scenario's `clock.settle` setting. During the
-recovery phase no faults are injected, and the cluster must return to normal.
+scripted actions have finished, or at the latest when the run is `clock.settle` (a duration set in the scenario) away
+from its time limit. During the recovery phase no faults are injected, and the cluster must return to normal.
 """
 
 from __future__ import annotations
@@ -52,12 +52,12 @@ if TYPE_CHECKING:
 
 NS = 1_000_000_000
 COMPARE_INTERVAL_NS = NS // 20
-"""The interval at which each process's cached copy of the registry is compared with the registry itself, if the
-scenario has a `converged` check.
+"""The interval at which each process's cached copy of the registry is compared with the registry itself. The comparison
+is made only if the scenario has a `converged` check.
 """
 SETTLE_NS = 8 * NS
-"""How long a run continues after the last fault has ended. The extra time lets a server instance that was frozen
-register again and then release its state for jobs that ended in the meantime.
+"""How long a run continues after the last fault has ended. A server instance that was frozen needs this extra time to
+register again, and then to release the state of jobs that ended during the freeze.
 """
 GRACE_PERIOD_NS = 2 * NS
 """How long a run continues after all jobs and scripted actions have finished, so that messages still in transit can
@@ -82,8 +82,8 @@ class Result:
     random_faults: tuple[str, ...] = ()
     """The randomly generated faults of this run, as YAML lines for a scenario's script."""
     unfinished: tuple[str, ...] = ()
-    """For each job that had not finished when the run ended, an explanation of what it was waiting for, as the `palm
-    why` command would print it.
+    """An explanation of what each unfinished job was waiting for when the run ended. The explanations are the same as
+    those that the `palm why` command prints.
     """
 
 
@@ -113,7 +113,8 @@ def _kind_of(error: HarnessError) -> str:
 
 
 def try_run(scenario: Scenario, seed: int) -> Result | RunFailed:
-    """Run a scenario with one seed, and return a `RunFailed` exception instead of raising it if the simulator fails.
+    """Run a scenario with one seed. If the simulator itself fails, return the `RunFailed` exception as a value instead
+    of raising the exception.
 
     A mistake in the scenario itself still raises ScenarioError.
     """
@@ -357,8 +358,8 @@ class _Run:
 
 
 def _uses_random_timings(scenario: Scenario) -> bool:
-    """Return whether the simulator should pick random network latencies and processing times where the scenario gives
-    none.
+    """Return whether the simulator should pick random network latencies and processing times for the links and servers
+    whose timings the scenario does not specify.
 
     Random timings are not used if the scenario configures its network links, uses a calibration file, or checks latency
     or throughput.
@@ -386,9 +387,11 @@ def recovery_deadline(active: Mapping[str, tuple[Interval, ...]]) -> int:
 
 
 def client_of(job: JobBlock, name: str) -> tuple[str, str, int]:
-    """Return the name, host and start time of the client process that runs a job, or one client's share of a job.
+    """Return the name, host and start time of the client process that runs a job. If several clients run the job, the
+    result describes one of those clients.
 
-    Jobs on the same host share a client process, except for jobs that have several clients or a delayed start.
+    Jobs on the same host normally share a client process. However, a job that has several clients or a delayed start
+    never shares a process.
     """
     has_own_client = job.clients > 1 or job.start_ns
     return f"client@{job.client}" + (f"/{name}" if has_own_client else ""), job.client, job.start_ns

@@ -1,5 +1,5 @@
 """Runs a scenario's fault script: waits for each step's trigger, performs the step's action, and counts the network
-frames, processes or requests affected.
+frames, processes or requests that the action affected.
 """
 
 from __future__ import annotations
@@ -36,8 +36,8 @@ class Script(Generic[A]):
 
     Each step of the script performs one action, such as a crash, and is triggered by a time, another step or an event
     in the cluster. This class selects the processes that each step targets, and ends each fault when its duration has
-    elapsed. For the checks that follow the run, this class also records when each fault was active and how many network
-    frames, processes or requests it affected.
+    elapsed. This class also records when each fault was active, and how many network frames, processes or requests each
+    fault affected. The scenario's checks use these records after the run.
     """
 
     def __init__(self, steps: tuple[Step, ...], testbed: Testbed[A], zones: Mapping[str, str], seed: int) -> None:
@@ -49,8 +49,8 @@ class Script(Generic[A]):
         self._started: dict[str, int] = {}
         """The time at which each script step ran or is about to run, by step id."""
         self._ended: dict[str, int] = {}
-        """The time at which each script step's fault ended, by step id. Only steps that have started can appear in this
-        mapping.
+        """The time at which each script step's fault ended, by step id. A step that has not started never has an entry
+        in this mapping.
         """
         self._affected_counters: dict[str, Callable[[], int]] = {}
         self._targets: dict[str, Sequence[A]] = {}
@@ -61,8 +61,8 @@ class Script(Generic[A]):
         self._undo: dict[str, Undos] = {}
         """The callables that end each active fault."""
         self._reply_drops: dict[str, tuple[int, ActionResult]] = {}
-        """For each scripted fault that drops the registry's replies to writes, the number of replies to drop and the
-        object that counts and ends the fault.
+        """The state of each scripted fault that drops the registry's replies to writes. Each entry holds the number of
+        replies to drop, and an object that can count the dropped replies and end the fault.
         """
         self._waiting: dict[EntryKind, list[tuple[Step, When]]] = {}
         """The script steps that are triggered by each kind of event. The steps are indexed by kind of event for speed,
@@ -213,7 +213,8 @@ class Script(Generic[A]):
             self._end_registry_crashes(action.target)
 
     def _track_result(self, step: Step, result: ActionResult) -> None:
-        """Keep the result of a script step that has just run, and schedule the end of its fault if it has a duration.
+        """Keep the result of a script step that has just run, and schedule the end of the step's fault if the fault has
+        a duration.
 
         A fault without a duration (the key `for`) is either instantaneous or ended by another step.
         """
@@ -226,8 +227,8 @@ class Script(Generic[A]):
                 self._clock.call_at(self._clock.now + step.action.for_ns, lambda: self._end_fault(step.id))
 
     def _targets_registry(self, target: Target) -> bool:
-        """Return whether a fault's target is the registry, either directly or by reference to another script step's
-        target.
+        """Return whether a fault's target is the registry. The result is also true if the fault reuses the target of
+        another script step, and that step targets the registry.
         """
         while isinstance(target, SameAs):
             target = next(_target_of(step) for step in self._steps if step.id == target.step)
@@ -258,7 +259,7 @@ class Script(Generic[A]):
         self._affected_counters[step.id] = lambda: len(healed)
 
     def _end_crashes(self, instances: Sequence[A]) -> None:
-        """Record the end of each crash fault whose processes have all been restarted."""
+        """Mark a crash fault as ended once all the processes that the fault killed have been restarted."""
         for step in self._steps:
             is_active = isinstance(step.action, Crash) and step.id in self._started and step.id not in self._ended
             if is_active and all(

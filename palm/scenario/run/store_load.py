@@ -82,8 +82,9 @@ class StoreLoad:
     # -- JobSink ------------------------------------------------------------------------------------------------------
 
     def ready(self) -> None:
-        """Ignore the notification that the job is ready. This class sends its first store operation only when flow
-        control permits it, which is signalled by a call to the `demand` method."""
+        """Ignore the notification that the job is ready. This class does not send its first store operation until flow
+        control calls the `demand` method.
+        """
 
     def demand(self, count: int, until_bytes: int) -> None:
         self._is_allowed = count > 0
@@ -170,7 +171,7 @@ class StoreLoad:
         ]
 
     def all_operations(self) -> list[Operation]:
-        """Return all store operations that this client has recorded, plus any operation that is still in progress and
-        so has an unknown outcome.
+        """Return all store operations that this client has recorded. If an operation is still in progress, it is
+        included too, with an unknown outcome.
         """
         return self.operations + ([] if self._current is None else [self._current])

@@ -46,8 +46,8 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         ...
 
     def inject_into_processes(self, step: str, fault: InProcessFault, instances: Sequence[A]) -> ActionResult:
-        """Inject a fault, such as clock drift, from inside the process of each given server instance that is
-        running.
+        """Inject a fault, such as clock drift, inside the process of each of the given server instances. Instances that
+        are not running are skipped.
         """
         ...
 
@@ -56,8 +56,8 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         ...
 
     def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
-        """Inject a fault that only the simulator supports, such as one in an external service or at an I/O operation of
-        user code.
+        """Inject a fault that only the simulator supports, such as a failure of a simulated external service or of an
+        I/O operation in user code.
         """
         ...
 

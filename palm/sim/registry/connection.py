@@ -1,4 +1,6 @@
-"""A connection to one member of the simulated etcd cluster, which replaces a gRPC channel in the simulator."""
+"""A connection to one member of the simulated etcd cluster. In the simulator, the etcd client uses this connection
+instead of a gRPC channel.
+"""
 
 from __future__ import annotations
 
@@ -49,7 +51,9 @@ class SimConnection:
         self._requests = 0
         self._responses = 0
         self._receivers: dict[int, Callable[[Any], None]] = {}
-        """The callback that receives each pending request's response or `Failure`, by request number."""
+        """The callbacks of the pending requests, keyed by request number. Each callback receives either the response to
+        its request or a `Failure`.
+        """
 
     async def call(
         self,

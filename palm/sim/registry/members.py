@@ -1,9 +1,9 @@
 """Models the members of the simulated etcd cluster: their state, their connectivity and the election of a leader.
 
-Raft is modelled only as far as clients can observe it. The data is not replicated: every member that can reach the
-leader serves requests from one shared copy. A leader keeps its role while it can reach a majority of the members. When
-the leader is lost, the other members only notice after an election timeout, and leave requests unanswered until then.
-In a cluster with one member, that member becomes leader immediately.
+This module models only those effects of Raft, etcd's consensus protocol, that clients can observe. The data is not
+replicated: every member that can reach the leader serves requests from one shared copy. A leader keeps its role while
+it can reach a majority of the members. When the leader is lost, the other members only notice after an election
+timeout, and leave requests unanswered until then. In a cluster with one member, that member becomes leader immediately.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ this prefix.
 ELECTION = Uniform(1_000_000_000, 2_000_000_000)
 """The distribution of etcd's election timeout (ns). Each member gets a new random timeout for each election."""
 LEADER_LOSS_DETECTION_NS = 1_500_000_000
-"""The time that an etcd member takes to notice that it has lost its leader. An etcd member that knows that it has no
-leader rejects requests.
+"""The time that an etcd member takes to notice that it has lost its leader. Once a member has noticed the loss of the
+leader, the member rejects requests.
 """
 STREAMS_END_NS = 3_000_000_000
 """The time between an etcd member noticing that it has no leader and the member closing its watch streams. In a
@@ -67,8 +67,8 @@ class Members:
         self.connected = frozenset(range(count))
         """The etcd members that can reach the leader. The set is empty if there is no leader."""
         self.lost_at: dict[int, int] = {}
-        """The time at which each running etcd member lost contact with the leader, for members that have no leader
-        now.
+        """For each running etcd member that currently has no leader, the time at which the member lost contact with its
+        last leader.
         """
         for machine in self.machines:
             network.add_host(machine, part_of=REGISTRY_MACHINE if count > 1 else "")
@@ -80,7 +80,9 @@ class Members:
         return self.count // 2 + 1
 
     def serves(self, member: int) -> bool:
-        """Return whether the etcd member can reach the leader, which it must do to serve requests."""
+        """Return whether the etcd member can serve requests. A member can serve requests only if it can reach the etcd
+        leader.
+        """
         return member in self.connected
 
     def is_unaware(self, member: int) -> bool:
@@ -126,7 +128,7 @@ class Members:
             self._network.remove_rule(rule)
 
     def update(self) -> None:
-        """Recompute the leader and the members that can reach it."""
+        """Recompute which etcd member is the leader, and which members can reach that leader."""
         majority_group = self._majority_group()
         if self.leader is not None and self.leader not in majority_group:
             self.leader = None

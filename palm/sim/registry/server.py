@@ -30,7 +30,7 @@ from palm.sim.user_code.import_time import EPOCH_NS
 from palm.wire import etcd as wire
 
 LEASE_EXTENSION_NS = 1_000_000_000
-"""The extra time that a newly elected etcd leader adds to each lease, which equals etcd's election timeout."""
+"""The extra time that a newly elected etcd leader adds to each lease. The extra time equals etcd's election timeout."""
 _KEY_WRITES = frozenset({wire.PUT.name, wire.DELETE_RANGE.name, wire.TXN.name})
 WRITES = _KEY_WRITES | {wire.LEASE_GRANT.name, wire.LEASE_REVOKE.name}
 _NEED_SPACE = frozenset({wire.PUT.name, wire.TXN.name, wire.LEASE_GRANT.name})
@@ -64,7 +64,9 @@ class RegistryServer:
         self.auth: Auth | None = None
         """The users and tokens of etcd's authentication, or None if authentication is disabled."""
         self.readers: dict[tuple[str, str], int] = {}
-        """The clients that have read-only access, each with the number of its writes that were denied."""
+        """A map from each client that has read-only access to the number of that client's writes that etcd has
+        denied.
+        """
         self.has_space = True
         """Whether etcd accepts new data. When `has_space` is False, etcd behaves as if its storage quota were
         exhausted.
@@ -258,7 +260,9 @@ class RegistryServer:
         self._break_sessions("drop-watch", watching=True)
 
     def reset(self, ends: Ends) -> int:
-        """Break the etcd connections between the hosts that `ends` selects, and return their number."""
+        """Break the etcd connections between the hosts that `ends` selects, and return the number of broken
+        connections.
+        """
         broken = 0
         for session, on_lost in list(self._sessions.items()):
             client_machine, member_machine = session.up.path.src, session.up.path.dst
@@ -275,7 +279,8 @@ class RegistryServer:
         self.has_space = True
 
     def lose_write_responses(self, writes: int = 1, applied: Applied = "all") -> None:
-        """Drop the responses to the next `writes` write requests, so that clients cannot tell whether they succeeded.
+        """Drop the responses to the next `writes` write requests, so that clients cannot tell whether those writes
+        succeeded.
 
         `applied` determines whether all, none or a random half of those writes take effect.
         """
@@ -394,7 +399,7 @@ class RegistryServer:
     def _on_rejoin(self, member: int) -> None:
         """Serve the reads and lease renewals that were queued while an etcd member had no leader.
 
-        Queued writes are dropped, as if they had been forwarded to the old leader.
+        Queued writes are dropped, as if the member had forwarded them to a leader that had already failed.
         """
         parked, self._parked = self._parked, [entry for entry in self._parked if entry[0].member != member]
         for session, request in parked:

@@ -21,8 +21,8 @@ _LINGER_NS = 15 * NANOSECONDS  # how long the server keeps a connection that the
 class RegistryRequest(NamedTuple):
     """One etcd request.
 
-    `number` increases with each request on a connection. For a watch request, `number` also identifies the resulting
-    stream of events.
+    A request from a client to the simulated etcd. The attribute `number` increases with each request on a connection.
+    For a watch request, `number` also identifies the resulting stream of events.
     """
 
     number: int
@@ -35,7 +35,8 @@ class RegistryRequest(NamedTuple):
 class RegistryResponse(NamedTuple):
     """The response to the etcd request with the given `number`.
 
-    `sequence` numbers the responses on a connection from 1, which lets the client detect a lost response.
+    The attribute `sequence` is the response's position among all responses on the connection, starting at 1. The client
+    detects a lost response by a gap in these positions.
     """
 
     sequence: int
@@ -75,13 +76,15 @@ class RegistrySession:
         self.up: Pipe[RegistryRequest] = network.pipe(client, server_end, f"{name}/up", self._on_requests)
         self.down: Pipe[RegistryResponse] = network.pipe(server_end, client, f"{name}/down", on_responses)
         self.streams: dict[int, int] = {}
-        """The id of each open watch stream in etcd, keyed by the number of the request that created the watch."""
+        """The ids of the open etcd watch streams. Each id is stored under the sequence number of the request that
+        created the watch.
+        """
         self.closed = False
         self._responses = 0
         self._last_request = 0
 
     def send(self, request: RegistryRequest) -> None:
-        """Send a request from the client over the simulated network, which may lose it."""
+        """Send a request from the client over the simulated network. The network may lose the request."""
         self.up.send(request, (request.method.name.encode(), request.message.SerializeToString()))
 
     def respond(self, number: int, outcome: wire.Message | Failure) -> None:
