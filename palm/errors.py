@@ -38,7 +38,7 @@ def did_you_mean(name: str, known: Iterable[str]) -> str:
 
 
 class BadRequest(PalmError):
-    """An argument or field is invalid. The error message names it and says what is expected."""
+    """An argument or field is invalid. The error message names the argument or field and says what is expected."""
 
 
 class BadName(BadRequest):
@@ -111,16 +111,17 @@ class Forbidden(MessageFailed):
 
 
 class HandlerFailed(MessageFailed):
-    """The server function raised an exception. PALM does not run the message again unless the function has `retries`.
+    """The server function raised an exception. PALM does not run the message again unless the function's `retries`
+    option is set.
 
     Attributes:
         kind: The name of the exception's type, such as `"KeyError"`.
         text: The exception's message.
         remote_traceback: The traceback from the server, as text.
-        place: The file and line in your own code that raised it.
+        place: The file and line in your own code that raised the exception.
         server: The server's name.
         function: The function's name.
-        instance: The id of the instance that ran it.
+        instance: The id of the instance that ran the function.
         attempt: The delivery attempt that failed, starting at 1.
     """
 
@@ -152,7 +153,9 @@ class HandlerFailed(MessageFailed):
 
 
 def format_exception_line(kind: str, text: str) -> str:
-    """Format an exception the way Python does, without a colon if it has no message."""
+    """Format an exception the way Python does: the exception's type, a colon and its message. The colon is omitted if
+    the exception has no message.
+    """
     return f"{kind}: {text}" if text else kind
 
 
@@ -163,8 +166,8 @@ def location_in(trace: str) -> str:
 
 
 def frame_in(trace: str) -> tuple[str, int] | None:
-    """Return the file and line of a traceback's innermost frame in user code, or of its innermost frame if all frames
-    are in libraries.
+    """Return the file and line of the traceback's innermost frame that is in user code. If all frames are in libraries,
+    use the innermost library frame instead.
 
     Python, Java and JavaScript tracebacks are understood. Java and JavaScript list the innermost frame first.
     """
@@ -198,7 +201,8 @@ class DeadlineExpired(MessageFailed):
 
 
 class Overloaded(PalmError):
-    """A message was rejected because the server has too much work to answer it in time. The function did not run.
+    """A message was rejected because the server has too much work to answer the message within its time limit. The
+    function did not run.
 
     If the time limit was the message's `deadline`, the error is also a `DeadlineExpired`. If the limit was the
     `timeout` of a call, the error is also a `WaitTimeout`. The job's statistics count a rejected message as expired.
@@ -211,7 +215,9 @@ class Overloaded(PalmError):
 
 
 class OverloadedDeadline(Overloaded, DeadlineExpired):
-    """An overloaded server rejected a message because it could not answer before the message's `deadline`."""
+    """An overloaded server rejected a message because the server could not have answered before the message's
+    `deadline`.
+    """
 
 
 class OverloadedTimeout(Overloaded, WaitTimeout):
@@ -219,7 +225,8 @@ class OverloadedTimeout(Overloaded, WaitTimeout):
 
 
 class DeadLettered(MessageFailed):
-    """PALM gave up on the message, because instances kept dying while running it or none answered.
+    """PALM gave up on the message, either because server instances repeatedly died while processing the message, or
+    because no instance answered.
 
     The payload is saved on the client's machine. List such messages with `palm dlq ls`.
     """
@@ -376,7 +383,9 @@ class UnreadableRecord(MessageFailed):
 
 
 class ResultRejected(MessageFailed):
-    """A sink of a named job cannot store a result, for example because it violates a constraint of the table."""
+    """A sink of a named job cannot store a result, for example because the result violates a constraint of the
+    destination database table.
+    """
 
 
 # -- the wire and files -----------------------------------------------------------------------------------------------

@@ -65,7 +65,9 @@ def score(outlined: bytes) -> bytes:
 
 @dataclass(slots=True)
 class Totals:
-    """The results for all files, by path. Two instances are equal if all their results are."""
+    """The results for all files, by path. Two `Totals` objects are equal if they hold the same result for every
+    file.
+    """
 
     scores: dict[str, dict[str, Any]] = field(default_factory=dict)
     unparsed: dict[str, str] = field(default_factory=dict)

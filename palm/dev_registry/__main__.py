@@ -1,6 +1,6 @@
 """`python -m palm.dev_registry HOST PORT PARENT`: the development registry of the `palm run` whose PID is PARENT.
 
-It writes one byte to stdout when it is ready, and exits when that process does.
+The registry writes one byte to stdout when it is ready, and exits when the `palm run` process exits.
 """
 
 from __future__ import annotations

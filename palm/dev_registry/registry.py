@@ -1,8 +1,9 @@
 """The development registry: `palm.fake_etcd` served through etcd's v3 gRPC API, for development and tests.
 
-It is a single in-memory member, so its data is lost when it exits. Any etcd client can use it. It supports KV, Lease
-and Watch, plus Status, MemberList, Alarm, and Auth as if authentication were disabled; other methods return
-UNIMPLEMENTED. All state is accessed on the event loop, so each request is atomic.
+The registry is a single etcd member that keeps its data in memory, so the data is lost when the process exits. Any etcd
+client can use the registry. The registry supports etcd's KV, Lease and Watch services, and the Status, MemberList and
+Alarm methods. The Auth service responds as if authentication were disabled. All other methods return UNIMPLEMENTED. All
+state is accessed on the event loop, so each request is atomic.
 """
 
 from __future__ import annotations
@@ -36,17 +37,21 @@ Context = grpc.aio.ServicerContext[Any, Any]
 MEMBER_ID = 1
 RAFT_TERM = 1
 VERSION = "3.5.0+palm"
-"""The API version to report. etcd's tools require one."""
+"""The etcd version that the development registry reports to clients. The tools that come with etcd require a server to
+report a version.
+"""
 VERSION_WITH_TAKEOVER = f"{VERSION}.run"
-"""The version string that the registry reports if another `palm run` process will take over serving it when this
-process exits.
+"""The version string that the registry reports if the registry will outlive this process. When this process exits,
+another `palm run` process takes over serving the registry.
 """
 
 QUOTA_BYTES = 256 * 2**20
-"""Writes are rejected while keys, values and their history use more memory than this."""
+"""The registry's storage quota in bytes. Writes are rejected while the keys, the values and their history use more
+memory than the quota.
+"""
 HISTORY_BYTES = 16 * 2**20
-"""The history is compacted each time this many bytes have been written, so between one and two times this amount is
-retained.
+"""The number of bytes written to the registry between two compactions of its revision history. The retained history is
+between one and two times this size.
 """
 
 CANCEL_TIMEOUT_S = 1.0
@@ -74,7 +79,7 @@ class Response(Protocol):
 
 
 class EmbeddedRegistry:
-    """An in-process registry server. Call `start` once, on the event loop that will serve it."""
+    """An in-process registry server. Call `start` once, on the event loop that will handle the registry's requests."""
 
     def __init__(self, *, has_takeover: bool = False) -> None:
         self._version = VERSION_WITH_TAKEOVER if has_takeover else VERSION
@@ -85,8 +90,8 @@ class EmbeddedRegistry:
         started_ms = time.time_ns() // 1_000_000
         self._etcd = Etcd(first_revision=2**42 - started_ms, quota_bytes=QUOTA_BYTES)
         self._next_compaction = (self._etcd.revision, HISTORY_BYTES)
-        """The revision up to which the next compaction discards history, and the database size in bytes that triggers
-        that compaction.
+        """Two values that describe the next compaction. The compaction will discard the history up to the stored
+        revision, and will run when the database reaches the stored size in bytes.
         """
         self._etcd.started(started_ms)
         self._wakes: dict[int, asyncio.Event] = {}
@@ -294,7 +299,9 @@ async def serve(host: str, port: int, ready: Callable[[int], None], *, has_takeo
 
 
 def _bind_error(host: str, port: int) -> OSError:
-    """Find out why binding failed. gRPC does not say, so bind again with a plain socket."""
+    """Find out why gRPC could not bind to the port. Because gRPC does not report the reason, this function binds a
+    plain socket to the same port to obtain the system's error.
+    """
     try:
         family, kind, protocol, _, address = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)[0]
         with socket.socket(family, kind, protocol) as probe:

@@ -105,8 +105,8 @@ class Auth:
 
 
 def _ranges(request: object) -> list[tuple[bytes, bytes, bool]]:
-    """Return every key range that a request mentions, each with a flag that says whether the request may write to
-    it.
+    """Return every key range that a request mentions. Each range comes with a flag that is true if the request may
+    write to the range.
     """
     match request:
         case RangeRequest() | WatchRequest():

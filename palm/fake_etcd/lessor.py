@@ -55,7 +55,7 @@ class Lessor:
         self._has_leader = True
 
     def continue_ids_of(self, other: Lessor) -> None:
-        """Continue the sequence of lease IDs of `other`, so that no ID is reused."""
+        """Continue numbering leases from where the lessor `other` stopped, so that no lease ID is reused."""
         self._next, self._min_ttl_s, self._has_leader = other._next, other._min_ttl_s, other._has_leader
 
     def number_from(self, first: int) -> None:
@@ -97,7 +97,9 @@ class Lessor:
         return self._leases.get(id)
 
     def remaining_s(self, id: int, now: int) -> int:
-        """Return the lease's remaining time in whole seconds, which is negative if it is overdue."""
+        """Return the lease's remaining time in whole seconds. The result is negative if the lease's expiry time has
+        passed.
+        """
         remaining_ns = self._leases[id].expires_at - now
         return remaining_ns // _SECOND if remaining_ns >= 0 else -(-remaining_ns // _SECOND)
 
@@ -113,7 +115,7 @@ class Lessor:
             self._leases[id].keys.add(key)
 
     def detach(self, id: int, key: bytes) -> None:
-        """Detach `key` from lease `id`. Does nothing if it is not attached or the lease does not exist."""
+        """Detach `key` from lease `id`. Does nothing if the key is not attached or the lease does not exist."""
         lease = self._leases.get(id)
         if lease is not None:
             lease.keys.discard(key)

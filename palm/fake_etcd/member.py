@@ -30,16 +30,17 @@ Backup = tuple[KeySpace, Lessor]
 class Etcd:
     """A linearizable key-value store with leases and watches.
 
-    Most methods take the current time as `now` (ns, monotonic), and begin by expiring the leases that are due.
-    Because each request expires leases first, responses are correct even if `tick` is called late. Calling `tick` at
-    the time given by `deadline` is needed only to notify watchers promptly. If a method raises `EtcdRefused`, nothing
-    has changed except that leases may have expired. A response's `revision` field corresponds to the revision in etcd's
+    Most methods take the current time as `now` (ns, monotonic), and begin by expiring the leases that are due. Because
+    each request expires leases first, responses are correct even if `tick` is called late. Calling `tick` at the time
+    given by `deadline` is needed only to notify watchers promptly. If a method raises `EtcdRefused`, nothing has
+    changed except that leases may have expired. A response's `revision` field corresponds to the revision in etcd's
     response header.
 
     Each watch belongs to a stream: open a stream with `watch_open`, then call `watch_create` on it. After any call,
     `ready()` lists the streams that have pending responses, and `watch_read` returns those responses. Events are read
-    from the revision history instead of being queued for each stream. A slow reader receives the events that it missed,
-    with several revisions per response, or a notice that those revisions have been compacted.
+    from the revision history instead of being queued for each stream. A slow reader later receives the events that it
+    missed, with several revisions per response. If the missed revisions have been compacted, the reader receives a
+    compaction notice instead.
     """
 
     def __init__(
@@ -62,7 +63,9 @@ class Etcd:
         self._max_request_bytes = max_request_bytes
         self._max_operations = max_operations
         self.quota_bytes = quota_bytes
-        """The storage quota. Puts and transactions are refused once `size_bytes` has reached this value."""
+        """The storage quota. The storage quota in bytes. Puts and transactions are refused once the store's size
+        (`size_bytes`) has reached the quota.
+        """
 
     @property
     def revision(self) -> int:
@@ -100,7 +103,7 @@ class Etcd:
     # -- keys ----------------------------------------------------------------------------------------------------------
 
     def range(self, request: v.RangeRequest, now: int) -> v.RangeAnswer:
-        """Read a range of keys, in ascending key order unless the request specifies another."""
+        """Read a range of keys, in ascending key order unless the request specifies a different sort order."""
         answer = self._run(request, now)
         assert isinstance(answer, v.RangeAnswer)
         return answer
@@ -151,7 +154,7 @@ class Etcd:
         return v.LeaseAnswer(revision=self._store.revision, id=granted_id, ttl_s=granted_ttl_s)
 
     def lease_keep_alive(self, id: int, now: int) -> v.LeaseAnswer:
-        """Renew a lease. If it no longer exists, the response has `ttl_s` 0; this is not an error."""
+        """Renew a lease. If the lease no longer exists, no error is raised, and `ttl_s` is 0 in the response."""
         self.tick(now)
         return v.LeaseAnswer(revision=self._store.revision, id=id, ttl_s=self._lessor.renew(id, now))
 
@@ -223,7 +226,9 @@ class Etcd:
         self._hub.cancel(stream, watch_id)
 
     def progress(self, stream: int, now: int) -> None:
-        """Request a progress notification. The notification has watch ID -1 and follows all pending responses."""
+        """Request a progress notification. The progress notification has watch ID -1, and is delivered after all
+        responses that are already pending on the stream.
+        """
         self.tick(now)
         self._hub.request_progress(stream)
 
@@ -232,7 +237,7 @@ class Etcd:
         return self._hub.read(stream)
 
     def watch_close(self, stream: int) -> None:
-        """Close a watch stream and all of its watches. It is safe to call this more than once."""
+        """Close a watch stream and all of its watches. It is safe to call this method more than once."""
         self._hub.close(stream)
 
     def ready(self) -> list[int]:
@@ -250,7 +255,9 @@ class Etcd:
         return min(due, default=None)
 
     def tick(self, now: int) -> None:
-        """Expire the leases that are due, each in its own revision, and send due progress notifications."""
+        """Remove the expired leases, and send any progress notifications that are due. Each lease's keys are deleted in
+        a separate revision.
+        """
         for id in self._lessor.due(now):
             self._revoke(id)
         self._hub.tick(now)

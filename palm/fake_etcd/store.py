@@ -126,7 +126,7 @@ class KeySpace:
         return old
 
     def end(self) -> bool:
-        """Finish the revision. If nothing changed, create no revision and return False."""
+        """Finish the revision. If no key has changed since `begin` was called, create no revision and return False."""
         assert self._open is not None, "no change is open"
         changes, self._open = tuple(self._open), None
         if changes:

@@ -20,7 +20,9 @@ FROM_KEY = b"\0"
 
 
 class Refusal(Enum):
-    """etcd's errors, each with its gRPC status name and the message that clients match on."""
+    """The errors that etcd can return. Each has a gRPC status name and an error message, and clients recognize the
+    error by that message.
+    """
 
     EMPTY_KEY = ("INVALID_ARGUMENT", "etcdserver: key is not provided")
     KEY_NOT_FOUND = ("INVALID_ARGUMENT", "etcdserver: key not found")
@@ -135,7 +137,8 @@ class DeleteAnswer(Struct, frozen=True, kw_only=True):
 
 
 class Compare(Struct, frozen=True, kw_only=True):
-    """A condition of a transaction, which must hold for every key in its range.
+    """A condition in a transaction. The condition applies to a key range, and is true only if it holds for every key in
+    that range.
 
     If the range contains no keys, the condition is evaluated on a key whose fields are all zero. However, a condition
     on a key's value always fails if the range contains no keys.
@@ -150,7 +153,8 @@ class Compare(Struct, frozen=True, kw_only=True):
 
 class TxnRequest(Struct, frozen=True, kw_only=True):
     """A transaction that runs the `success` operations if all `compare` conditions hold, and the `failure` operations
-    otherwise. The conditions of nested transactions are also evaluated on the state before the transaction began.
+    otherwise. All conditions, including those of nested transactions, are evaluated against the store as it was before
+    the outermost transaction began.
     """
 
     compare: Sequence[Compare] = ()
@@ -223,8 +227,8 @@ class Event(Struct, frozen=True, kw_only=True):
 
 
 class WatchRequest(Struct, frozen=True, kw_only=True):
-    """A request to create a watch. A `start_revision` of 0 means from now, a `watch_id` of 0 lets etcd choose the ID,
-    and an empty `key` means the lowest key.
+    """A request to create a watch. If `start_revision` is 0, the watch reports only future changes. If `watch_id` is 0,
+    etcd chooses the ID. An empty `key` stands for the lowest possible key.
     """
 
     key: bytes
@@ -241,11 +245,12 @@ class WatchRequest(Struct, frozen=True, kw_only=True):
 class WatchAnswer(Struct, frozen=True, kw_only=True):
     """One message on a watch stream.
 
-    If the message has events, they cover one or more whole revisions in order, unless `fragment` says that more events
-    follow. A message without events confirms that a watch was `created`, reports that it was `canceled`, or is a
-    progress notification. A canceled watch has `compact_revision` set if the history that it needed was compacted, and
-    `cancel_reason` set if its request was invalid. A progress notification means that all events up to `revision` have
-    been sent. `watch_id` is -1 in the response to a progress request.
+    The events in a message are in order and cover one or more whole revisions. The exception is a message with
+    `fragment` set, whose events continue in the next message. A message without events confirms that a watch was
+    `created`, reports that it was `canceled`, or is a progress notification. If a watch is canceled because the
+    revisions that it needed were compacted, the message has `compact_revision` set. If a watch is canceled because the
+    watch request was invalid, the message has `cancel_reason` set. A progress notification means that all events up to
+    `revision` have been sent. `watch_id` is -1 in the response to a progress request.
     """
 
     revision: int

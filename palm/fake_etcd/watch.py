@@ -1,9 +1,9 @@
 """etcd's watches: which changes each watcher receives, and from which revision.
 
-Events are not queued for each watch. Each watch records the first revision that it has not yet reported, and
-reads its events from the store's history when the client next reads the stream. Reading from the history lets the same
-code deliver past and new events, and needs no extra memory. As in etcd, a client is notified if the revisions that it
-still needs have been compacted.
+Events are not queued for each watch. Each watch records only the first revision that it has not yet reported. When the
+client next reads the watch stream, the events since that revision are fetched from the store's history. Reading from
+the history lets the same code deliver past and new events, and needs no extra memory. As in etcd, a client is notified
+if revisions that the client has not yet received have been compacted.
 """
 
 from __future__ import annotations
@@ -168,7 +168,7 @@ class Hub:
         return min((stream.next_progress_at for stream in self._notified.values() if _notified(stream)), default=None)
 
     def tick(self, now: int) -> None:
-        """Send a progress notification, once per interval, to each idle watch that has asked for them."""
+        """Once per interval, send a progress notification to each idle watch that has requested such notifications."""
         self._ticked_at = now
         for stream_id, stream in self._notified.items():
             if now < stream.next_progress_at:

@@ -22,8 +22,8 @@ alert expires because the server may have been stopped on purpose.
 
 ERROR_ALERT_S = 60.0
 MIN_ERRORS_PER_S = 0.5
-"""The minimum error rate at which an alert states a failure percentage. At lower rates, there are too few errors for a
-meaningful percentage.
+"""The minimum number of errors per second at which an alert includes the percentage of messages that failed. At lower
+rates, there are too few errors for a meaningful percentage.
 """
 
 STALLED_AFTER_S = 60
@@ -73,7 +73,9 @@ def alerts(
 
 
 def missing_servers(observation: Observation, totals: ClusterTotals) -> list[str]:
-    """Return the servers that have no running instance, but have messages waiting or had an instance recently."""
+    """Return the servers that are missing. A server is missing if it has no running instance, and either messages are
+    waiting for the server or one of its instances was running recently.
+    """
     alive, backlog = {status.instance.server for status in observation.instances}, observation.backlog()
     recent = {server for server, at_s in totals.last_alive_s.items() if totals.now_s - at_s <= LOST_SERVER_ALERT_S}
     return [server for server in totals.server_names if server not in alive and (server in backlog or server in recent)]

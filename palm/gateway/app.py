@@ -36,7 +36,9 @@ READY_TIMEOUT_S = 0.8
 """The time limit for the readiness check. Kubernetes waits only one second for a probe."""
 
 SHUTDOWN_ERRORS_S = 0.5
-"""The time allowed at shutdown for sending an error to the requests that did not finish within the grace period."""
+"""The time that the gateway allows at shutdown for sending error responses. These responses go to requests that did not
+finish within the shutdown grace period.
+"""
 
 
 class Gateway:
@@ -78,11 +80,12 @@ class Gateway:
         self.app.add_routes(route for _, route in routes)
 
     def bypass_router(self, server: web.Server) -> None:
-        """Make `server` pass ordinary `/call` requests straight to their handler, because aiohttp's router accounts for
-        a tenth of the cost of such a request.
+        """Make `server` pass ordinary `/call` requests straight to their handler, bypassing aiohttp's router. The
+        router would account for a tenth of the cost of such a request.
 
-        Such calls get the same checks and error handling as other requests. aiohttp's `on_response_prepare` signal is
-        not sent for them, so their responses must be created with `HEADERS`.
+        Such calls get the same checks and error handling as other requests. However, aiohttp does not send its
+        `on_response_prepare` signal for requests that bypass the router. The handler must therefore add the standard
+        response headers (`HEADERS`) itself.
         """
         route_request: Any = server.request_handler  # it is declared for BaseRequest, but gets a Request
         call, is_plain_call = self._calls.call, _PLAIN_CALL.fullmatch
@@ -139,7 +142,7 @@ class Gateway:
     async def _ready(self, request: web.Request) -> web.Response:
         """Answer the readiness probe with 200 if the gateway has reached the registry at least once.
 
-        A later registry outage is ignored, because calls still work during one.
+        A later registry outage is ignored, because calls still work while the registry is unavailable.
         """
         if self._drain.has_started:
             return error_response(503, "the gateway is shutting down")

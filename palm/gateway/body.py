@@ -28,8 +28,8 @@ body occupies memory or disk space.
 """
 
 _NOT_CHARSETS = {"idna", "punycode", "raw-unicode-escape", "unicode-escape", "undefined", "utf-7"}
-"""Python text codecs that are rejected as a request's charset, because they are not character sets or can buffer
-unlimited input.
+"""The Python text codecs that a request may not name as its charset. Each of these codecs either is not a real
+character set or can buffer an unlimited amount of input.
 """
 
 
@@ -93,7 +93,7 @@ class RequestBody:
         return self._inflater is None and self._transcoder is None
 
     async def request_content(self) -> None:
-        """Send `100 Continue` if the client waits for it."""
+        """Send `100 Continue` if the client is waiting for that response before it sends the request body."""
         request = self._request
         if request.headers.get("Expect", "").lower() == "100-continue" and request.version == HttpVersion11:
             await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")

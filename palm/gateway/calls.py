@@ -99,8 +99,8 @@ class CallRoutes:
     ) -> web.StreamResponse:
         """Stream the results to the client.
 
-        The response headers are sent only when the first result arrives, so that an error before that can still set the
-        HTTP status.
+        The response headers are sent only when the first result arrives. An error that occurs before the first result
+        can therefore still be reported in the HTTP status code.
         """
         async with aclosing(results):
             with self._drain.interruptible():

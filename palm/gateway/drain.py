@@ -17,7 +17,9 @@ _INTERRUPTED = "the gateway shut down before the request finished; messages with
 
 
 class Drain:
-    """Counts the requests in progress, and at shutdown interrupts those that do not finish within the grace period."""
+    """Counts the requests in progress. At shutdown, interrupts the requests that do not finish within the grace
+    period.
+    """
 
     def __init__(self) -> None:
         self.has_started = False
@@ -42,7 +44,9 @@ class Drain:
             raise JobCancelled(_INTERRUPTED) from None
 
     def interruptible(self) -> Self:
-        """Return a context manager whose block is interrupted with `JobCancelled` if the grace period runs out."""
+        """Return a context manager that interrupts the enclosed code with `JobCancelled` if the gateway is shutting
+        down and its grace period expires.
+        """
         return self
 
     def expire(self) -> None:

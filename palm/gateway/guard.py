@@ -1,8 +1,8 @@
 """Access control for HTTP requests: the token must have the route's scope, and cross-origin requests are rejected.
 
-Without a token the gateway listens on loopback only, but any web page in a browser on the same machine can still reach
-the gateway. Checking the `Origin` header stops cross-site request forgery, and checking the `Host` header stops DNS
-rebinding.
+If no token is configured, the gateway listens only on the loopback interface. Even then, any web page in a browser on
+the same machine can still reach the gateway. Checking the `Origin` header stops cross-site request forgery, and
+checking the `Host` header stops DNS rebinding.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ _GRANTED = web.RequestKey("scopes", Scope)
 _FETCH_SITE = istr("Sec-Fetch-Site")
 
 PUBLIC_PATHS = frozenset({"/", "/healthz", "/readyz"})
-"""Paths that need no token. These paths reveal nothing about the cluster, and neither health probes nor a browser's
-first request can send a token.
+"""Paths that need no token. Exempting these paths is safe because they reveal nothing about the cluster. The exemption
+is needed because health probes and a browser's first request cannot send a token.
 """
 
 
@@ -39,11 +39,13 @@ class Guard:
         self._tokens = tokens
         self._public_hosts = {_without_default_port(urlsplit(url).netloc) for url in public_urls}
         self._accepted_host: str | None = None
-        """The last `Host` header that passed its check. Nearly every request repeats it."""
+        """The most recent `Host` header value that was accepted. The value is cached because nearly every request has
+        the same `Host` header.
+        """
 
     def check(self, request: web.Request, required: Scope) -> web.Response | None:
-        """Return the error response for a request from another origin or without a valid token, or None to accept it.
-        Raises Forbidden if the token lacks the scope `required`.
+        """Return an error response if the request comes from another origin or lacks a valid token. Return None if the
+        request is accepted. Raises Forbidden if the token lacks the scope `required`.
         """
         headers = request.headers
         host = headers.get(hdrs.HOST, "")

@@ -19,9 +19,9 @@ log = logging.getLogger("palm.gateway")
 
 class Minute(msgspec.Struct):
     seen_s: float = 0.0
-    """The seconds of this minute during which a gateway was running."""
+    """The number of seconds in this minute during which a gateway was running."""
     functions: dict[str, tuple[int, int]] = {}
-    """For each `server.function`, the number of messages that finished and how many of them failed."""
+    """Maps each `server.function` to two counts: the messages that finished, and the finished messages that failed."""
 
 
 class History:

@@ -21,8 +21,8 @@ MAX_ERROR_LENGTH = 300
 
 MIN_INTERVAL_S = 0.5
 IDLE_FACTOR = 20
-"""The pause between reads of the journal, as a multiple of the duration of the last read. The pause limits the load on
-the database, because counting millions of tasks is slow.
+"""The pause between reads of the journal, as a multiple of the duration of the last read. A read can be slow, because
+it may count millions of tasks. Pausing longer after a slow read limits the load on the database.
 """
 
 WAIT_S = 0.5

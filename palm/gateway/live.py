@@ -110,7 +110,9 @@ def snapshot(
 
 
 def _instance(status: InstanceStatus) -> dict[str, Any]:
-    """Return a compact description of an instance, because one event may have a thousand instances."""
+    """Return a compact description of a server instance. The description must be small because one update sent to the
+    dashboard may describe a thousand instances.
+    """
     instance, pong, report = status.instance, status.pong, status.report
     return {
         "server": instance.server,

@@ -16,11 +16,11 @@ KIB = 1 << 10
 MIB = 1 << 20
 
 MIN_BUDGET_BYTES = 2 * MAX_PAYLOAD_BYTES
-"""The smallest budget that still has room for the largest payload."""
+"""The smallest allowed memory budget. A budget of this size still has room for one payload of the maximum size."""
 
 REQUEST_BYTES = 16 * KIB
-"""The memory that is charged for a request in addition to its payload. This charge bounds the number of concurrent
-requests.
+"""The fixed number of bytes that each request reserves from the memory budget, in addition to the size of its payload.
+Because every request reserves at least this much, the budget also limits the number of concurrent requests.
 """
 
 SMALL_BYTES = MIB
@@ -32,8 +32,8 @@ MIN_WINDOW_BYTES = 64 * KIB
 MAX_WAIT_S = 10.0
 
 MAX_WAITERS = 128
-"""The maximum number of requests that may wait for memory. The number is limited because each waiting request holds its
-connection's read buffer.
+"""The maximum number of requests that may wait for memory. The number is limited because each waiting request still
+uses memory for its connection's read buffer.
 """
 
 
@@ -136,7 +136,7 @@ class Reservation:
         self._budget._resize(self, 0)
 
     async def reserve(self, payload_bytes: int) -> None:
-        """Wait until the reservation covers a payload of this size."""
+        """Wait until enough memory has been reserved for a payload of the given size."""
         size_bytes = self._fixed_bytes + payload_bytes
         if not self._budget._try_grow(self, size_bytes):
             await self._budget._wait_to_grow(self, size_bytes)
@@ -147,7 +147,8 @@ class Reservation:
             raise self._budget._overloaded()
 
     async def reserve_partial(self, received_bytes: int) -> None:
-        """Wait until the reservation covers a payload of unknown size, of which `received_bytes` have arrived.
+        """Wait until enough memory is reserved for a payload whose total size is not yet known. `received_bytes` is the
+        number of the payload's bytes that have arrived so far.
 
         Once more than 1 MiB has arrived, the maximum payload size is reserved in one step. If reservations grew
         gradually, several requests could each hold half of the memory that they need, and deadlock.
@@ -164,14 +165,17 @@ class Reservation:
         return window_bytes
 
     def shrink(self, payload_bytes: int) -> None:
-        """Release the reserved memory that a payload of this size does not need."""
+        """Reduce the reservation to the amount that a payload of the given size needs, and release the excess
+        memory.
+        """
         self._budget._resize(self, min(self.size_bytes, self._fixed_bytes + payload_bytes))
 
     def hold_result(self, result_bytes: int) -> None:
         """Resize the reservation to hold a call's result instead of its payload.
 
-        Because the function has already run, its result is allowed to exceed the memory budget, and new requests wait
-        until the memory is released. Raises ResultDropped if total usage would exceed twice the budget.
+        The function has already run, so the gateway keeps the result even if doing so exceeds the memory budget. New
+        requests then wait until enough memory has been released. Raises ResultDropped if total usage would exceed twice
+        the budget.
         """
         budget, size_bytes = self._budget, self._fixed_bytes + result_bytes
         if size_bytes > SMALL_BYTES and budget.used_bytes + size_bytes - self.size_bytes > 2 * budget.limit_bytes:

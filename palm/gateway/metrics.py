@@ -33,14 +33,15 @@ ROUTE_METRICS = {
 """The metric name and help text for each field of `RouteCounts`."""
 
 Samples = Iterable[tuple[str, float]]
-"""The samples of one metric: each has its labels, as formatted by `_labels`, and a value."""
+"""The samples of one metric. Each sample is a pair of a label string (formatted by `_labels`) and a value."""
 
 
 def exposition(observation: Observation, totals: ClusterTotals, journal: JournalView = JournalView()) -> str:
     """Return the metrics in Prometheus' text format. The caller must already have called `totals.record(observation)`.
 
-    Every series is reported for every known server, function and route, even if its value is zero. The zeros matter
-    because Prometheus cannot compare a missing series with a threshold, and misses the first increase of a new series.
+    Every series is reported for every known server, function and route, even if its value is zero. Zero values are
+    reported for two reasons. Prometheus cannot compare a missing series with an alert threshold, and Prometheus does
+    not count a new series' first value as an increase.
     """
     lines = [
         *_registry_metrics(observation),

@@ -81,7 +81,7 @@ def openapi(functions: Iterable[str], signatures: Mapping[str, Json]) -> Json:
     """Return the OpenAPI document.
 
     The names in `functions` become example values of the `route` parameter. Each function that has a schema in
-    `signatures` also gets a path of its own.
+    `signatures` is also described under its own URL path in the document.
     """
     schemas = _SCHEMAS | {
         name: schema for function in signatures.values() for name, schema in function["schemas"].items()

@@ -91,8 +91,8 @@ def details(error: PalmError) -> dict[str, Any]:
 def release_frames(error: BaseException) -> None:
     """Free the payloads that an exception's traceback refers to.
 
-    A reference cycle through the traceback would otherwise keep the payloads alive after the gateway has counted their
-    memory as free.
+    The traceback can be part of a reference cycle, which keeps the payloads alive until the garbage collector runs. The
+    payloads would then still occupy memory that the gateway already counts as free.
     """
     traceback.clear_frames(error.__traceback__)
 

@@ -34,7 +34,9 @@ from palm.wire.gateway import Begin, MultipleResults, encode_demand, encode_outc
 
 BATCH_OUTCOMES = 2_048
 BATCH_BYTES = 1 << 18
-"""The size limit for a batch of results and errors in one WebSocket message. `BATCH_OUTCOMES` limits their number."""
+"""The size limit for a batch of results and errors in one WebSocket message. `BATCH_OUTCOMES` limits the number of
+results and errors in a batch.
+"""
 
 MAX_RESENT_MESSAGES = 1 << 16
 """The maximum number of unfinished messages that a client may resend when it resumes a job after losing its gateway."""
@@ -52,7 +54,9 @@ class RemoteClient(AsyncClient):
         return self._tasks.table
 
     async def use_tasks(self, work: Callable[[TaskTable], Value]) -> Value:
-        """Call `work(task_table)` on another thread, because access to the database blocks."""
+        """Call the function `work` with the journal's task table as its argument. The call runs on another thread,
+        because database access would block the event loop.
+        """
         return await self._use_journal(lambda: work(self.task_table))
 
     async def wait_for_task(self, id: str, timeout_s: float) -> None:
@@ -68,7 +72,9 @@ class RemoteClient(AsyncClient):
     async def start_job(
         self, number: int, begin: Begin, send: Callable[[bytes], None], reservation: Reservation
     ) -> RemoteJob:
-        """Start the job that the remote client knows as `number`. `send` queues a message for that client."""
+        """Start a job for the remote client. `number` is the remote client's identifier for the job. `send` is a
+        callback that queues a message for the remote client.
+        """
         if len(begin.again) > MAX_RESENT_MESSAGES:
             raise BadRequest(f"`again` lists {len(begin.again)} messages; at most {MAX_RESENT_MESSAGES} are allowed")
         window_bytes = await reservation.reserve_window()
@@ -122,8 +128,9 @@ class RemoteClient(AsyncClient):
             """Yield the call's payload, or raise `FateUnknown` if the client is resending a call that must run at most
             once.
 
-            The check is made in this generator because it runs after the route's servers are found, when the options of
-            their functions are known.
+            Whether a call must run at most once depends on the options of the route's functions. Those options are
+            known only after the route's servers have been found. The check is made in this generator because the
+            generator runs after that lookup.
             """
             assert runner.engine is not None and runner.number is not None, "the job has started"
             if begin.again and runner.engine.forbids_repeats(runner.number):
@@ -157,8 +164,9 @@ class RemoteJob(JobRunner):
     """A job that gets its payloads from a WebSocket client and sends the results and errors back to that client.
 
     The job may be the continuation of one that started at another gateway. In that case, the client first resends the
-    unfinished messages, whose indexes are listed in `again`, and then continues at index `next`. Each outcome (a result
-    or an error) is sent with the index that its message has in the client's original job.
+    unfinished messages, whose indexes are listed in the request's `again` field. The client then sends new messages,
+    starting with the index in the request's `next` field. Each outcome (a result or an error) is sent with the index
+    that its message has in the client's original job.
     """
 
     remote_number: int
@@ -177,8 +185,9 @@ class RemoteJob(JobRunner):
         self._is_paused = False
         """Whether the job is waiting for the remote client. The job's timeout is suspended during that wait."""
         self._unacknowledged: deque[tuple[int, int, int]] = deque()
-        """One entry for each batch of results that the client has not acknowledged yet. Each entry holds the counts
-        that are reported as consumed when the client acknowledges the batch.
+        """One entry for each batch of results that the client has not acknowledged yet. When the client acknowledges a
+        batch, the gateway uses the counts in the batch's entry to report how much of the job's output has been
+        consumed.
         """
 
     # -- messages from the client -------------------------------------------------------------------------------------
@@ -213,8 +222,8 @@ class RemoteJob(JobRunner):
         self._post(lambda: self._source_ended(error))
 
     def on_acknowledged(self, batches: int) -> None:
-        """Record that the remote client has consumed its oldest batches of results, which lets the job send more
-        messages.
+        """Record that the remote client has consumed its oldest batches of results. Consuming results frees room in the
+        job's flow-control window, so the job can send more messages.
         """
         if batches > len(self._unacknowledged):
             raise BadRequest(f"job {self.remote_number}: more outcomes were acknowledged than were sent")
@@ -223,7 +232,9 @@ class RemoteJob(JobRunner):
         self._resume()
 
     def _resume(self) -> None:
-        """Wake the `run` method if it is waiting for the remote client, so that the job's timeout applies again."""
+        """Wake the `run` method if it is waiting for the remote client. The job's timeout does not apply during that
+        wait, and applies again once `run` wakes.
+        """
         if self._is_paused:
             self.wakeup.set()
 
@@ -297,7 +308,8 @@ class RemoteJob(JobRunner):
     def make_feed(self, offer: Offer, ended: Callable[[BaseException | None], None]) -> Feed:
         """Return the callbacks through which the job asks the remote client for payloads.
 
-        This method is called after the route's servers are found, when the options of their functions are known.
+        This method is called after the route's servers have been found. At that point, the options of the route's
+        functions are known.
         """
         assert self.engine is not None and self.number is not None, "the job has started"
         self._reduces = self.engine.reduces(self.number)
@@ -315,8 +327,8 @@ class RemoteJob(JobRunner):
     def deliver(self, outcomes: Deliver) -> None:
         """Buffer results and errors for the remote client.
 
-        All results of one message are sent together. If they were split, a client that fails over to another gateway
-        could receive some of them twice.
+        All results of one message are sent together. If one message's results were sent separately, a client that fails
+        over to another gateway could receive some of those results twice.
         """
         payloads, statuses = outcomes.payloads, outcomes.statuses
         if statuses is not None and Status.MANY in statuses:
@@ -340,7 +352,9 @@ class RemoteJob(JobRunner):
 
 
 def fate_unknown(route: Route, index: int) -> FateUnknown:
-    """Return the error for a message that was in flight at a lost gateway and must not run twice."""
+    """Return the `FateUnknown` error for a message that must not run twice. The error applies if the client lost its
+    connection to a gateway while the message was in flight.
+    """
     error = FateUnknown(
         f"message {index} to {' -> '.join(map(str, route))} may or may not have run: its gateway was lost, and the "
         "job or a function on its route is at_most_once"

@@ -31,7 +31,8 @@ _JSON_RANGES = ("*/*", "application/*", "application/json", "application/x-ndjso
 
 def route(request: web.Request, text: str | None = None) -> RouteText:
     """Return the route in the URL path, such as `srv.f` or `first.f,second.g`. Raises Forbidden if the request's token
-    may not call that route. `text` is the route's part of the path, by default as the router matched it.
+    may not call that route. `text` is the part of the URL path that names the route. If `text` is not given, the value
+    that aiohttp's router extracted from the path is used.
     """
     if text is None:
         text = request.match_info["route"]
@@ -97,8 +98,8 @@ def prefers_text(request: web.Request) -> bool:
 class _Preference(NamedTuple):
     """A sort key for how strongly an `Accept` header prefers a format.
 
-    If two formats have equal `q` weights, the more specific media range wins, and after that the one that is listed
-    first.
+    If two formats have equal `q` weights, the more specific media range wins. If the media ranges are also equally
+    specific, the range that is listed first wins.
     """
 
     weight: float
@@ -107,8 +108,8 @@ class _Preference(NamedTuple):
 
 
 def _preference(entries: list[str], ranges: tuple[str, ...]) -> _Preference | None:
-    """Return the preference of the most specific `Accept` entry that matches one of `ranges`, or None if none
-    matches.
+    """Find the most specific entry of the `Accept` header that matches one of the media ranges in `ranges`. Return that
+    entry's sort key (a `_Preference`), or None if no entry matches.
     """
     names = [entry.partition(";")[0].strip() for entry in entries]
     for name in reversed(ranges):

@@ -29,11 +29,13 @@ BATCH_BYTES = 1 << 16
 """The maximum number of bytes buffered for the connection. Further results stay in the job's buffer."""
 
 SLICE_BYTES = 1 << 18
-"""Large results are written in slices, because the transport copies whatever it cannot send at once."""
+"""The size of the slices in which a large result is written. The asyncio transport copies any data that it cannot send
+immediately, so writing in slices keeps that copy small.
+"""
 
 STALL_S = 60.0
-"""How long a client may stop reading the result of a call before it is disconnected. The time is limited because the
-unsent result occupies memory.
+"""How long the gateway waits for a client that has stopped reading a call's result. After this time, the gateway
+disconnects the client. The time is limited because the unsent result occupies memory.
 """
 
 _FLUSH_POLL_S = 0.01
@@ -42,7 +44,8 @@ _FLUSH_POLL_S = 0.01
 async def send_result(request: web.Request, result: bytes, reservation: Reservation) -> web.StreamResponse:
     """Respond with the result of a call.
 
-    A large result is completely written before this function returns, and counts against `reservation` meanwhile.
+    A large result is completely written before this function returns. While the result is being written, its size is
+    charged to the request's memory reservation (`reservation`).
     """
     if len(result) <= SLICE_BYTES:
         return web.Response(body=result, headers=_RESULT_HEADERS)
@@ -64,8 +67,9 @@ class ResponseStream:
     Leaving the `async with` block completes the response, unless the block raises or has called `abort`.
 
     HTTP/1.0, which nginx uses by default, has no chunked encoding, so a closed connection looks like the end of a
-    complete response. To make truncation detectable, the socket is set to send a TCP reset on close until an HTTP/1.0
-    response is complete. With that setting, the client sees an error even if the gateway process is killed.
+    complete response. To make truncation detectable, the gateway sets a socket option while it sends an HTTP/1.0
+    response. Until the response is complete, this option makes closing the socket send a TCP reset. With that setting,
+    the client sees an error even if the gateway process is killed.
     """
 
     def __init__(self, request: web.Request, content_type: str) -> None:

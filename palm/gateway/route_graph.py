@@ -104,8 +104,8 @@ def _follow_calls(
 def _backlog_of(stage: Stage, stages: list[Stage], jobs: Sequence[RunningJob], backlog: Mapping[str, int]) -> int:
     """Return the number of messages waiting for one function.
 
-    Clients report their backlog per server rather than per function. If several functions of a server are in use, this
-    function therefore adds up the backlogs of the jobs that use the given function.
+    Clients report their backlog per server rather than per function. If several functions of one server are in use, the
+    backlog of one function is therefore computed as the sum of the backlogs of the jobs that call it.
     """
     if sum(other.server == stage.server for other in stages) == 1:
         return backlog.get(stage.server, 0)
@@ -128,8 +128,8 @@ def _running(rate: FunctionRate | None) -> float:
 
 
 def _columns(stages: list[Stage], edges: list[tuple[Stage, Stage]]) -> dict[Stage, int]:
-    """Assign each stage a column to the right of all stages that send to it, ignoring edges that would close a
-    cycle.
+    """Assign each stage to a column of the dashboard's graph. A stage is placed to the right of every stage that sends
+    messages to it. Edges that would form a cycle are ignored.
     """
     senders: dict[Stage, list[Stage]] = {stage: [] for stage in stages}
     for sender, receiver in edges:

@@ -42,11 +42,13 @@ CODE = {
 }
 
 MAX_MESSAGE_BYTES = MAX_PAYLOAD_BYTES + (1 << 16)
-"""The limit for one gRPC message: the largest payload, and room for its other fields."""
+"""The size limit for one gRPC message. The limit is the maximum payload size plus an allowance for the message's other
+fields.
+"""
 
 RECEIVE_SLOT_S = 2.0
-"""How long one call may occupy one of the limited slots for receiving requests. After this time the slot is released,
-so that a slow upload does not block other calls.
+"""How long one gRPC call may occupy a receive slot. The slots limit how many calls can be receiving their request
+messages at the same time. After this time the slot is released, so that a slow upload does not block other calls.
 """
 
 

@@ -40,7 +40,7 @@ class ListenSettings:
     tls_cert: str = ""
     tls_key: str = ""
     behind_proxy: bool = False
-    """Whether only local processes and a proxy that terminates TLS can reach this address."""
+    """True if the only clients that can reach the listening address are local processes and a TLS-terminating proxy."""
     grpc_port: int | None = None
     """The port for gRPC, or None to disable gRPC."""
 

@@ -1,7 +1,7 @@
 """`GET /stream`: the WebSocket on which the Java and JavaScript clients run any number of jobs and calls.
 
-protos/gateway.proto defines the protocol. The gateway never stops reading from the socket, because flow control is part
-of the protocol: neither side sends more than the other has asked for.
+protos/gateway.proto defines the protocol. The gateway never needs to pause reading from the socket to apply
+backpressure. The protocol has its own flow control: each side sends only as much data as the other side has requested.
 """
 
 from __future__ import annotations
@@ -33,7 +33,9 @@ from a gateway that sends nothing for two intervals.
 _MAX_CLOSE_REASON_BYTES = 120
 
 _MAX_QUEUED_RESULTS = 64
-"""A streaming call is paused when this many messages are queued for a client that reads slowly."""
+"""The limit on WebSocket messages queued for a slow client. When the queue reaches this length, the gateway pauses any
+call that streams results to the client.
+"""
 
 
 class WebSocketRoute:
@@ -73,7 +75,7 @@ class WebSocketRoute:
 
 
 class Connection:
-    """One client's WebSocket, with a task for each of its jobs and calls."""
+    """One client's WebSocket, with one asyncio task for each of the client's jobs and calls."""
 
     def __init__(
         self,

@@ -155,7 +155,9 @@ class TaskRoutes:
         return info
 
     async def _wait(self, request: web.Request) -> tuple[TaskInfo, list[bytes]]:
-        """Return the request's task and its results, after waiting for up to `?wait=` seconds."""
+        """Wait for the requested task to finish, and return the task and its results. The `wait` query parameter gives
+        the maximum number of seconds to wait.
+        """
         wait_s, id = _seconds(request, "wait"), (await self._find(request)).id
         if wait_s:
             with self._drain.interruptible(), suppress(WaitTimeout):
@@ -165,7 +167,9 @@ class TaskRoutes:
 
 
 def as_dict(info: TaskInfo) -> dict[str, Any]:
-    """Return a task as JSON, with its error in the format of an error response."""
+    """Return a task as JSON. If the task has an error, the error has the same format as the gateway's HTTP error
+    responses.
+    """
     return info.as_dict() | {"error": None if info.error is None else details(info.error)}
 
 

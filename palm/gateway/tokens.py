@@ -1,4 +1,6 @@
-"""Bearer tokens and their scopes: viewing a cluster, calling its functions and operating it are separate rights."""
+"""Bearer tokens and their scopes. There are separate scopes for viewing a cluster, for calling its functions and for
+operating it.
+"""
 
 from __future__ import annotations
 
@@ -30,7 +32,7 @@ OPTIONS = {
     Scope.OPERATE: "--operator-token-file",
     Scope.ALL: "--token-file",
 }
-"""The option of `palm gateway` that names the token for each scope."""
+"""Maps each scope to the command-line option of `palm gateway` that supplies the scope's token."""
 
 
 class Tokens:
@@ -40,7 +42,7 @@ class Tokens:
         files: The token file for each scope. An operator token also grants the read scope.
 
     Raises:
-        BadRequest: A file does not contain a token, or two files contain the same one.
+        BadRequest: A file does not contain a token, or two files contain the same token.
     """
 
     def __init__(self, files: Mapping[Scope, str]) -> None:
@@ -79,8 +81,8 @@ def require_scope(granted: Scope, required: Scope, action: str) -> None:
 def require_route(granted: Scope, route: RouteText) -> None:
     """Raise Forbidden unless `granted` allows calling every stage of `route`.
 
-    PALM's built-in functions expose a server's logs and its store, so calling them (except `_ping`) requires a token
-    with all scopes.
+    PALM's built-in functions expose a server's logs and key-value store. Calling any built-in function other than
+    `_ping` therefore requires a token with all scopes.
     """
     if granted == Scope.ALL:
         return

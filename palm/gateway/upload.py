@@ -29,7 +29,7 @@ from palm.gateway.memory import SMALL_BYTES, Reservation
 from palm.gateway.problems import release_frames
 
 SPOOL_BYTES = 1 << 30
-"""The disk space that all spooled bodies may use together."""
+"""The limit on the total disk space used by request bodies that are buffered in temporary files."""
 
 PAUSE_S = 2.0
 """The length of a pause in an upload after which the gateway assumes that the client may be waiting for results."""
@@ -42,8 +42,8 @@ class Spooling(Enum):
 
     NONE = auto()
     UNTIL_PAUSE = auto()
-    """Read until the body ends or pauses, or the spool space is full. This mode is for senders that might be able to
-    read the response while they upload.
+    """Buffer the request body until the body ends, the upload pauses, or the disk space allowed for buffering runs out.
+    This mode is for senders that might be able to read the response while they upload.
     """
     ALL = auto()
 
@@ -51,8 +51,8 @@ class Spooling(Enum):
 def spooling_for(request: web.Request) -> Spooling:
     """Decide how much of the request body to read before the job starts.
 
-    The `duplex` query parameter decides if it is present. Otherwise the HTTP version and the headers are used to guess
-    whether the sender can read a response while it uploads.
+    If the request has a `duplex` query parameter, that parameter determines the answer. Otherwise the HTTP version and
+    the headers are used to guess whether the sender can read a response while it uploads.
     """
     if "duplex" in request.query:
         return Spooling.NONE if request_params.flag(request, "duplex") else Spooling.ALL
@@ -65,7 +65,7 @@ def spooling_for(request: web.Request) -> Spooling:
 
 
 class SpoolSpace:
-    """Counts the disk space of all spooled bodies."""
+    """Tracks the total disk space used by request bodies that are buffered in temporary files."""
 
     def __init__(self, limit_bytes: int = SPOOL_BYTES) -> None:
         self.limit_bytes = limit_bytes
@@ -91,8 +91,8 @@ class Upload:
         self._file: IO[bytes] | None = None
         self._file_bytes = self._file_offset = 0
         self._unspooled: deque[bytes] = deque()
-        """The chunks of the body that are still in memory. In the body, these chunks follow the data in the temporary
-        file.
+        """The chunks of the body that are still in memory. These chunks come later in the request body than the data
+        that has been written to the temporary file.
         """
         self._line_bytes = 0
         self._error: PalmError | None = None

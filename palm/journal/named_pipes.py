@@ -15,11 +15,13 @@ from palm.errors import JournalError
 from palm.journal.subscriptions import channel_id
 
 PIPE_BYTES = 1 << 20
-"""The bytes to read at once. This exceeds the capacity of a pipe, so that a read never ends in the middle of a line."""
+"""The maximum number of bytes to read from the pipe in one call. This size exceeds the capacity of a pipe, so that a
+read never ends in the middle of a line.
+"""
 
 
 def notify(database: str, channel: str, text: str) -> None:
-    """Send `text` to the channel's listeners. A listener that cannot be reached misses it."""
+    """Send `text` to the channel's listeners. A listener that cannot be reached does not receive the notification."""
     folder, prefix = _folder(database), channel_id(channel)
     try:
         pipes = [os.path.join(folder, name) for name in os.listdir(folder) if name.startswith(prefix)]

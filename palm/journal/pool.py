@@ -49,13 +49,18 @@ class PooledJournal:
         self._migrations = migrations
         self._is_migrated = False
         self._idle: dict[int, list[Connection]] = {}
-        """The idle connections by process id. A forked child must neither use nor close those of its parent."""
+        """The idle connections by process id. A forked child must neither use nor close the connections that its parent
+        opened.
+        """
         self._semaphores: dict[tuple[int, bool], threading.Semaphore] = {}
         """Semaphores that limit concurrent transactions, keyed by process id and by whether the transaction needs
-        SQLite's write lock. Writers queue here because SQLite itself would make them poll for the lock.
+        SQLite's write lock. Writers wait on a semaphore because they would otherwise have to poll for SQLite's write
+        lock.
         """
         self._subscriptions: dict[int, dict[str, Subscriptions]] = {}
-        """The channels that are being listened to, by process id."""
+        """The subscriptions to the journal's notification channels, keyed by the ID of the process that is
+        listening.
+        """
 
     def now(self) -> float:
         return time.time()

@@ -26,8 +26,8 @@ notice that the database server is unreachable.
 """
 
 _BEGIN = "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL idle_in_transaction_session_timeout = '10s'"
-"""The SQL that starts a write transaction. The idle timeout in this statement makes PostgreSQL release the locks of a
-frozen client, so that another client can take over its job.
+"""The SQL that starts a write transaction. The statement sets an idle timeout, after which PostgreSQL releases the
+locks that a frozen client holds. Another client can then take over the frozen client's job.
 """
 _BEGIN_READ_ONLY = "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
 

@@ -1,8 +1,8 @@
 """The journal's tables, as a list of migrations.
 
 The schema's version is the number of migrations that have been applied. Never edit a migration that has been released;
-add a new migration instead. The column types are spelled as in PostgreSQL, which SQLite accepts. `SERIAL_KEY` stands
-for a generated integer primary key that is never reused.
+add a new migration instead. The column types use PostgreSQL's type names, which SQLite also accepts. `SERIAL_KEY`
+stands for a generated integer primary key that is never reused.
 """
 
 from __future__ import annotations

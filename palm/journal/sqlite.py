@@ -13,7 +13,9 @@ from palm.journal import named_pipes
 from palm.ports.journal import Dialect, Row
 
 LOCK_TIMEOUT_S = 10.0
-"""How long a transaction waits for another writer. Writers hold the lock for milliseconds, unless they are frozen."""
+"""How long a transaction waits for another writer. A writer normally holds the database lock for only milliseconds, but
+holds it longer if the writer's process is frozen.
+"""
 
 _LOCK_RETRY_S = 0.001
 _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)

@@ -3,8 +3,8 @@ calls, and PALM's own overhead.
 
 The duration of each function call is split into three parts. CPU time becomes the scenario setting `cpu.handling`, and
 time spent blocked becomes the setting `service`. Time spent waiting for a free CPU is discarded, because the simulator
-models that wait itself. PALM's overhead is the CPU time that a process used outside function calls, divided among the
-frames and messages that the process handled.
+models that wait itself. PALM's overhead is the CPU time that a process used outside function calls. This CPU time is
+divided among the frames and messages that the process handled.
 """
 
 from __future__ import annotations
@@ -33,8 +33,9 @@ _MAX_LINE_CHARS = 116
 class Cost:
     """The CPU time (ns) that PALM itself uses per network frame, per message and per call of a user function.
 
-    `core_usage` shows how accurate these estimates are. For each process, it holds the measured and the estimated
-    fraction of a core that PALM used while the process was busy.
+    `core_usage` shows how accurate these estimates are. For each process, `core_usage` holds two values: PALM's
+    measured CPU usage and PALM's estimated CPU usage. Both are fractions of one core, and cover the time during which
+    the process was busy.
     """
 
     frame: int

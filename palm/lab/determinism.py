@@ -2,7 +2,7 @@
 their event traces.
 
 The two processes differ in PYTHONHASHSEED (which affects set order), in memory addresses (which affect `id()`), in time
-zone, and by one second in start time. The second process also runs the scenario once beforehand, which exposes
+zone, and by one second in start time. The second process also runs the scenario once beforehand. This extra run exposes
 libraries that keep random state, counters or caches between runs. If the traces differ, the first differing event is
 found by bisection. The scenario then runs twice more with detailed tracing, to find the code that produced that event
 and the first line of user code that behaved differently.
@@ -35,11 +35,11 @@ class Difference:
     event: int
     """The number of events that were identical in both runs before the first difference."""
     one: str
-    """A description of the event in the first run."""
+    """A description of the first event that differs between the two runs, as it occurred in the first run."""
     other: str
     where: str
     """The file and line at which user code first behaved differently, or the traceback of the code that produced the
-    event.
+    first event that differs between the two runs.
     """
     step: str
     """A description of how the line of user code in `where` behaved differently in the two runs. Empty if no such line

@@ -1,10 +1,10 @@
 """Fits the simulator's probability distributions (`palm.sim.draws`) to measured times, and a linear cost model to
 measured CPU time.
 
-Each distribution is fitted by the method of moments, which for these distributions gives the maximum likelihood
-estimate or comes close to it. Fits are ranked by their Kolmogorov-Smirnov distance, the largest difference between the
-fitted and the measured cumulative distribution. If even the best fit has a large distance or misses the 99th
-percentile, the measured quantiles are used directly.
+Each distribution is fitted by the method of moments. For these distributions, that method gives the maximum likelihood
+estimate or a close approximation. Fits are ranked by their Kolmogorov-Smirnov distance, the largest difference between
+the fitted and the measured cumulative distribution. The measured quantiles are used instead of a fitted distribution if
+even the best fit has a large Kolmogorov-Smirnov distance or does not match the measured 99th percentile.
 """
 
 from __future__ import annotations
@@ -25,20 +25,22 @@ MAX_KS_DISTANCE = 0.06
 value.
 """
 MAX_P99_ERROR = 0.1
-"""The largest relative error that a fitted distribution may have at the 99th percentile, in addition to sampling
-error.
+"""The largest relative error that a fitted distribution may have at the 99th percentile. An allowance for sampling
+error is added to this tolerance.
 """
 _KS_CRITICAL_VALUE = 1.36
 _P99_SAMPLING_ERROR = 3.0
-"""Two allowances for sampling error, which are both divided by the square root of the sample size. `_KS_CRITICAL_VALUE`
-is the Kolmogorov-Smirnov critical value at the 95 % level. `_P99_SAMPLING_ERROR` is the sampling error allowed for the
-measured 99th percentile, in standard deviations.
+"""Two tolerances for sampling error, used to judge whether a distribution fits the measured times. Each tolerance is
+divided by the square root of the sample size before use. `_KS_CRITICAL_VALUE` is the Kolmogorov-Smirnov critical value
+at the 95 % level. `_P99_SAMPLING_ERROR` is the sampling error allowed for the measured 99th percentile, in standard
+deviations.
 """
 CONSTANT_TOLERANCE = 0.02
 """Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""
 BODY_QUANTILES, TAIL_QUANTILES = 34, 11
-"""The number of quantiles that an empirical distribution stores: one for every third percentile up to the 99th
-(`BODY_QUANTILES`), and one for every 0.1 percentile above that (`TAIL_QUANTILES`).
+"""The numbers of quantiles that an empirical distribution stores. `BODY_QUANTILES` counts the quantiles up to the 99th
+percentile, which are 3 percentage points apart. `TAIL_QUANTILES` counts the quantiles above the 99th percentile, which
+are 0.1 percentage points apart.
 """
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
 """The quantiles that reports show."""
@@ -68,7 +70,9 @@ class Fit:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Fitted:
-    """A set of measured times and the distributions that were fitted to them, with the chosen distribution first."""
+    """A set of measured times and the distributions that were fitted to those times. The distribution that was chosen
+    as the best is listed first.
+    """
 
     samples: Sequence[int]
     """The measured times, in ascending order."""
@@ -234,7 +238,8 @@ def _likelihood(distribution: Distribution, ascending: Sequence[int]) -> float |
 
 
 def fit_costs(rows: Sequence[tuple[float, Sequence[float]]]) -> tuple[float, ...]:
-    """Estimate the cost of each kind of item from rows of (total cost, item counts), by non-negative least squares.
+    """Estimate the cost per item for each kind of item, by non-negative least squares. Each input row holds a measured
+    total cost and the number of items of each kind.
 
     If the counts of two kinds of item always rise together, plain least squares would split the cost between them
     according to noise. This function therefore uses ridge regression, with a penalty proportional to the unexplained

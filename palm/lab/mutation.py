@@ -1,5 +1,5 @@
-"""Mutations: small changes to the syntax tree of one of PALM's functions, which deliberately insert bugs to test
-whether scenarios detect them.
+"""Defines mutations, which are small changes to the syntax tree of one of PALM's functions. A mutation deliberately
+inserts a bug, to test whether the simulation scenarios detect that bug.
 
 A mutation finds the code to change by the attributes, functions and constants that the code mentions. Because it
 matches on names, a mutation keeps working when comments, layout, local variables or the surrounding code change.
@@ -35,8 +35,8 @@ def remove_statements(*names: str) -> Mutation:
 
 
 def disable_condition(*names: str) -> Mutation:
-    """Return a mutation that replaces every condition that mentions all of `names` with `False`. An operand of `and` or
-    `or` counts as a condition.
+    """Return a mutation that replaces conditions with `False`. A condition is replaced if it mentions every identifier
+    in `names`. An operand of `and` or `or` counts as a condition.
     """
 
     def mutate(function: Function) -> None:
@@ -100,8 +100,8 @@ def replace_handler(error: str, code: str) -> Mutation:
 
 
 def mutant(function_path: str, mutation: Mutation) -> tuple[FunctionType, CodeType]:
-    """Look up the function named by `function_path` ("module:Class.function"), and return it together with a mutated
-    copy of its code object.
+    """Look up the function named by `function_path` ("module:Class.function"). Return the function and a mutated copy
+    of the function's code object.
 
     Assigning the code object to the function's `__code__` affects all future calls, but not calls in progress. Raises
     ValueError if the mutation finds nothing to change.

@@ -62,11 +62,13 @@ class PlanPoint:
     p99: int
     delivered: int
     expected: int
-    """The number of messages that the jobs were meant to send. If fewer were delivered, the results cover only part of
-    the load.
+    """The number of messages that the jobs were meant to send. If fewer messages were delivered, the measurements
+    describe only part of the intended load.
     """
     verdict: Verdict
-    """The worst verdict of the scenario's checks among the runs with this parameter value."""
+    """The worst verdict that the scenario's checks gave in any simulation run with this value of the varied
+    parameter.
+    """
 
     @property
     def is_complete(self) -> bool:
@@ -206,7 +208,7 @@ def run_trial(trial: Trial) -> PlanPoint:
 
 _COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
 """The events that mark a message as complete. In a job that reduces its messages to one value, a message is complete
-once it has been combined into a partial result.
+once its result has been combined into a partial result.
 """
 
 

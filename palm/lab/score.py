@@ -1,8 +1,8 @@
-"""Mutation testing for scenarios: inserts each of a set of known bugs into PALM's code, and runs the scenarios that are
-expected to detect it.
+"""Mutation testing for scenarios: inserts known bugs into PALM's code, one at a time. For each bug, this module runs
+the scenarios that are expected to detect that bug.
 
 Each scenario runs in its own process, because inserting a bug changes the process's code. A run that hangs or exhausts
-its memory is killed, which also counts as detecting the bug.
+its memory is killed. A killed run also counts as having detected the bug.
 """
 
 from __future__ import annotations
@@ -24,12 +24,13 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
 RUN_LIMIT_S = 60
-"""The CPU time limit in seconds for one scenario run. A wall-clock limit would be exceeded on a busy machine, which
-would wrongly count as detecting the bug. The longest run without a bug takes a few seconds.
+"""The CPU time limit in seconds for one scenario run. The limit is on CPU time because a run that exceeds the limit
+counts as having detected the deliberately inserted bug. With a wall-clock limit, a busy machine would cause false
+detections. The longest run without a bug takes a few seconds.
 """
 
 WAIT_LIMIT_S = 1800.0
-"""The wall-clock limit for one scenario run, which ends a run that hangs without using the CPU."""
+"""The wall-clock limit for one scenario run. This limit ends any run that hangs without using the CPU."""
 
 MEMORY_LIMIT_BYTES = 2 << 30
 
@@ -37,7 +38,7 @@ CONTROL = "nothing planted"
 
 
 class Case(NamedTuple):
-    """A scenario file, relative to the scenario directory, and a seed."""
+    """A scenario file and the seed to run it with. The file's path is relative to the scenario directory."""
 
     file: str
     seed: int
@@ -68,7 +69,7 @@ class BugScore:
 
     @property
     def failures_by_file(self) -> dict[str, str]:
-        """Maps each scenario file that detected the bug to a description of its first failure."""
+        """Maps each scenario file that detected the bug to a description of the first failed run of that scenario."""
         first: dict[str, str] = {}
         for case in self.detecting_cases:
             first.setdefault(case.file, self.outcomes[case].detail)
@@ -76,8 +77,8 @@ class BugScore:
 
 
 def score(root: Path, *, seeds: int, jobs: int, bugs: Sequence[Planted]) -> Generator[BugScore, None, None]:
-    """Yield a `BugScore` for each bug in order, and finally one for a control run of the same scenarios without any
-    bug.
+    """Yield a `BugScore` for each bug, in order. Then yield one more `BugScore` for a control run, which runs the same
+    scenarios without any inserted bug.
 
     `root` is the scenario directory. Each scenario file runs with `seeds` different seeds: first the seeds that the
     file pins, then 0, 1 and so on. Raises ScenarioError if a scenario does not exist, and HarnessError if a bug cannot

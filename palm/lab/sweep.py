@@ -29,8 +29,8 @@ R = TypeVar("R")
 
 HARNESS_FAILED = 3
 QUEUED_PER_PROCESS = 2
-"""The number of simulations queued for each worker process. The queue keeps the process busy, and is short so that
-little work is wasted if the sweep stops early.
+"""The number of simulations queued for each worker process. Queuing simulations keeps each worker process busy. The
+queue is kept short so that little work is wasted if the caller stops the series of simulations early.
 """
 
 
@@ -87,7 +87,7 @@ def _load_cached(path: str) -> Scenario:
 
 
 def exit_with_parent() -> None:
-    """Make this pool worker exit when its parent does, for whatever reason."""
+    """Make this pool worker exit when its parent process exits, regardless of why the parent exited."""
     parent = multiprocessing.parent_process()
     assert parent is not None, "called only in pool workers"
 
@@ -106,8 +106,8 @@ def sweep(tasks: Iterable[SweepTask], jobs: int) -> Generator[SweepOutcome, None
 
 
 def parallel_map(function: Callable[[T], R], tasks: Iterable[T], jobs: int) -> Generator[R, None, None]:
-    """Call `function` for each task in `jobs` processes, and yield the results in order. `function` must be
-    picklable.
+    """Call `function` on each task in parallel, and yield the results in the order of the tasks. `jobs` is the number
+    of processes to use. `function` must be picklable.
     """
     if jobs <= 1:
         yield from map(function, tasks)

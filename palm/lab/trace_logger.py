@@ -1,9 +1,10 @@
 """The child process that `palm.lab.determinism` starts twice to check that simulations are deterministic. The process
 runs scenarios and logs everything that could differ between runs.
 
-Each log line is a trace event or a result of user code, and starts with a running hash so that two logs can be compared
-by bisection. On request, the process also captures the stack that produced one event. The process can also log every
-line executed in selected calls of user code, with the variables that each line changed.
+Each log line records a trace event or a result of user code. Each line starts with a running hash of the log so far, so
+that bisection can find the first difference between two logs. On request, the process also captures the stack that
+produced one event. The process can also log every line executed in selected calls of user code, with the variables that
+each line changed.
 """
 
 from __future__ import annotations
@@ -42,8 +43,8 @@ _DEEP, _WIDE = 3, 50
 class Inspection:
     """Selects the parts of a simulation to trace in detail, and collects the resulting stack and executed lines.
 
-    `event` is the index of the log line whose stack should be captured. `calls` are the numbers of the user code calls
-    to trace line by line.
+    `event` is the index of the log line whose stack should be captured. `calls` selects, by sequence number, the calls
+    of user code to trace line by line.
     """
 
     event: int = -1
@@ -54,7 +55,7 @@ class Inspection:
 
 class TraceLogger:
     """Logs the events and user code results of one simulation, for comparison with another process. The simulator
-    passes every server function through `wrap`, so that its calls are logged.
+    passes every server function through `wrap`, so that every call of a server function is logged.
     """
 
     def __init__(self, write: Callable[[str], object], inspection: Inspection) -> None:
@@ -130,8 +131,8 @@ class TraceLogger:
 class _LineTracer:
     """Traces each line of user code, and the variables that the line changes, during a selected call.
 
-    If the call blocks, lines from other calls appear in the trace too, in the same order in both of the compared
-    processes.
+    If the selected call blocks, lines from other calls appear in the trace too. Those extra lines appear in the same
+    order in both processes whose traces are compared.
     """
 
     def __init__(self, inspection: Inspection, call: int) -> None:
@@ -219,12 +220,14 @@ def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> di
 
 
 class _WarmedUp(HarnessError):
-    """Raised to end the warm-up run."""
+    """Raised to stop the warm-up simulation, which only serves to load libraries before the run that is checked for
+    determinism.
+    """
 
 
 def warm_up(path: str, seed: int) -> None:
-    """Run the start of a scenario and ignore the outcome, so that libraries are loaded and have accumulated state
-    before the run that is compared.
+    """Run the start of a scenario as a warm-up, and ignore the outcome. The warm-up loads libraries and lets them
+    accumulate state before the run that is checked for determinism.
     """
     remaining = WARM_UP_EVENTS
 

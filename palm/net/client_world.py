@@ -42,8 +42,8 @@ than waking the loop for each payload.
 
 
 class NetWorld:
-    """Runs a client's engine (the part that does all network I/O) on an event loop, normally in a background thread,
-    and lets the client submit work to it.
+    """Runs a client's engine, which does all of the client's network I/O, on an event loop. The loop normally runs in a
+    background thread. The client submits work to the engine through this object.
     """
 
     can_block = True
@@ -64,8 +64,8 @@ class NetWorld:
         `record` is the path of a file in which to record timings for `palm calibrate`. If the client makes calls from
         inside a server's functions, `on_behalf` is the name of that server.
 
-        If `on_callers_loop` is true, network I/O runs on the event loop of the code that connects. The caller must then
-        not block its event loop, because lease renewals and heartbeats would stall.
+        If `on_callers_loop` is true, network I/O runs on the event loop that the caller is running when it connects the
+        client. The caller must then not block its event loop, because lease renewals and heartbeats would stall.
         """
         self.on_behalf = on_behalf or name
         self.name = name
@@ -406,7 +406,8 @@ class ThreadFeed:
 
     def _fetch(self, withheld: int = 0) -> None:
         """Pass the buffered payloads to the client. This method runs on the event loop. If the buffer held payloads,
-        another poll is scheduled; otherwise the reading thread wakes the loop when it has more.
+        this method schedules itself to run again. If the buffer was empty, polling stops until the thread that reads
+        the iterable has another payload and wakes the loop.
         """
         if self._next_poll is not None:
             self._next_poll.cancel()

@@ -3,12 +3,13 @@
 LMDB is copy-on-write and commits with one small write, so a batch of changes is atomic even if the process is killed or
 the power fails. A commit's `done` callback is called after the fsync.
 
-LMDB holds all of a transaction's writes in memory. To limit memory use, a large batch such as a whole snapshot is
-written to a copy of the data file in many transactions, and the copy then replaces the original.
+LMDB holds all of a transaction's writes in memory. To limit memory use, a large batch (such as a whole snapshot) is
+split into many transactions, which are written to a copy of the data file. The finished copy then replaces the original
+file.
 
-Processes on one machine may share a base directory, in which each process locks a free numbered subdirectory. After a
-restart, some of those subdirectories hold outdated replicas. To avoid an outdated replica, a new process prefers the
-subdirectory whose replica was most recently the store's primary.
+Processes on one machine may share a base directory. Each process locks one numbered subdirectory that no other process
+is using. After a restart, some of those subdirectories hold outdated replicas. To avoid an outdated replica, a new
+process prefers the subdirectory whose replica was most recently the store's primary.
 """
 
 from __future__ import annotations
@@ -41,11 +42,12 @@ MAX_PROCESSES = 64
 """Maximum number of processes of one server that can share a base directory."""
 
 LOCK_BYTES = 8_192
-"""The size of LMDB's lock file, which allows 126 readers."""
+"""The size of LMDB's lock file. A lock file of this size has room for 126 concurrent readers."""
 
 LARGE_BATCH_BYTES = 64 << 20
-"""A batch of changes is written to a copy of the data file if it exceeds both this size and a quarter of the file's
-size. For a smaller batch, copying the file would take longer than writing the batch.
+"""The size threshold for writing a batch of changes to a copy of the data file instead of to the original. The copy is
+used only if the batch is larger than this threshold and also larger than a quarter of the data file. For a smaller
+batch, copying the file would take longer than writing the batch.
 """
 
 TRANSACTION_BYTES = 16 << 20
@@ -67,7 +69,8 @@ _Work = tuple[Changes, Callable[[str], None]]
 
 class LmdbStorage:
     """Stores a replica's data in LMDB. Implements `palm.ports.storage.Storage`. Call its methods on the thread of the
-    running event loop. The `done` callback of a commit runs on that loop, which the writer thread may borrow for it.
+    running event loop. The `done` callback of a commit runs on that event loop. The writer thread may temporarily take
+    control of the loop to run the callback itself.
     """
 
     def __init__(self, base: str, server: str, *, map_bytes: int = MAP_BYTES) -> None:
@@ -244,8 +247,8 @@ def _consume(items: deque[_T]) -> Iterator[_T]:
 
 
 def _sync(folder: Path) -> None:
-    """Call fsync on a directory, so that a rename in it survives a power failure. Errors are ignored, because file
-    systems that reject the call do not need it.
+    """Call fsync on a directory, so that a rename in it survives a power failure. Errors are ignored, because a file
+    system that rejects fsync on a directory does not need the directory to be synced.
     """
     descriptor = os.open(folder, os.O_RDONLY)
     try:

@@ -33,7 +33,9 @@ FRAME_KINDS = {
 HIDDEN_KINDS = ("control",)
 """The frame kinds that are hidden by default: heartbeats and handshakes."""
 _KINDS_WITH_DETAIL = (EntryKind.ELECTED, EntryKind.DEPOSED, EntryKind.LED)
-"""The kinds of events whose `detail` field is human-readable. In other events, that field holds a peer ID."""
+"""The kinds of events whose `detail` field is human-readable. In all other kinds of event, `detail` holds the ID of a
+peer process.
+"""
 
 
 class NameTable(dict[str, int]):
@@ -93,8 +95,8 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
 
 
 def _lanes(scenario: Scenario) -> tuple[NameTable, dict[str, str]]:
-    """Return the processes that the report's diagram shows, in the order that messages pass through them, and the host
-    of each process.
+    """Return the processes to show in the report's diagram, and the host of each process. The processes are listed in
+    the order in which a message visits them.
     """
     lanes, machines = NameTable(), dict[str, str]()
     for job in scenario.load:

@@ -26,7 +26,9 @@ individually.
 
 
 class Sentence(NamedTuple):
-    """One sentence of the report's summary, with the time and the message that it describes."""
+    """One sentence of the report's summary, together with the simulated time and the message that the sentence refers
+    to.
+    """
 
     at: int
     text: str

@@ -38,8 +38,8 @@ For such a failure, `Target.subject` holds the kind of error.
 
 
 class Target(NamedTuple):
-    """The check that a smaller scenario must still fail, identified by the check's name and the job, server or function
-    that it applies to.
+    """The check that a smaller scenario must still fail. The check is identified by its name and by the job, server or
+    function that it examines.
     """
 
     check: str
@@ -52,8 +52,9 @@ class Target(NamedTuple):
 
 
 class TriggerEvent(NamedTuple):
-    """An event that could trigger a step of the fault script, because it was the last event of its kind before that
-    step ran. The event is identified as the `nth` of its kind at a server or in a job.
+    """An event that could trigger a step of the fault script. An event qualifies if it was the last event of its kind
+    to occur before the step ran. The event is identified by its kind, its server or job, and its occurrence number
+    (`nth`).
     """
 
     event: str
@@ -72,12 +73,12 @@ class Candidate:
     text: str
     control: str | None = None
     ineffective_steps: frozenset[str] | None = None
-    """The IDs of the faults that are allowed to have no effect when this scenario runs, or None to allow that for every
-    fault.
+    """The IDs of the faults that are allowed to have no effect when this scenario runs. None means that any fault is
+    allowed to have no effect.
     """
     dead_servers: frozenset[str] | None = None
-    """The servers that may have no running instance left when this scenario ends, or None to allow that for every
-    server.
+    """The servers that are allowed to have no running instance left when this scenario ends. None means that any server
+    is allowed to lose all of its instances.
     """
 
 
@@ -204,7 +205,9 @@ defined at module level.
 
 
 class Trials:
-    """Runs candidate scenarios and caches their outcomes, for at most `seconds` seconds and `max_runs` runs."""
+    """Runs candidate scenarios and caches their outcomes. `seconds` limits the total time spent, and `max_runs` limits
+    the total number of runs.
+    """
 
     def __init__(
         self,

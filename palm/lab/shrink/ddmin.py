@@ -2,7 +2,8 @@
 disappear.
 
 See Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input" (2002). Each round splits the items into
-chunks, and tests each chunk alone before it tests the items with one chunk removed.
+chunks, and first tests each chunk alone. The round then tests each chunk's complement, which is all the items except
+that chunk.
 """
 
 from __future__ import annotations
@@ -11,15 +12,18 @@ from typing import Callable, Sequence, TypeVar
 
 T = TypeVar("T")
 FirstFailing = Callable[[Sequence[Sequence[T]]], int | None]
-"""A function that tests several subsets of the items, and returns the index of the first that still fails, or None."""
+"""A function that tests several subsets of the items. The function returns the index of the first subset that still
+causes the failure, or None if no subset does.
+"""
 
 
 def minimize(items: Sequence[T], first_failing: FirstFailing[T]) -> Sequence[T]:
-    """Return a subset of `items` that still causes the failure, and from which no single item can be removed.
+    """Return a minimal subset of `items` that still causes the failure. Removing any single item from the subset makes
+    the failure disappear.
 
-    The full list `items` must cause the failure. The result keeps the items' order, and is either `items` itself or a
-    subset that the test function `first_failing` reported as failing. If the items are independent, the search takes
-    about 2 log2(n) tests for each item that the failure needs.
+    The full list `items` must cause the failure. The result keeps the order of `items`. The result is either the full
+    list or a subset that the test function `first_failing` reported as failing. If the items are independent, the
+    search takes about 2 log2(n) tests for each item that the failure needs.
     """
     if not items or first_failing([[]]) is not None:
         return []

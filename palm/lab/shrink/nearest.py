@@ -1,4 +1,4 @@
-"""Finds the passing run that is most similar to a failing one, and the first event at which they differ.
+"""Finds the passing run that is most similar to a failing one, and the first event at which the two runs differ.
 
 Two runs with the same seed are identical until a difference between their scenarios has an effect. The first event at
 which the passing and failing runs differ is therefore a good place to start debugging.
@@ -31,8 +31,9 @@ class Nearest:
 
 
 def nearest(text: str, neighbours: Iterable[tuple[str, str]], file: str, seed: int, target: Target) -> Nearest | None:
-    """Run the similar scenarios in `neighbours`, and return the passing run that shares the most initial events with
-    the failing run. Return None if all of them fail the check `target`.
+    """Run the scenarios in `neighbours`, which are similar to the failing scenario. Among the runs that pass, return
+    the run whose event sequence has the longest common prefix with that of the failing run. Return None if all of those
+    scenarios fail the check `target`.
     """
     failing = _run(text, file, seed)
     candidates: list[Nearest] = []

@@ -68,8 +68,8 @@ def write_found(text: str, source: Path, seed: int, target: Target, explanation:
 
 
 def write_random_faults(source: Path, seed: int, lines: Sequence[str]) -> Path:
-    """Save a copy of a scenario under `found/`, with the random faults that one seed generated written out as a fixed
-    script.
+    """Save a copy of a scenario in the `found/` directory. In the copy, a fixed script lists the faults that were
+    randomly generated with one seed.
     """
     text = read_file(source)
     destination = _writable_folder(source.parent / "found") / f"{source.stem}-{seed}.yaml"
@@ -83,7 +83,9 @@ def write_random_faults(source: Path, seed: int, lines: Sequence[str]) -> Path:
 
 
 def _writable_folder(folder: Path) -> Path:
-    """Create the folder. If that is not possible, as in a read-only checkout, create a temporary folder instead."""
+    """Create the folder. If the folder cannot be created or written to, as in a read-only checkout, create a temporary
+    folder instead.
+    """
     try:
         folder.mkdir(exist_ok=True)
         tempfile.TemporaryFile(dir=folder).close()

@@ -1,8 +1,8 @@
 """Edits a scenario's fault script while respecting the dependencies between its steps.
 
 Some steps undo a fault, such as a `restart` after a crash or a `heal` after a network partition. This module calls
-those steps repairs. Removing a repair but keeping its fault would cause a different, trivial failure. A step that
-undoes faults is therefore removed only together with all of those faults.
+those steps repairs. Removing a repair but keeping its fault would cause a different, trivial failure. A repair is
+therefore removed only if every fault that it undoes is removed too.
 """
 
 from __future__ import annotations
@@ -73,7 +73,9 @@ def _dependencies(step: Step) -> Iterator[str]:
 
 
 def _required_steps(tree: Tree) -> Iterator[str]:
-    """Yield the IDs of the script steps that the scenario's checks refer to, and of the steps that those depend on."""
+    """Yield the IDs of the script steps that the scenario's checks refer to. Also yield the IDs of the steps on which
+    the referenced steps depend.
+    """
     by_id = {id_of(step): step for step in steps_of(tree)}
     pending = [unquote(check.get(key)) for check in _expectations(tree) for key in _STEP_REFERENCE_KEYS if key in check]
     seen: set[str] = set()
@@ -141,8 +143,8 @@ def without_faults(tree: Tree) -> Tree:
 
 
 def with_fixed_times(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Replace each fault's `after` trigger with the fixed time at which the fault ran, so that the fault no longer
-    depends on another step.
+    """Replace each fault's `after` trigger with the fixed time at which the fault was injected. The fault then no
+    longer depends on another step of the scenario's script.
     """
     steps = steps_of(tree)
 
@@ -156,8 +158,8 @@ def with_fixed_times(tree: Tree, started: Mapping[str, int]) -> Tree:
 
 
 def with_relative_times(tree: Tree, started: Mapping[str, int]) -> Tree:
-    """Reschedule all faults that have a fixed start time relative to the first fault, so that moving the first fault
-    moves all of them.
+    """Replace each fault's fixed start time with a delay relative to the first fault. Moving the first fault then moves
+    those other faults too.
     """
     steps = steps_of(tree)
     order = sorted((started[id_of(step)], id_of(step)) for step in steps if id_of(step) in started)
@@ -182,8 +184,8 @@ def _with_trigger(step: Step, key: str, trigger: Any) -> Step:  # a tree or a sc
 
 
 def with_event_triggers(tree: Tree, triggers: Mapping[str, tuple[str, str, str, int]]) -> Tree:
-    """Change the given steps so that an event, identified by (event, server, job, nth), triggers each one instead of a
-    fixed time.
+    """Change the given script steps so that each step is triggered by an event instead of starting at a fixed time.
+    Each trigger is a tuple `(event, server, job, nth)`.
     """
 
     def set_trigger(step: Step) -> Step:

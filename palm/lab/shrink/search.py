@@ -1,9 +1,9 @@
 """Minimizes a failing scenario by trying simplifications in a fixed order.
 
-Faults are removed first, because that makes every later run cheaper. The search then reduces the number of messages,
-simplifies the faults' triggers, removes processes and shortens times. All of the simplifications are repeated until the
-scenario stops shrinking. The module `candidates` defines what counts as the same failure, and the modules `variants`
-and `script` generate smaller scenarios.
+Faults are removed first, because having fewer faults makes every later simulation run faster. The search then reduces
+the number of messages, simplifies the faults' triggers, removes processes and shortens times. All of the
+simplifications are repeated until the scenario stops shrinking. The module `candidates` defines what counts as the same
+failure, and the modules `variants` and `script` generate smaller scenarios.
 """
 
 from __future__ import annotations
@@ -29,11 +29,13 @@ from palm.lab.shrink.script import (
 from palm.scenario.document import Tree, read, to_flow_style, write
 
 CUSTOM = "custom"
-"""The name under which user-defined checks are reported. When a user-defined check fails, shrinking does not shorten
-the faults, because the check may depend on their full duration.
+"""The name under which user-defined checks are reported. When the failed check is user-defined, the search for a
+smaller failing scenario does not shorten the injected faults. Such a check may depend on how long a fault lasts.
 """
 MAX_TRIGGER_CANDIDATES = 3
-"""The number of recent event types to try when replacing a fault's fixed start time with an event that triggers it."""
+"""The number of candidate events to try as a fault's trigger, in place of the fault's fixed start time. The candidates
+are events of different types that occurred shortly before the fault.
+"""
 _INITIAL_HALVINGS = 3
 """How many times the search tries to halve the scenario's number of messages before it starts removing faults one by
 one. Fewer messages make all later simulation runs faster.
@@ -71,7 +73,8 @@ class Shrunk:
 
     def neighbours(self) -> Iterator[tuple[str, str]]:
         """Yield variants of the minimized scenario that each lack one fault, together with a description of the
-        difference. If the scenario has no faults, yield the last variant that passed during the search.
+        difference. If the scenario has no faults, yield instead the last candidate scenario that the search tried and
+        found not to fail.
         """
         tree = with_fixed_times(read(self.text, "the shrunk scenario"), self.result.started)
         ids = removable_faults(tree)
@@ -166,8 +169,8 @@ class _Search:
         minimize(removable_faults(tree), first)
 
     def _use_event_triggers(self, key: str) -> None:
-        """Trigger faults by events instead of fixed times. Convert all faults at once if the scenario then still fails,
-        and otherwise one at a time.
+        """Trigger faults by events instead of fixed times. First try converting all faults to event triggers at once.
+        If the converted scenario no longer reproduces the failure, convert the faults one at a time instead.
         """
         steps = steps_of(self.tree)
         timed = [id_of(step) for step in steps if key in step and not faults_undone_by(step, steps)]
@@ -192,7 +195,7 @@ class _Search:
 
     def _try_first(self, trees: Iterable[Tree]) -> int | None:
         """Run the candidate scenarios in order, and adopt the first that still fails as the new smallest scenario.
-        Return its index, or None if none fails.
+        Return the index of the adopted candidate, or None if no candidate fails.
         """
         tried: list[Tree] = []
 

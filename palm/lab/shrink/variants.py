@@ -17,8 +17,8 @@ Path = tuple[str | int, ...]
 
 
 def with_value(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
-    """Return a copy of the scenario with the entry at `path` set to `value`, or removed if `value` is None. The copy
-    shares all unchanged parts with the original.
+    """Return a copy of the scenario with the entry at `path` set to `value`. If `value` is None, the copy omits the
+    entry. The copy shares all unchanged parts with the original.
     """
     key, *rest = path
     if rest:
@@ -32,8 +32,8 @@ def with_value(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
 
 
 def smaller_numbers(number: int) -> list[int]:
-    """Return a few values below `number` to try in its place, in ascending order from 1. The list includes `number - 1`
-    only if `number` is small.
+    """Return a few smaller values to try in place of `number`. The values are in ascending order, starting at 1. The
+    list includes `number - 1` only if `number` is small.
     """
     steps = [1, number // 16, number // 4, number // 2, number * 3 // 4, number * 15 // 16]
     return [candidate for candidate in dict.fromkeys(steps) if 1 <= candidate < number]
@@ -59,8 +59,8 @@ def _with_smaller_number(tree: Tree, *path: str | int) -> Iterator[Tree]:
 
 
 def _without_each_item(tree: Tree, *path: str | int, min_items: int = 0) -> Iterator[Tree]:
-    """Yield copies of the scenario, each without one item of the list or mapping at `path`, starting with the last
-    item.
+    """Yield copies of the scenario that each omit one item from the list or mapping at `path`. The first copy omits the
+    last item.
 
     Nothing is yielded if fewer than `min_items` items would remain.
     """
@@ -192,7 +192,7 @@ def _time_paths(step: Step) -> Iterator[tuple[str, ...]]:
 
 
 def _time_at(step: Step, path: tuple[str, ...]) -> int:
-    """Return a time from the scenario in ns, or 0 if there is none."""
+    """Return the time value (in ns) at `path` in a script step, or 0 if the step has no valid time at that path."""
     value: Any = step
     for key in path:
         value = value.get(key) if isinstance(value, dict) else None
@@ -203,8 +203,8 @@ def _time_at(step: Step, path: tuple[str, ...]) -> int:
 
 
 def _rounded_values(time: int) -> list[int]:
-    """Return the time rounded to one and to two significant digits. Values that are rounded up come first, because a
-    longer fault is more likely to reproduce the failure.
+    """Return rounded versions of the time, some with one significant digit and some with two. Values that are rounded
+    up come first, because a longer fault is more likely to reproduce the failure.
     """
     values = []
     for digits in (1, 2):
@@ -215,7 +215,7 @@ def _rounded_values(time: int) -> list[int]:
 
 def _shorter_values(time: int) -> list[int]:
     """Return a tenth, a quarter and a half of the time, each rounded to one significant digit. Times under a
-    millisecond are omitted, because they are too short to reproduce by hand.
+    millisecond are omitted, because a person could not reproduce such short timings manually.
     """
     values = []
     for part in (time // 10, time // 4, time // 2):
@@ -267,7 +267,7 @@ def count_messages_and_processes(tree: Tree) -> tuple[int, int]:
 
 
 def _instances_per_host(server: Tree) -> int:
-    """Return the number of a server's instances on each host, not counting the leader that coordinates a parallel
-    server's workers.
+    """Return the number of a server's instances on each host. For a parallel server, the count excludes the leader,
+    which is the instance that coordinates the workers.
     """
     return _number(server.get("workers")) or 1

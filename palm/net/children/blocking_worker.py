@@ -1,4 +1,5 @@
-"""Runs a worker process for the simulator, which waits for each call while simulated time is stopped.
+"""Runs a worker process for the simulator. The simulator pauses simulated time while it waits for each call to the
+worker.
 
 The simulator talks to the worker through `palm.net.children.driver`, just as a production server does. The only
 difference is that a small blocking poll loop replaces the asyncio event loop.
@@ -31,16 +32,17 @@ EXIT_TIMEOUT_S = 10.0
 FIRST_STALL_S = 1.0
 STALL_S = 0.005
 """How many seconds a concurrent call may send nothing before the simulator assumes that the call is blocked by another
-call. A call can block others by holding a lock while it waits for the simulator to answer a request. The timeout is
-longer the first time (`FIRST_STALL_S`), because wrongly assuming that a call is blocked makes the simulation depend on
-real time.
+call. A call can block others by holding a lock while it waits for the simulator to answer a request. A longer timeout
+(`FIRST_STALL_S`) applies until the first time that a call is assumed to be blocked. If the simulator mistook a slow
+call for a blocked call, the simulation's outcome would depend on real time.
 """
 
 Event = FunctionRequest | Logged | Yielded | list[Outcome]
 
 PROGRAM_HOST_VARIABLE = "PALM_PROGRAM_HOST"
 """The name of the environment variable that holds a test runner's socket path. A test runner sets this variable if it
-can run server programs inside its own process, where its debugger can reach them.
+can run server programs inside the test runner's own process. Running there lets a debugger that is attached to the test
+runner stop in the server's code.
 """
 
 
@@ -150,8 +152,8 @@ class BlockingWorker:
         self._is_ready = False
         self._outcomes: list[Outcome] = []
         self._events: list[tuple[int, Event]] = []
-        """The unread events, each paired with the ID of the call that it belongs to, or with 0 if it belongs to no
-        running call.
+        """The worker's events that have not been read yet. Each event is paired with the ID of the call that it belongs
+        to. The ID is 0 if the event does not belong to a running call.
         """
         self._cancel_of: dict[int, Callable[[], None]] = {}
         """Maps the ID of each running call to a function that cancels the call."""
@@ -173,7 +175,9 @@ class BlockingWorker:
         self._events.clear()
 
     def submit(self, function: str, call: Sequence[ChildMessages], *, concurrent: bool) -> int:
-        """Start one function call for the given messages, and return the call's ID, which `next_event` takes."""
+        """Start one function call for the given messages, and return the call's ID. Pass the ID to `next_event` to get
+        the call's events.
+        """
         number = self._driver.last_number + 1
         if concurrent:
             cancel = self._driver.start_call(

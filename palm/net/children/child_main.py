@@ -42,8 +42,8 @@ NOTIFY_INTERVAL_NS = 2_000_000
 """The longest time that the child process waits before it notifies its parent of calls that have finished."""
 
 MAX_PENDING_BYTES = 32 << 10
-"""The maximum number of bytes that the child writes to the results pipe before it notifies the parent to read them.
-Writing more could fill the pipe and block the child.
+"""The maximum number of bytes that the child writes to the results pipe before notifying the parent process that there
+are results to read. Writing more could fill the pipe and block the child.
 """
 
 
@@ -106,8 +106,8 @@ class ChildMain:
         self._permits_reader = pipes.permits_reader
         self._outcomes_writer = pipes.outcomes_writer
         self._pending_bytes = self._notified_at = 0
-        """The number of bytes written since the parent was last notified, and the time of that notification. The time
-        is also reset when a new set of calls arrives.
+        """The number of bytes written since the parent was last notified, and the time of that notification. The stored
+        time is also set to the current time when the parent sends a new set of calls.
         """
         self.channel.send(ServerDescription("", "", ()))
         init = next(self._commands)
@@ -190,8 +190,8 @@ class ChildMain:
                 select.select([self._permits_reader], [], [])
 
     def _write_outcome(self, outcome: bytes) -> None:
-        """Write a call's outcome to the results pipe. The parent reads the pipe when it is next notified, or when this
-        process dies.
+        """Write a call's outcome to the results pipe. The parent reads the pipe when this child process next sends it a
+        notification, or when this child process dies.
         """
         size = len(outcome)
         if self._pending_bytes + size > MAX_PENDING_BYTES:

@@ -1,5 +1,5 @@
-"""The sockets and pipes between a server instance and a child process, and the interfaces that adapt them to the
-child's programming language.
+"""The sockets and pipes between a server instance and a child process, and the interfaces for the code that is specific
+to the child's programming language.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ class ChildConnection:
     control_socket: socket.socket | None = None
     """The socket for control messages. None until the process has connected to `listener`."""
     process: Process | None = None
-    """The child process, if it is already running and has sent its list of functions. None if the process has yet to be
-    started.
+    """The child process, if the process is already running and has reported which functions it provides. None if the
+    process has yet to be started.
     """
     listener: socket.socket | None = None
     permits_writer: int
@@ -50,8 +50,8 @@ class ChildConnection:
     outcomes_reader: int
     """The pipe from which the parent reads the outcome of each call."""
     cancellation: tuple[int, int] | None = None
-    """Both ends of a pipe that signals cancellation: the pipe holds a byte while the current calls are cancelled. Only
-    Python child processes have this pipe.
+    """The read and write ends of a pipe that signals cancellation to the child process. An unread byte in the pipe
+    means that the child's current calls have been cancelled. Only Python child processes have this pipe.
     """
     memory: CallMemory | None = None
     """Shared memory that replaces the pipes for claiming calls and reporting outcomes, if the child process supports

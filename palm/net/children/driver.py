@@ -1,11 +1,12 @@
 """Implements the parent's side of the worker protocol (protos/worker.proto) for one child process. The same code serves
 every language, both in production and in the simulator.
 
-Control messages travel over a socket, and two pipes track the progress of calls. The child reads one byte from the
-first pipe before each call, so the parent can withdraw calls that have not begun by reading those bytes itself. The
-child writes each call's outcome to the second pipe before it starts the next call. The child notifies the parent only
-once for many outcomes, because a notification is the most expensive step. Since the kernel holds the pipes' contents,
-the parent can tell which calls have begun and ended even if the child is dead or busy.
+Control messages travel over a socket, and two pipes track the progress of calls. The parent puts one byte in the first
+pipe for each call, and the child must read one byte before it starts a call. The parent can therefore withdraw the
+calls that have not begun, by reading the remaining bytes itself. The child writes each call's outcome to the second
+pipe before it starts the next call. The child sends the parent one notification for many outcomes, because notifying
+the parent is the most expensive part of reporting an outcome. Since the kernel holds the pipes' contents, the parent
+can tell which calls have begun and ended even if the child is dead or busy.
 
 `palm.net.children.shared_memory` replaces the pipes for child processes that support it. Concurrent calls, which Java
 and JavaScript functions can opt in to, use only the socket.
@@ -49,8 +50,9 @@ from palm.wire.worker_messages import (
 READ_BYTES = 1 << 20
 
 BEGIN_TIMEOUT_S = 5.0
-"""How many seconds a slow child process is given to begin a call before the parent may withdraw its calls again. This
-delay applies only if the parent withdrew all of the child's previous calls before the child had begun any of them.
+"""How many seconds the parent waits for a slow child process to begin a call. During this time, the parent does not
+withdraw the calls that it has just sent to the child. The parent waits only if the previous set of calls was withdrawn
+entirely, before the child had begun any call in that set.
 """
 
 
@@ -278,7 +280,7 @@ class WorkerDriver:
 
     def _context(self, message: MessageRef | None) -> Work | None:
         """Return the context of the given message, or of the message that is being handled if `message` is None.
-        Returns None if the calls that included the message have finished.
+        Returns None if the child process has already finished the set of calls that the message was sent with.
         """
         if message is None:
             self._read_outcomes()

@@ -153,8 +153,8 @@ def create_connection(started: StartedWorker | None) -> ChildConnection:
     """Create the socket and FIFOs for a worker process. `started` is the running process, or None if the process has
     yet to start.
 
-    The worker opens the socket and FIFOs by path, because it may run under a wrapper script that does not pass on file
-    descriptors.
+    The worker opens the socket and FIFOs by path instead of inheriting them. The worker may be started by a wrapper
+    script, and such a script may not pass on file descriptors.
     """
     with ExitStack() as opened, ExitStack() as startup_resources:
         if started is None:

@@ -1,8 +1,8 @@
 """A fork server, which imports PALM once so that new processes start quickly.
 
 Importing PALM takes half a second of CPU time, which adds up in tests that start many processes. The fork server must
-not start threads, because they would not survive a fork. Since user code might start threads, the fork server is used
-only for PALM's own processes.
+not start threads, because a forked child does not inherit its parent's threads. Since user code might start threads,
+the fork server is used only for PALM's own processes.
 """
 
 from __future__ import annotations
@@ -102,7 +102,9 @@ class ForkServer:
 
 
 def environment_with_palm() -> dict[str, str]:
-    """Return an environment in which a child imports this copy of PALM, even if it is not installed."""
+    """Return environment variables that make a child process import the same copy of PALM as this process, even if that
+    copy is not installed as a package.
+    """
     package_root = str(Path(__file__).resolve().parents[3])
     paths = [package_root, *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     # Read the variables one at a time, because another thread may be changing the environment.
@@ -112,7 +114,7 @@ def environment_with_palm() -> dict[str, str]:
 
 def run_fork_server(requests: int) -> list[int]:
     """Run the fork server's loop, forking once for each request on the socket `requests`. This function returns only in
-    a forked child, where it returns the file descriptors that were sent with the request.
+    a forked child. The return value is the file descriptors that were sent with the request for that child.
     """
     request_socket, (wakeup_reader, wakeup_writer), running = (
         socket.socket(fileno=requests),
@@ -167,7 +169,7 @@ def _send_number(requester: socket.socket, number: int) -> None:
 
 
 def _decode_number(data: bytes) -> int:
-    """Decode a PID or exit code sent by the fork server. Empty data means that the fork server has exited and its
-    children were killed with it, so the result is then `-SIGKILL`.
+    """Decode a PID or exit code sent by the fork server. Empty data means that the fork server has exited. Its children
+    are killed when it exits, so this function returns `-SIGKILL` for empty data.
     """
     return int(_NUMBER.unpack(data)[0]) if data else -signal.SIGKILL

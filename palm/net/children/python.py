@@ -2,8 +2,9 @@
 side.
 
 Each child is a fresh interpreter, never a fork. Messages that are not part of the language-neutral worker protocol are
-pickled, which is safe because both processes run the same user's program. The parent also holds one pipe that it never
-writes to. When the parent exits, the unused pipe closes, which kills the child and the child's subprocesses.
+pickled, which is safe because the parent and the child are parts of one program, run by one user. The parent also holds
+one pipe that it never writes to. When the parent exits, that pipe closes. The child has arranged to be killed, together
+with its subprocesses, as soon as the pipe closes.
 """
 
 from __future__ import annotations
@@ -30,7 +31,9 @@ class PythonAdapter:
     """The `palm.net.children.connection.LanguageAdapter` for Python children."""
 
     def __init__(self, init: Sequence[object], inherits: Sequence[int] = ()) -> None:
-        """Create the adapter. `init` is the child's configuration, and `inherits` are extra descriptors to pass on."""
+        """Create the adapter. `init` is the child's configuration. `inherits` lists extra file descriptors that the
+        child process inherits.
+        """
         self._init = init
         self._inherits = inherits
 
@@ -108,7 +111,7 @@ def _unpack_outcome(outcome: Outcome) -> Any:
 
 
 def pack_messages(messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> tuple[list[bytes], bytes]:
-    """Split messages into their raw payloads and a pickle of everything else."""
+    """Split messages into two parts: the raw payloads, and a pickle of all the messages' other fields."""
     payloads: list[Any] = [payload for group in messages for payload in group.batch.payloads]
     others = {}
     if set(map(type, payloads)) != {bytes}:  # for example the tuples of `gather`

@@ -1,8 +1,8 @@
 """Memory shared between a server instance and a worker process. See protos/worker.proto for the layout.
 
 The worker uses the shared memory to record that it has begun a call, and to store the call's outcome. The instance can
-read the memory at any time, even if the worker is dead or stopped. Shared memory avoids a system call for each function
-call, and a system call takes longer than most functions do.
+read the memory at any time, even if the worker is dead or stopped. Reporting each function call through shared memory
+needs no system call. A system call would take longer than most user functions take to run.
 
 The memory is an anonymous file, so it needs no disk or /dev/shm, and is freed when the last process closes it.
 """
@@ -21,8 +21,8 @@ OUTCOMES = 24
 SIZE = 1 << 20
 
 DECIDING = -1
-"""A special value for the counter of allowed calls. This value makes the worker wait while the parent decides how many
-calls to withdraw.
+"""A special value for the shared counter that limits how many calls the worker may start. While the counter has this
+value, the worker starts no call, so that the parent process can decide how many unstarted calls to take back.
 """
 
 
@@ -68,8 +68,8 @@ class CallMemory:
         return allowed - begun
 
     def read_outcomes(self) -> bytes:
-        """Return the outcomes that the worker has written since this method was last called. Raises BadFrame if their
-        length is invalid.
+        """Return the outcomes that the worker has written since this method was last called. Raises BadFrame if the
+        shared memory gives an invalid length for the outcomes.
         """
         first, end = self._bytes_read, self._counters[WRITTEN]
         if not first <= end <= SIZE - OUTCOMES:

@@ -34,8 +34,9 @@ class SubmittedWork:
     def context(self, position: int) -> Work:
         """Return the context (the value for the `CURRENT` context variable) of the message at this position.
 
-        Repeated calls return the same object, because the context counts the store increments made while handling the
-        message. Raises BadFrame if there is no message at this position.
+        Repeated calls return the same context object. The context keeps a count of the increment operations that user
+        code makes on the key-value store while handling the message, and a new object would lose that count. Raises
+        BadFrame if there is no message at this position.
         """
         if position not in self._contexts:
             self._contexts[position] = self._new_context(position)
@@ -45,7 +46,9 @@ class SubmittedWork:
         return self._contexts[position]
 
     def find(self, job: str, sequence: int) -> Work | None:
-        """Return the context of a message by its job, written as "client/number", and its sequence number."""
+        """Return the context of the message that has the given job and sequence number. The job is given as a string of
+        the form "client/number".
+        """
         first = 0
         for _, batch in self.messages:
             if sequence in batch.sequences and f"{batch.header.job.client}/{batch.header.job.number}" == job:

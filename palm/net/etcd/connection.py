@@ -20,8 +20,8 @@ from palm.runtime.etcd.failures import CONNECTION_LOST, TIMED_OUT, Failure, Fate
 from palm.wire import etcd as wire
 
 DEADLINE_MARGIN_S = 0.25
-"""Each request has both a gRPC deadline and a timeout of PALM's own, which expires this many seconds later. The extra
-timeout is needed because a gRPC call hangs forever if its channel closes while the call is writing.
+"""The number of seconds between an etcd request's gRPC deadline and a second, later timeout that PALM enforces itself.
+The extra timeout is needed because a gRPC call hangs forever if its channel closes while the call is writing.
 """
 GRACE_ITERATIONS = 16
 """How many extra event loop iterations an etcd request is given to complete after its timeout. Renewing a lease on a
@@ -206,7 +206,7 @@ class GrpcWatchStream:
 
 
 async def _exchange(stream: Any, request: wire.Message | None, response_type: type[wire.A]) -> wire.A | Failure:
-    """Write the request, if there is one, and read the next response."""
+    """Write the request to the gRPC stream, if a request is given, and read the stream's next response."""
     if request is not None:
         with suppress(asyncio.InvalidStateError):  # the stream has ended, and the read reports why
             await stream.write(request)
@@ -218,8 +218,9 @@ async def _exchange(stream: Any, request: wire.Message | None, response_type: ty
 async def _timeout_with_grace(seconds: float) -> AsyncIterator[None]:
     """Like `asyncio.timeout`, but expires `GRACE_ITERATIONS` iterations of the event loop later.
 
-    On an idle loop the extra iterations take no time. On a busy loop the response may have arrived long ago without
-    being read, and reading it is faster than retrying the request.
+    On an idle loop the extra iterations take no time. On a busy loop, etcd's response may already be waiting unread
+    when the timeout expires. The extra iterations let the loop read that response, which is faster than retrying the
+    request.
     """
     loop = asyncio.get_running_loop()
     handle: asyncio.Handle

@@ -1,7 +1,7 @@
 """Reads etcd's database size and quota from its Prometheus metrics.
 
-etcd's Status request is not always enough: it reports the quota only since etcd 3.6, and etcd 3.5.30 allows only
-administrators to make it. Reading the metrics does not require authentication.
+etcd's Status API is not always sufficient. The Status response includes the quota only since etcd 3.6, and etcd 3.5.30
+allows only administrators to request the status. Reading the metrics does not require authentication.
 """
 
 from __future__ import annotations

@@ -31,9 +31,10 @@ def keep_large_blocks() -> None:
 
 
 def share_one_heap() -> None:
-    """Make all threads allocate from one heap, so that each can reuse the blocks that the others have freed.
+    """Make all threads allocate from one heap, so that each thread can reuse the memory blocks that other threads have
+    freed.
 
-    Call this before any thread starts. By default, glibc keeps free blocks in a separate heap for each thread.
+    Call this function before any thread starts. By default, glibc keeps free blocks in a separate heap for each thread.
     """
     _set_option(_M_ARENA_MAX, 1)
 

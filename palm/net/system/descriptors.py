@@ -13,8 +13,8 @@ except ImportError:  # Windows has no such limit
     resource = None  # type: ignore[assignment]  # a module on other systems
 
 MAX_LIMIT: Final = 65_536
-"""The highest file descriptor limit that PALM sets, because some programs loop over every possible descriptor to close
-it.
+"""The highest file descriptor limit that PALM sets. Some programs loop over every possible descriptor number to close
+them all, and a higher limit would make that loop slow.
 """
 
 
@@ -38,7 +38,8 @@ def raise_limit() -> int:
 class DescriptorMonitor:
     """Warns once when file descriptors run low.
 
-    The system always assigns the lowest free number, so a new descriptor's number shows how many are in use.
+    The operating system always assigns the lowest free descriptor number. The number of a newly opened descriptor
+    therefore indicates how many descriptors are in use.
     """
 
     def __init__(self, limit: int) -> None:
@@ -47,8 +48,8 @@ class DescriptorMonitor:
 
     def record(self, descriptor: int) -> bool:
         """Check a newly opened file descriptor against the limit, and warn if few are left. Returns False if the
-        descriptor's number is in the top tenth of the limit, which is reserved for files, outgoing connections and
-        child processes.
+        descriptor's number is above 90% of the limit. The last 10% of the descriptors are reserved for files, outgoing
+        connections and child processes.
         """
         if descriptor > self._limit * 4 // 5 and not self._has_warned:
             self._has_warned = True

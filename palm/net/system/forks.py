@@ -62,9 +62,9 @@ def register_addresses(*addresses: int | str) -> None:
 
 
 def register_fd(fd: int) -> None:
-    """Register a file descriptor that forked children must close. Use this function for a descriptor whose closing
-    tells another process that this process has exited. A copy in a forked child would keep the descriptor open, and so
-    hide the exit.
+    """Register a file descriptor that forked children must close. Use this function if another process detects this
+    process's exit by seeing the descriptor close. If a forked child kept its copy of the descriptor open, the other
+    process would not notice the exit.
     """
     _fds.add(fd)
 

@@ -1,8 +1,9 @@
 """Makes the registry client usable in a forked process.
 
-gRPC's native library has threads and locks that do not survive a fork, and it cannot be reinitialized: a call in the
-child hangs or crashes. If the parent had already loaded gRPC, the forked child therefore loads a second copy of the
-library from another file. The user's own `grpc` module in the child is left unchanged.
+gRPC's native library has threads and locks that do not survive a fork, and the library cannot be reinitialized. A gRPC
+call in the forked child therefore hangs or crashes. If the parent had already loaded gRPC, the forked child avoids the
+problem by loading a second copy of the library from another file. The user's own `grpc` module in the child is left
+unchanged.
 """
 
 from __future__ import annotations

@@ -30,8 +30,8 @@ def signal_on_parent_exit(parent: int, signal_number: signal.Signals) -> None:
 
 
 def has_parent_death_signal() -> bool:
-    """Return whether the kernel can signal a process when its parent exits. Linux supports this, and the setting
-    survives an exec.
+    """Return whether the kernel can signal a process when its parent exits. Linux supports such a parent-death signal,
+    and the signal stays enabled after the process calls `exec`.
     """
     return hasattr(ctypes.CDLL(None), "prctl")
 

@@ -22,7 +22,7 @@ have locked it yet.
 
 
 MAX_SOCKET_PATH_BYTES = 103
-"""Maximum length in bytes of a Unix socket path on macOS. Linux allows four more."""
+"""Maximum length in bytes of a Unix socket path on macOS. The limit on Linux is four bytes higher."""
 
 
 def folder_for_sockets(socket_name: str) -> str:
@@ -54,7 +54,8 @@ def _working_directory() -> str:
 
 @contextmanager
 def locked_temp_folder() -> Iterator[str]:
-    """Create a temporary directory and yield its path, which leaves room for a socket name of 10 characters.
+    """Create a temporary directory and yield its path. The path is short enough that a Unix socket with a 10-character
+    name in the directory stays within the length limit for socket paths.
 
     The directory is locked while it is in use. The kernel releases the lock if the process dies.
     """

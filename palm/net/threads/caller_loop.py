@@ -1,6 +1,7 @@
 """Runs a client's network I/O on the caller's own event loop, for callers that never block that loop.
 
-Sharing the loop avoids passing each request between threads, which accounts for a third of a call's latency.
+Sharing the loop avoids passing each request from one thread to another. With a separate I/O thread, passing the request
+accounts for a third of a call's latency.
 """
 
 from __future__ import annotations

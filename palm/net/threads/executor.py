@@ -3,8 +3,8 @@ loop.
 
 Work and results pass between threads in batches, and the receiving thread is woken only if it is asleep. Switching
 threads for every message would cost more than all the rest of PALM's protocol handling. When a batch has only one
-message, the worker thread temporarily takes over the event loop to send the result and read the next message. The next
-message then needs no thread switch at all.
+message, the worker thread temporarily takes over the event loop to send the result and read the next message. Because
+the worker thread reads the next message itself, it can process that message without a thread switch.
 
 A function that has been measured as fast runs directly on the event loop (inline) while the worker thread is idle. A
 function stops running inline after three slow calls, and never runs inline if its name was passed to
@@ -35,31 +35,33 @@ once.
 """
 
 POLL_INTERVAL_S = 0.02
-"""How often the event loop collects finished outcomes from the worker thread. Polling keeps a long-running call from
-delaying the outcomes of the calls before it.
+"""How often the event loop collects finished outcomes from the worker thread. Without this polling, the outcomes of
+calls that have already finished would be held up while the worker thread runs a later, slow call.
 """
 
 LISTEN_S = 0.25
-"""How long the worker thread keeps reading the sockets itself after handling a single message, before it hands that
-task back to the event loop's thread.
+"""How long the worker thread keeps reading the sockets itself after it has handled a single message. After this time,
+the event loop's thread resumes reading the sockets.
 """
 
 INLINE_MEAN_NS = 50_000
 INLINE_SLOW_NS = 200_000
 INLINE_AFTER_CALLS = 256
 INLINE_MAX_SLOW_CALLS = 3
-"""Thresholds for running a function directly on the event loop (inline). A function runs inline once at least
-INLINE_AFTER_CALLS calls have averaged less than INLINE_MEAN_NS. A function does not run inline if INLINE_MAX_SLOW_CALLS
-or more of its last few thousand calls took more than INLINE_SLOW_NS.
+"""Thresholds for running a function directly on the event loop (inline). A function runs inline once it has been called
+at least INLINE_AFTER_CALLS times and the mean duration of its calls is below INLINE_MEAN_NS. A function does not run
+inline if INLINE_MAX_SLOW_CALLS or more of its last few thousand calls took more than INLINE_SLOW_NS.
 """
 
 INLINE_BUDGET_NS = 1_000_000
-"""How long fast functions may run directly on the event loop before other callbacks get to run. This limit bounds how
-long heartbeats can be delayed.
+"""The longest time that the event loop spends running short user functions before it lets its other callbacks run. This
+limit bounds how long heartbeats can be delayed.
 """
 
 INLINE_CHUNK_CALLS = 256
-"""How many fast function calls run directly on the event loop between two checks of the time budget."""
+"""When fast functions run directly on the event loop, the elapsed time is compared with the time budget once per this
+many calls.
+"""
 
 INLINE_BLOCKED_NS = 20_000_000
 """A function stops running directly on the event loop once INLINE_MAX_SLOW_CALLS of its calls have each blocked the
@@ -68,8 +70,8 @@ loop for this long. A single long call is tolerated, because it could be caused 
 
 
 class _FunctionTiming:
-    """Timing statistics for one user function, which decide whether it is fast enough to run directly on the event
-    loop.
+    """Timing statistics for one user function. The executor uses these statistics to decide whether the function is
+    fast enough to run directly on the event loop.
     """
 
     __slots__ = ("items", "cpu_ns", "slow_calls", "long_blocks", "is_barred")
@@ -185,7 +187,8 @@ class ThreadExecutor:
         thread.
 
         Fast batches run in time slices, so that the loop can do other work in between. Batches run on the event loop
-        only when the worker thread is idle, because two threads competing for the GIL would cancel out the gain.
+        only when the worker thread is idle. Otherwise the two threads would compete for the GIL, which would cost as
+        much time as avoiding a thread switch saves.
         """
         pending = self._pending
         until = perf_counter_ns() + INLINE_BUDGET_NS
@@ -263,9 +266,10 @@ class ThreadExecutor:
             self._keep_listening(self._shared)
 
     def _keep_listening(self, shared: SharedLoop) -> None:
-        """Have the worker thread read the sockets while messages keep arriving one at a time, because it does that with
-        less overhead than the event loop. The worker thread starts reading the sockets whenever it finishes a batch of
-        one item, so this method sends it one item that does nothing.
+        """Have the worker thread read the sockets while messages keep arriving one at a time. For such messages, the
+        worker thread reads the sockets with less overhead than the event loop does. The worker thread starts reading
+        the sockets whenever it finishes a batch that has exactly one item. This method therefore submits a batch with a
+        single no-op item.
         """
         now = monotonic()
         if now < self._listen_until and not shared.borrower and not self._worker_batches and shared.can_listen:
@@ -315,8 +319,8 @@ class ThreadExecutor:
         self._current = None
 
     def _listen(self, shared: SharedLoop) -> None:
-        """Read and handle incoming messages on the worker thread, until that thread has a function to run or `LISTEN_S`
-        seconds have passed.
+        """Read and handle incoming messages on the worker thread. Stop when the thread has a function to run, or after
+        `LISTEN_S` seconds.
         """
         is_idle, remaining_s = self._queue.empty, LISTEN_S
         self._listen_until = monotonic() + LISTEN_S
@@ -327,8 +331,8 @@ class ThreadExecutor:
             remaining_s = self._listen_until - monotonic()
 
     def _finish(self, batch: _Batch, outcomes: list[Any] | None, cpu_ns: int | None) -> None:
-        """Report a batch that the worker thread has finished. `outcomes` holds the outcome if the batch has only one
-        item, and is None if the outcomes are stored in the batch itself.
+        """Report a batch that the worker thread has finished. If the batch has only one item, `outcomes` holds that
+        item's outcome. If `outcomes` is None, the outcomes are stored in the batch object.
         """
         self._worker_batches -= 1
         if cpu_ns is not None:
@@ -432,8 +436,8 @@ class ThreadExecutor:
     # -- returning to the event loop ----------------------------------------------------------------------------------
 
     def _call_on_loop(self, callback: Callable[[], None]) -> None:
-        """Schedule a callback on the event loop from any thread. The loop is woken only once for all of the callbacks
-        that are queued before it runs.
+        """Schedule a callback on the event loop from any thread. If several callbacks are queued before the event loop
+        gets to run them, the loop is woken only once.
         """
         self._loop_callbacks.append(callback)
         if not self._is_wakeup_pending and not self._closed:
