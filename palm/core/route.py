@@ -21,7 +21,7 @@ MAX_BRANCH_DEPTH = 8
 
 
 class Stage(NamedTuple):
-    """One `server.function` of a route."""
+    """One stage of a route: a server's name and the name of one of its functions, written as `server.function`."""
 
     server: str
     function: str
@@ -77,8 +77,8 @@ class Branching(tuple[Stage, ...]):
 Route = tuple[Stage, ...]
 
 _PAYLOADS = (bytes, bytearray, Iterator, AsyncIterator)
-"""The types that users commonly pass as payloads. A route of one of these types suggests that the user has swapped the
-payload and route arguments.
+"""The types that users commonly pass as payloads. If the value passed as a route has one of these types, the user has
+probably swapped the payload and route arguments.
 """
 
 RouteText = str | Sequence["str | Sequence[RouteText] | Mapping[str, RouteText] | Collection[str]"]
@@ -101,7 +101,9 @@ def branches_after(route: Route, stage: int) -> tuple[Branch, ...]:
 
 
 def servers_after(routes: Iterable[Route]) -> dict[str, tuple[str, ...]]:
-    """Map each server on these routes to the servers that receive its results."""
+    """Return a mapping from each server on these routes to the downstream servers that receive that server's
+    results.
+    """
     after: dict[str, dict[str, None]] = {}
     for route in dict.fromkeys(routes):
         for index, stage in enumerate(route):
@@ -221,7 +223,9 @@ def _flatten(route: object, stages: list[Stage], depth: int) -> str:
 
 
 class _Reader:
-    """Builds a route with branches from a flat list of stages and a `shape`, the string that says how they nest."""
+    """Builds a route with branches from a flat list of stages and `shape`, a string that describes how the branches are
+    nested.
+    """
 
     def __init__(self, stages: Sequence[Stage], shape: str) -> None:
         self._stages = stages
@@ -247,8 +251,8 @@ class _Reader:
         return route
 
     def _sequence(self, depth: int, enclosing_split: int | None) -> list[int]:
-        """Read stages and branches up to the end of the current route or branch, and return the indices of its final
-        stages.
+        """Parse stages and nested branches until the current route or branch ends. Return the indices of the final
+        stages of that route or branch.
         """
         last: list[int] = []
         split: int | None = None

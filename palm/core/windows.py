@@ -28,7 +28,8 @@ Value = TypeVar("Value")
 
 @dataclass(frozen=True)
 class Window:
-    """The windows of a `WindowedServer`. Windows are aligned to time 0. Each includes its start but not its end.
+    """Settings that define how a `WindowedServer` groups events into time windows. Windows are aligned to time 0. Each
+    window includes its start time but not its end time.
 
     Attributes:
         size: The length of a window, in seconds of event time.
@@ -73,7 +74,7 @@ class Window:
 
 @dataclass(frozen=True)
 class WindowResult(Generic[Key, Value]):
-    """The result of a `WindowedServer` for one key and window, which is sent as a JSON object.
+    """The result that a `WindowedServer` produces for one key and one time window. The result is sent as a JSON object.
 
     Use this class as the type hint of the next stage, or for `returns`, as in `WindowResult[str, Hit]`.
 
@@ -81,7 +82,7 @@ class WindowResult(Generic[Key, Value]):
         key: The events' key, or None if the server has no `key` method.
         start: The event time at which the window starts, in seconds.
         end: The event time at which the window ends. An event at exactly this time is not in the window.
-        value: The combination of the window's events.
+        value: The value computed by combining all events in the window.
     """
 
     key: Key

@@ -29,13 +29,13 @@ a message's parts are sent to the `gather` function as one payload.
 """
 
 FAILED_BYTES = 1_024
-"""When a part fails, its error text counts towards the size limit on a message's gathered results (`GATHER_BYTES`), but
-with at most this many bytes.
+"""The maximum number of bytes of a failed part's error text that count towards `GATHER_BYTES`, the size limit on the
+gathered results of a message that was split into parts.
 """
 
 MAX_STALE_DEADLINES = 256
-"""The number of entries for finished messages that may accumulate in the queue of timeouts before the queue is
-compacted.
+"""The number of stale entries that may accumulate in the queue of timeouts before the queue is compacted. An entry is
+stale if its message has already finished.
 """
 
 
@@ -48,15 +48,17 @@ class Task(NamedTuple):
 
 
 class ScatterUpdate:
-    """Collects the consequences of one scatter-gather event: tasks to queue, tasks to cancel, and messages that have
-    ended.
+    """Collects the changes that result from handling one event in a scatter-gather server: tasks to queue, tasks to
+    cancel, and messages that have ended.
     """
 
     __slots__ = ("new_tasks", "cancelled_tasks", "late_results", "_ended")
 
     def __init__(self) -> None:
         self.new_tasks: list[Task] = []
-        """New tasks for the workers, each of which either processes parts of a message or gathers their results."""
+        """New tasks to assign to the workers. Each task either processes parts of a split message or gathers the
+        results of those parts.
+        """
         self.cancelled_tasks: list[tuple[Header, list[int]]] = []
         """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
         self.late_results = 0
@@ -136,7 +138,7 @@ class OpenMessage:
         self.results_bytes = 0
         """The total size, in bytes, of the results received so far for the message's parts."""
         self.failure: tuple[Failure, int] | None = None
-        """The failure and status of the first part that failed."""
+        """The error and the status code of the first part of the message that failed."""
 
     def start_task(self, task: TaskKind, items: list[int], payloads: list[Payload]) -> Task:
         self.task = task

@@ -1,9 +1,9 @@
-"""Tracks *suspects* for a parallel server's leader: messages that a worker held when it died, and that may have crashed
-it.
+"""Tracks *suspects* for a parallel server's leader. A suspect is a message that was assigned to a worker when the
+worker died, and that may therefore have caused the crash.
 
-The rules for retrying messages that may have crashed a worker are defined in `palm.core.delivery.quarantine`. A
-suspected message gets a worker to itself only for a limited time, because the message may run for minutes or may wait
-for another message.
+The rules for retrying messages that may have crashed a worker are defined in `palm.core.delivery.quarantine`. A suspect
+is retried on a worker that runs nothing else. The worker is reserved only for a limited time, because the suspect may
+run for minutes or may wait for another message.
 """
 
 from __future__ import annotations
@@ -51,13 +51,15 @@ class Suspects:
         return iter([*self._to_group, *self._to_isolate])
 
     def record_death(self, header: Header, sequence: int, worker: Peer) -> list[Peer]:
-        """Record that `worker` crashed while holding a message, and return all workers that have done so."""
+        """Record that `worker` crashed while holding a message. Return all workers that have crashed while holding that
+        message.
+        """
         workers = self.deaths.setdefault((header, sequence), [])
         workers.append(worker)
         return workers
 
     def record_reported_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
-        """Add the crashes that a client has reported for these messages to those that are already known."""
+        """Add the crashes that a client has reported for these messages to the messages' crash records."""
         instances = dead_instances_at_target(header, deaths)
         for sequence in sequences if instances else ():
             known = self.deaths.setdefault((header, sequence), [])
@@ -88,8 +90,8 @@ class Suspects:
         assign_unit: Callable[[Peer, WorkUnit], None],
         fill: Callable[[Peer, Backlog, int], None],
     ) -> set[Peer]:
-        """Assign to workers the suspected messages that may be retried now, and return the workers that must not be
-        given ordinary messages yet.
+        """Assign workers to the messages that are suspected of causing a crash and may be retried now. Return the
+        workers that must not be given ordinary messages yet.
 
         One worker is set aside for messages that are suspected of causing a crash. Workers that are not set aside retry
         suspected messages only if no ordinary messages are waiting, that is, if `others_are_waiting` is false.
@@ -137,7 +139,7 @@ def _deaths_since(units: list[WorkUnit], since: int) -> list[int]:
 
 
 def _has_isolated(units: list[WorkUnit], since: int) -> bool:
-    """Whether any of the work units was assigned after the time `since` and has been involved in so many crashes that
-    it must run alone.
+    """Whether any of the work units must run alone on a worker and was assigned after the time `since`. A unit must run
+    alone once it has been involved in too many worker crashes.
     """
     return any(unit.deaths >= ISOLATE_AT_DEATHS and unit.assigned_at > since for unit in units)

@@ -85,7 +85,9 @@ class UnitTable:
         self.suspects.record_reported_deaths(header, unfinished, deaths)
 
     def requeue(self, unit: WorkUnit) -> None:
-        """Put a unit at the front of the ordinary queue, or among the suspects if it may have crashed a worker."""
+        """Put a work unit back at the front of the ordinary queue. If the unit may have crashed a worker, put the unit
+        in the separate queue of crash suspects instead.
+        """
         self.unit_of[unit.header].update((sequence, unit) for sequence in unit.messages.sequences)
         unit.deaths = self.suspects.max_deaths(unit)
         if unit.deaths:

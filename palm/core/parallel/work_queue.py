@@ -16,14 +16,16 @@ from palm.core.message import Batch, Peer, TaskKind, metadata_for, select_messag
 from palm.core.scheduling.fair_queue import FairQueue
 
 CONTINUATIONS = (TaskKind.PART, TaskKind.GATHER)
-"""The kinds of scatter-gather task that continue work on a message that has already been split into parts."""
+"""The kinds of task that a worker runs for a message after the message has been split into parts for scatter-gather
+processing.
+"""
 
 
 class WorkUnit:
     """A group of messages that is assigned to a worker as a whole, together with its scheduling state.
 
-    The messages are all or some of the batch of one `Invoke` effect. `worker` is None while the work unit is still
-    queued.
+    All messages of a work unit come from the same `Invoke` effect (a request to run the user's function on a batch),
+    but a unit may hold only part of that batch. `worker` is None while the work unit is still queued.
     """
 
     __slots__ = (
@@ -134,7 +136,7 @@ class Backlog:
         self._deque_for(unit).appendleft(unit)
 
     def put_back(self, rest: WorkUnit) -> None:
-        """Put the remainder of a work unit that was split back at the front of its queue."""
+        """After a work unit has been split, return the unit's remaining messages to the front of their queue."""
         self._deque_for(rest).appendleft(rest)
 
     def _deque_for(self, unit: WorkUnit) -> deque[WorkUnit]:
@@ -159,8 +161,8 @@ class Backlog:
     def popleft(self, flow: int, count: int = 1) -> WorkUnit:
         """Remove and return the first work unit of the queue with the ID `flow`.
 
-        `count` is the number of messages that are being dequeued, which the queue records so that every job gets a fair
-        share.
+        `count` is the number of messages that are being dequeued. The queue adds `count` to the job's usage, so that
+        every job gets a fair share.
         """
         queue = self._queues[flow]
         units = queue.next_queue()

@@ -19,9 +19,10 @@ of messages at a worker far below this maximum.
 """
 
 LEGACY_CREDIT, LEGACY_CONCURRENT_CREDIT = 32, 256
-"""The maximum number of messages that a worker accepts at a time from a leader running release 0.2.0 or earlier. The
-second value applies to a worker whose functions run concurrently. Both values are low because a leader from an old
-release always sends as many messages as the worker allows.
+"""The maximum number of messages that a worker accepts at a time from a leader running release 0.2.0 or earlier.
+`LEGACY_CONCURRENT_CREDIT` applies to a worker whose functions run concurrently, and `LEGACY_CREDIT` applies to all
+other workers. Both limits are low because a leader from an old release always sends as many messages as the worker
+allows.
 """
 
 ANSWER_DELAY_NS = 15_000_000
@@ -113,8 +114,8 @@ class LeaderLink:
         return self._links.has_confirmed(left_at)
 
     def set_able(self, able: bool, now: int) -> list[Effect]:
-        """Tell the leader whether this worker is able to run its functions. If the worker is not, the leader reassigns
-        the worker's messages.
+        """Tell the leader whether this worker is able to run its functions. If the worker cannot run its functions, the
+        leader reassigns the worker's messages.
         """
         self._is_able = able
         return self._request_work(now)
@@ -151,8 +152,8 @@ class LeaderLink:
             self._send_at = now + ANSWER_DELAY_NS
 
     def send_answers(self, now: int) -> list[Effect]:
-        """Send the buffered results to the leader if they have waited long enough, or if the worker has finished at
-        least half of the messages that it holds.
+        """Send the buffered results to the leader if either of two conditions holds: the results have waited long
+        enough, or the worker has finished at least half of its assigned messages.
         """
         if self.leader is None or self._send_at is None:
             return []

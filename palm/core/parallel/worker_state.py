@@ -32,8 +32,9 @@ class Worker:
     work arrives late.
     """
     accepts_suspects: bool = True
-    """Whether the worker may process messages that are suspected of causing a crash. The leader, which can act as its
-    own worker, does not process messages that might crash it while it is waiting for other workers.
+    """Whether the worker may process messages that are suspected of causing a crash. A leader can also act as one of
+    its own workers. While such a leader is waiting for other workers, the leader does not process suspected messages
+    itself, because they might crash it.
     """
     last_assigned_at: int = 0
     """The time at which the worker was last assigned messages."""

@@ -41,8 +41,8 @@ class Callers:
         # Connected callers that cannot reach this server's leader, with that leader's id.
         self._unreachable_leaders: dict[Peer, str] = {}
         self._paced: dict[Peer, bool] = {}
-        """For each caller that uses flow control, whether unstarted messages may be handed back to it. Messages are not
-        handed back to a caller that is shutting down.
+        """Maps each caller that uses flow control to a flag, which is true if this instance may return unstarted
+        messages to that caller. Messages are not handed back to a caller that is shutting down.
         """
         self.deadline: int | None = None
         """The time of the next check for callers that have been inactive for too long, or None while there are no
@@ -110,7 +110,7 @@ class Callers:
 
     def record_client(self, client: Peer, now: int) -> None:
         """Record that this instance holds messages from `client`. If the client is not connected directly, start the
-        inactivity timeout after which its state is discarded.
+        inactivity timeout after which the instance discards its state for that client.
         """
         if client not in self._last_received_at:
             self._unconnected_since.setdefault(client, now)

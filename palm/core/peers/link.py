@@ -15,13 +15,13 @@ from palm.core.message import (
 from palm.core.scheduling.send_window import TARGET_NS, Destination, SendWindow
 
 CONNECT_WAIT_NS = 100_000_000
-"""How long a sender holds messages back for an instance that is still connecting, before it sends them to other
-instances instead. If the round-trip time to the instance is known, the sender waits three round trips longer.
+"""How long a sender waits for the connection to an instance to open before giving that instance's share of the messages
+to other instances. If the round-trip time to the instance is known, the sender waits three round trips longer.
 """
 
 ROTATION_WAIT_NS = 10_000_000
-"""How long a sender delays a message for an instance whose turn it is to receive the message but which is still
-connecting. After this time, the sender uses another instance that has already responded.
+"""How long a sender delays a message if load balancing has chosen an instance whose connection is still being opened.
+After this time, the sender uses another instance that has already responded.
 """
 
 BLOCKED_AFTER_US = 1_000_000
@@ -32,8 +32,8 @@ MAX_UNANSWERED_PINGS = 64
 
 IN_TRANSIT_BYTES = 4 << 20
 """The initial limit on the total size of the large payloads in transit to one instance. A single payload is allowed to
-exceed this limit. When the limit on bytes in transit is reached, further large payloads wait in the client, because on
-a slow network they would delay the messages of other jobs.
+exceed this limit. When the limit on bytes in transit is reached, further large payloads wait in the client, because
+sending them all at once over a slow network would delay the messages of other jobs.
 """
 
 MAX_IN_TRANSIT_BYTES = 16 << 20
@@ -53,8 +53,8 @@ MAX_IDLE_WINDOWS = 256
 """The maximum number of unused flow control windows that are kept for one connection."""
 
 MAX_HANDSHAKE_RTT_NS = 250_000_000
-"""The upper limit for a round-trip time that is estimated from the handshake. The estimate is capped because the
-handshake may include the time that the peer took to start.
+"""The upper limit for a round-trip time that is estimated from the handshake. The estimate is capped because a
+handshake with a peer that is still starting up takes much longer than one round trip.
 """
 
 
@@ -68,7 +68,8 @@ class _PendingPing(NamedTuple):
     bytes_sent_before: int
     messages_sent: dict[int, int]
     """For each flow control window, the total number of messages that had been sent before this ping. A window is
-    included only if it has messages in progress and relies on the peer's `Done` reports to learn when they finish.
+    included only if two conditions hold: the window has messages in progress, and the sender learns that those messages
+    have finished from the peer's `Done` reports.
     """
 
 
@@ -79,11 +80,12 @@ class Link:
     Attributes:
         is_open: Whether a connection to the instance has been opened. Heartbeats are sent only on open connections.
         is_new: Whether the connection was opened after the last heartbeat.
-        is_awaited: Whether messages are being held back until the instance responds or the time `late_at` has passed.
+        is_awaited: Whether the sender is holding messages back for this instance. The wait ends when the instance
+            responds, or at the time `late_at`.
         used_at: The time at which messages were last sent to the instance.
         keep_until: The earliest time at which the connection may be closed.
         pong: The status from the instance's latest heartbeat reply, or None before the first reply.
-        confirmed_until: A time such that everything sent before it has either arrived or been lost.
+        confirmed_until: Everything that was sent before this time has either arrived or been lost.
         sent_bytes: The total size of the large payloads sent to the instance.
         confirmed_bytes: The total size of the large payloads that are no longer in transit.
         max_in_transit_bytes: The current limit on the number of bytes in transit.
@@ -196,9 +198,9 @@ class Link:
                 window.record_finished(done.succeeded, done.failed, now)
 
     def on_welcome(self, dialed_at: int) -> None:
-        """Estimate the round-trip time from the duration of the handshake, for use until a ping has measured it. The
-        round-trip time is taken to be half of the time spent connecting, because connecting takes at least two round
-        trips.
+        """Estimate the round-trip time from the duration of the handshake. The estimate is used until a ping has
+        measured the real round-trip time. The round-trip time is taken to be half of the time spent connecting, because
+        connecting takes at least two round trips.
         """
         if not self._rtt_samples_ns:
             self.destination.rtt_ns = min(MAX_HANDSHAKE_RTT_NS, (self.last_received_at - dialed_at) // 2)
@@ -352,9 +354,10 @@ class Link:
 def responsive(links: Sequence[Link], now: int) -> list[Link]:
     """Return the instances that have responded since the connection to them was opened.
 
-    An instance that has not responded yet may have died while there was no connection to it. A responsive instance is
-    also left out briefly if a less recently used instance is still connecting. If the sender did not wait for the
-    slower instances, the instance that connects fastest would get every call that follows an idle period.
+    An instance that has not responded yet may have died while there was no connection to it. An instance that has
+    responded is briefly omitted from the result if another instance, which was used less recently, is still connecting.
+    If the sender did not wait for the slower instances, the instance that connects fastest would get every call that
+    follows an idle period.
     """
     ready = [link for link in links if link.has_responded]
     if len(ready) < len(links):

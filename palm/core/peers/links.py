@@ -28,8 +28,9 @@ class Links:
     """Connects to instances, pings them, and detects those that stop responding.
 
     All connected peers are pinged together, every `heartbeat_interval_ns` nanoseconds. A peer that sends nothing for
-    `suspect_after_ns` nanoseconds is suspected of having failed, until it responds again. A peer that is suspected of
-    having failed is only sent no new messages: it is not treated as dead until it disappears from the registry.
+    `suspect_after_ns` nanoseconds is suspected of having failed, until it responds again. The only consequence of the
+    suspicion is that no new messages are sent to the peer. A peer is not treated as dead until it disappears from the
+    registry.
     """
 
     def __init__(
@@ -52,7 +53,9 @@ class Links:
         self._ordered: set[str] = set()
         """The names of the servers that are ordered sinks, which process each job's messages in order."""
         self._parallel: set[str] = set()
-        """The names of the parallel servers, recognized by an instance having registered as a leader or a worker."""
+        """The names of the parallel servers. A server counts as parallel if one of its instances has registered as a
+        leader or as a worker.
+        """
         self._terms: dict[str, int] = {}
         """The highest leader election term seen for each server."""
         self._next_heartbeat_at: int | None = None
@@ -169,7 +172,9 @@ class Links:
         return [HangUp(peer)]
 
     def on_message(self, peer: Peer, now: int) -> bool:
-        """Record that the peer has sent something. Returns True if it had been unresponsive or had never responded."""
+        """Record that the peer has sent something. Returns True if, until now, the peer was considered unresponsive or
+        had never responded.
+        """
         link = self._open.get(peer)
         if link is None:
             return False
@@ -181,7 +186,8 @@ class Links:
 
     def on_done(self, peer: Peer, done: Done, now: int) -> bool:
         """Handle a peer's report of finished messages (`Done`). This method is a shortcut for calling `on_message` and
-        then `on_control`. Returns True if the peer had been unresponsive or had never responded.
+        then `on_control`. Returns True if, until this report arrived, the peer was considered unresponsive or had never
+        responded.
         """
         became_responsive = self.on_message(peer, now)
         if (link := self._open.get(peer)) is not None:
@@ -226,10 +232,10 @@ class Links:
     ) -> list[Effect]:
         """Send the heartbeats if they are due, and mark unresponsive peers as suspected of having failed.
 
-        A client passes information about its unfinished jobs to be included in the pings: their numbers, their lowest
-        unfinished sequence numbers (`watermark`) and their routes. `waits_for` is a callback that says whether this
-        process is waiting for a given leader. If this process is waiting for a leader that is unresponsive, the pings
-        to that server's other instances report the leader as unreachable.
+        A client passes this method the number, the lowest unfinished sequence number (`watermark`) and the route of
+        each unfinished job. The pings carry that information to the peers. `waits_for` is a callback that says whether
+        this process is waiting for a given leader. If this process is waiting for a leader that is unresponsive, this
+        process reports the leader as unreachable in its pings to the other instances of the leader's server.
         """
         if self._next_heartbeat_at is None or now < self._next_heartbeat_at:
             return []
@@ -262,7 +268,9 @@ class Links:
         return SendControl(link.instance.peer, Ping(self._ping_number, draining=self.draining))
 
     def announce_drain(self, now: int) -> list[Effect]:
-        """Tell the connected instances that this process is about to exit, so that they stop returning messages."""
+        """Tell the connected instances that this process is about to exit, so that those instances stop sending
+        rejected messages back to this process.
+        """
         self.draining = True
         return [self.ping(link, now) for link in self._open.values() if link.instance.slots is not None]
 

@@ -28,7 +28,9 @@ messages.
 """
 
 CLOSE_REFERRED_AFTER_NS = 2_000_000_000
-"""How long a client keeps a connection open after the last notice that its messages were forwarded to that instance."""
+"""How long a client keeps its connection to an instance open after the client was last notified that its messages were
+forwarded to that instance.
+"""
 
 MAX_UNKNOWN_REFERRALS = 1_024
 """The maximum number of unknown instances that a client remembers in order to connect to them later. An instance is
@@ -58,8 +60,8 @@ class _Server:
 
 
 class LinkPool:
-    """Decides to which of the known server instances a sender (a client, or a server that forwards results) keeps a
-    connection open.
+    """Decides which server instances a sender stays connected to. A sender is a client, or a server that forwards
+    results.
 
     Methods that open or close a connection do not return the necessary actions, but append them to the `effects` list.
     The caller must perform the actions in `effects` before it sends any message, so that a connection is opened before
@@ -155,8 +157,8 @@ class LinkPool:
             self._open_all(name, now)
 
     def prepare(self, stage: Stage, waiting: int, now: int) -> None:
-        """Connect to enough instances to handle the messages in flight plus `waiting` new messages. Call this method
-        before `available()`.
+        """Connect to enough instances to handle both the messages in flight and the new messages. `waiting` is the
+        number of new messages. Call this method before `available()`.
         """
         self.keep_open(stage.server, now)
         server, links = self._servers[stage.server], self.links.for_server(stage.server)
@@ -182,8 +184,8 @@ class LinkPool:
         return [] if subset is None else able_to_run(stage.function, subset.members)
 
     def stable_links(self, stage: Stage) -> list[Link]:
-        """Return the instances that can accept messages for the stage (see `available()`), provided that all of them
-        have responded and none needs to be replaced. Otherwise return an empty list.
+        """Return the instances that can accept messages for the stage (see `available()`). Return an empty list instead
+        if any of those instances has not responded yet or needs to be replaced.
         """
         server = self._servers.get(stage.server)
         subset = None if server is None else server.subsets.get(stage.function)
@@ -227,8 +229,8 @@ class LinkPool:
     def connect_and_filter_ready(self, links: list[Link], now: int) -> list[Link]:
         """Connect to the given instances, and return those that have completed the handshake.
 
-        At-most-once messages are sent only after the handshake, because an instance discards a message that arrives
-        earlier, and such a message cannot be resent.
+        At-most-once messages are sent only after the handshake, because an instance discards any message that arrives
+        before the handshake, and a discarded at-most-once message cannot be resent.
         """
         for link in links:
             self._open(link, now + CLOSE_RETIRED_AFTER_NS, now)
@@ -259,9 +261,9 @@ class LinkPool:
         """Stay briefly connected to the instances that may have state for a job that has just ended.
 
         `servers` are the servers on the job's route, and `since` is the time at which the job was opened. The
-        connections stay open until one more heartbeat has been sent, so that an instance learns from the heartbeat that
-        the job has ended even if the end-of-job message is lost. Connections that were closed during the job are
-        reopened, unless the instance has already discarded this sender's state.
+        connections stay open until one more heartbeat has been sent. If the end-of-job message is lost, that heartbeat
+        still tells each instance that the job has ended. Connections that were closed during the job are reopened,
+        unless the instance has already discarded this sender's state.
         """
         for open_link in self.links.open_links():
             name = open_link.instance.server
@@ -295,8 +297,8 @@ class LinkPool:
         """Close unused connections if a heartbeat is due, and choose replacements for unresponsive instances.
 
         Call this method before `Links.tick()`, and pass the same `waits_for` callback to both. The keys of
-        `ended_before` are the servers that may hold this sender's messages because an earlier pipeline stage forwarded
-        them. Each value in `ended_before` is a time such that all messages sent before it have finished.
+        `ended_before` are the servers to which an earlier pipeline stage may have forwarded this sender's messages.
+        Each value in `ended_before` is a timestamp: all messages that were sent before that timestamp have finished.
         """
         if self._check_at is not None and now >= self._check_at:
             self._check_at = None
@@ -371,7 +373,7 @@ class LinkPool:
 
 
 def _may_have_state(link: Link, now: int) -> bool:
-    """Whether the instance received messages from this sender so recently that it may still be keeping state for the
-    sender.
+    """Whether the instance may still be keeping state for this sender, because the instance received the sender's
+    messages recently.
     """
     return link.used_at > 0 and now - link.used_at < FORGET_SILENT_CALLER_NS

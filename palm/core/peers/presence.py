@@ -1,9 +1,9 @@
 """Detects clients that have disconnected, so that an instance does not start messages whose results cannot be
 delivered.
 
-Because a disconnected client may reconnect, its messages are rejected instead of silently dropped, and the client
-receives the rejections when it returns. Missing heartbeats alone do not prove that a client has disconnected, because a
-client also stops sending heartbeats while other code in its process holds the GIL.
+A disconnected client may reconnect, so the instance rejects the client's messages instead of silently dropping them.
+The client receives the rejections after reconnecting. Missing heartbeats alone do not prove that a client has
+disconnected, because a client also stops sending heartbeats while other code in its process holds the GIL.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Subsetting: chooses the few instances of a large server to which one sender is connected.
+"""Implements subsetting: if a server has many instances, each sender connects to only a few of them.
 
 The server's instances are sorted by ID and treated as a ring, and each sender uses a range of adjacent instances on
 that ring. The number of instances that a sender uses grows with the number of messages that it has in progress. As
@@ -34,8 +34,8 @@ Replacements are limited because opening a connection costs as much as several c
 
 
 class Subset:
-    """The instances of a server to which one sender sends its messages for `function`. This class only chooses the
-    instances, and opens no connections.
+    """The subset of a server's instances that one sender uses. The sender sends all of its messages for the server
+    function `function` to these instances. This class only chooses the instances, and opens no connections.
 
     `links` holds all of the server's instances, and `sorted_peers` is the sorted list of their IDs. The caller must
     keep `links` and `sorted_peers` up to date. The first instance chosen is the first one whose ID sorts at or after
@@ -62,8 +62,8 @@ class Subset:
         """The earliest time at which the rate limit allows another instance in the subset to be replaced."""
 
     def resize(self, waiting: int, now: int) -> bool:
-        """Adjust the subset's target size to the number of messages in flight plus `waiting` new messages. Returns True
-        if the subset has to grow.
+        """Adjust the subset's target size to suit the load. The load is the number of messages in flight plus
+        `waiting`, the number of new messages to be sent. Returns True if the subset has to grow.
         """
         wanted = self._needed_for(waiting)
         grows = wanted > self._size or not self.members
@@ -109,8 +109,8 @@ class Subset:
         return messages + MIN_SUBSET - 1 if messages else MIN_SUBSET
 
     def refill(self, now: int) -> tuple[list[Link], list[Link]]:
-        """Add and remove instances until the subset has enough that can accept messages. Returns the added instances
-        and the removed instances.
+        """Add and remove instances until the subset contains enough instances that are able to accept messages. Returns
+        the added instances and the removed instances.
 
         An instance that holds messages is never removed, because the sender may still want to take those messages back
         and send them elsewhere.
@@ -139,24 +139,25 @@ class Subset:
         return added, removed
 
     def adopt(self, links: list[Link]) -> None:
-        """Initialize the subset with the instances that the sender was already using when the server grew large enough
-        to need subsetting.
+        """Initialize the subset with the instances that the sender is already using. This method is called when the
+        server has gained so many instances that the sender must limit itself to a subset of them.
         """
         self.members = links
         if links:
             self._cursor = _after(links[-1].instance.peer)
 
     def clear(self) -> None:
-        """Remove all instances from the subset. The next subset will start at the following instance, so that even
-        infrequent calls are spread over all instances.
+        """Remove all instances from the subset. When the subset is filled again, it starts one instance further on in
+        ID order than the old subset did. Because of this shift, even infrequent calls are spread over all instances.
         """
         if self.members:
             self._cursor = _after(self.members[0].instance.peer)
         self.members, self.sends, self._size = [], 0, MIN_SUBSET
 
     def _due_for_replacement(self, serving: list[Link], idle: list[Link]) -> list[Link]:
-        """Return the idle members of the subset that should be replaced: those blocked by long-running messages from
-        other senders, or else one member that is due to be rotated out.
+        """Return the idle members of the subset that should be replaced. If the subset is partly in use, the result is
+        the idle members that are blocked by other senders' long-running messages. If none are blocked or the whole
+        subset is idle, the result is at most one member, chosen when the subset is due for its routine rotation.
         """
         blocked = [link for link in idle if link.is_blocked_by_others(self._function)]
         if blocked and len(idle) < len(serving):

@@ -1,5 +1,5 @@
-"""Leader election terms, which decide which instance may lead, for how long, and which commands come from an outdated
-leader.
+"""Leader election terms. Terms determine which instance may be the leader and for how long, and they identify commands
+that come from an outdated leader.
 
 An election term is a number: the registry revision at which the leader's key was created. A leader that is elected
 later always has a higher election term. Because election terms only increase, they serve as fencing tokens (Kleppmann
@@ -8,14 +8,15 @@ leading before the registry can elect another leader. A leader may keep distribu
 since no election can happen without the registry.
 
 A registry that is wiped or restored from a backup reuses revision numbers. To keep election terms increasing even if
-the registry loses data, each election also writes a term offset to a permanent registry key. An instance detects that
-the registry has lost data if the stored term offset is older than the one that the instance remembers, or if the
-leader's term is lower than a term that it has already seen. An instance that detects data loss stores the highest term
-that it has seen as the new term offset, and deletes the leader's key in the same transaction. After the registry has
-lost data, each new election term is the stored offset plus the registry revision, which exceeds every term that a live
-instance remembers. Instances running earlier releases do not write a term offset. An instance of an earlier release can
-follow a leader whose term includes an offset, but if the older instance is elected itself, its leader key is deleted so
-that another instance takes over.
+the registry loses data, each election also writes a term offset to a permanent registry key. An instance concludes that
+the registry has lost data in either of two cases. In the first case, the term offset in the registry is older than the
+offset that the instance remembers. In the second case, the leader's term is lower than a term that the instance has
+already seen. An instance that detects data loss stores the highest term that it has seen as the new term offset, and
+deletes the leader's key in the same transaction. After the registry has lost data, each new election term is the stored
+offset plus the registry revision. That sum exceeds every term that a live instance remembers. Instances running earlier
+releases do not write a term offset. An instance of an earlier release can follow a leader whose term includes an
+offset. However, if an instance of an earlier release wins the election, its leader key is deleted so that another
+instance takes over.
 
 There is one known limitation: after the registry loses data, a new instance may be elected with the same term as a
 leader that has not noticed the loss yet. Two instances with the same election term both act as leaders, until an
@@ -33,8 +34,8 @@ first reaches the registry again.
 """
 
 WAKE_UP_GRACE_NS = 1_000_000_000
-"""How long a process that has been frozen needs, after it resumes, to receive everything that was sent to it in the
-meantime.
+"""The time that a process is given, after resuming from a freeze, to receive everything that was sent to it during the
+freeze.
 """
 
 
@@ -77,8 +78,9 @@ class Leadership:
 class StepDownPolicy:
     """Decides when a leader should step down because other instances or callers cannot reach it.
 
-    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. Instances that
-    cannot reach the leader say so in their own registry records, where the leader can see the reports and step down.
+    A leader that is cut off from its peers may still reach the registry and keep renewing its lease. An instance that
+    cannot reach the leader reports the problem in the instance's own registry record. The leader reads those records to
+    decide whether to step down.
     """
 
     __slots__ = ("due", "_checked_at", "_reachable_at")
@@ -89,8 +91,8 @@ class StepDownPolicy:
         self._checked_at = self._reachable_at = 0
 
     def should_step_down(self, is_unreachable: bool, now: int) -> bool:
-        """Return whether the leader has been unreachable for longer than a brief freeze of its own process could
-        explain.
+        """Return whether the leader has been unreachable for so long that the cause cannot be just a brief freeze of
+        the leader's process.
 
         Call this method at least once per heartbeat interval. `is_unreachable` is true if a majority of the instances
         currently cannot reach the leader.
@@ -111,9 +113,9 @@ class StepDownPolicy:
 class Outage:
     """Helps a leader that cannot reach the registry to distinguish a registry outage from its own network failure.
 
-    Each worker reports to the leader whether it can still reach the registry. Unresponsive workers are ignored, since
-    they may be dead. If the unresponsive workers are in fact alive and elect a new leader, two leaders may distribute
-    work for a while, but the only harm is duplicate work.
+    Each worker tells the leader whether the registry is still reachable from that worker. Unresponsive workers are
+    ignored, since they may be dead. If the unresponsive workers are in fact alive and elect a new leader, two leaders
+    may distribute work for a while, but the only harm is duplicate work.
     """
 
     __slots__ = ("registry_unreachable", "_reachable_since", "_reachable_until", "_frozen_term", "_has_follower")
@@ -123,8 +125,8 @@ class Outage:
         """True while this instance cannot reach the registry."""
         self._reachable_since = self._reachable_until = 0
         self._frozen_term = (0, 0)
-        """The election term in which this instance may resume leading after its process was frozen (0 if it may not),
-        and the time at which it stopped leading.
+        """A pair of an election term and the time at which this instance stopped leading. The term is the one in which
+        the instance may resume leading after its process was frozen, or 0 if the instance may not resume.
         """
         self._has_follower = False
         """Whether a worker still treats this instance as the leader, although the instance stepped down after its
@@ -155,8 +157,8 @@ class Outage:
     def on_stepped_down(self, term: int, now: int) -> None:
         """Record that this instance has stopped being the leader.
 
-        Pass the instance's election term if it stepped down only because its process was frozen and it may resume
-        leading, and pass 0 otherwise.
+        If the instance stepped down only because its process was frozen, and is allowed to resume leading, the caller
+        passes the instance's election term. Otherwise the caller passes 0.
         """
         self._frozen_term, self._has_follower = (term, now), False
 

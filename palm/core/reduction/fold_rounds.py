@@ -15,13 +15,15 @@ from typing import Generic, TypeVar
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult
 
 FAN_IN = 32
-"""Maximum number of values that are combined in one call to the process that runs the reduce function. Larger groups
-would mean fewer calls that can run in parallel.
+"""Maximum number of values that are combined in one call to the process that runs the reduce function. A higher limit
+would split the values into fewer calls, so less of the work could run in parallel.
 """
 
 K = TypeVar("K", bound=Hashable)
 Row = tuple[bytes, ...]
-"""Two or more values that the reduce function combines, from left to right, in one call to its process."""
+"""A group of two or more values that are sent together to the process that runs the reduce function. The function
+combines the values from left to right.
+"""
 
 
 class ListFolds(Generic[K]):
@@ -73,13 +75,14 @@ class _Node:
     children.
     """
     fan_in: int = FAN_IN
-    """Maximum number of tree nodes in a group that begins with this node. The maximum group size is halved each time
-    the reduce function fails on the group, to narrow down which message causes the failure.
+    """The maximum number of consecutive tree nodes, starting with this node, that may be reduced together as one group.
+    The maximum group size is halved each time the reduce function fails on the group, to narrow down which message
+    causes the failure.
     """
     is_pinned: bool = False
-    """Whether this tree node may only be combined with the node before it, and may not begin a group of its own. This
-    flag is set after the reduce function fails on a group, so that each of the group's values is retried together with
-    a value that is known to be valid.
+    """Whether this tree node must be reduced together with the preceding node, instead of starting a new group of
+    values. This flag is set after the reduce function fails on a group, so that each of the group's values is retried
+    together with a value that is known to be valid.
     """
 
 

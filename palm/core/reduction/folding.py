@@ -26,7 +26,9 @@ messages that a worker can hold at once.
 """
 
 MAX_KEYS = 1_048_576
-"""Maximum number of keys in one partial result, because a partial result must fit in a single message."""
+"""Maximum number of keys in one partial result. The limit is needed because a partial result must fit in a single
+message.
+"""
 
 Pack = Callable[[Sequence[bytes]], bytes]
 """A function that packs several payloads, all derived from one input message, into a single payload."""
@@ -59,8 +61,8 @@ class Span(int):
 class FoldEntry(msgspec.Struct, frozen=True, gc=False):
     """The reduced value for one key or, if `failed` is set, the encoded error from the reduce function.
 
-    This class is a msgspec struct that the garbage collector does not track, because a million entries can arrive at
-    once.
+    This class is a msgspec struct that is excluded from garbage collection. A million entries can arrive at once, and
+    scanning them all would make garbage collection slow.
     """
 
     key: bytes
@@ -131,8 +133,8 @@ class Folding:
         """Create an empty reduction.
 
         `check` is a function that raises an exception if a payload has the wrong type. `check` is called on the first
-        payload of each key, because the reduce function does not see that payload until a second one arrives for the
-        same key.
+        payload of each key, because the reduce function is not called until a key has two payloads, and so cannot
+        detect a wrong type in the first payload right away.
         """
         self.partials: list[PartialResult] = []
         """The partial results, in order of sequence number. New messages are only ever added to the last partial
@@ -258,8 +260,8 @@ def _too_large(header: Header, size_bytes: int) -> Failure:
 
 def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
     """Return the header and sequence numbers that the leader used when it sent these messages to its workers. The
-    header and numbers differ from the batch's own only in a reduce server, whose leader packs all parts of a split
-    message into one message.
+    returned values are normally the batch's own header and sequence numbers. They differ only in a reduce server, where
+    the leader packs all parts of a split message into one message.
     """
     if not (reduces and batch.header.parts):
         return batch.header, batch.sequences
@@ -269,8 +271,8 @@ def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
 def collapse_spans(
     sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
 ) -> tuple[list[int], list[Payload], list[int]]:
-    """Remove from a list of results the messages that are already covered by the partial result of an earlier
-    message.
+    """Filter a list of per-message results. A message is removed from the list if its value has already been combined
+    into the partial result of an earlier message.
     """
     kept = [i for i, status in enumerate(statuses) if status != Status.ABSORBED]
     return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]

@@ -35,24 +35,26 @@ class Balancer:
     """The load-balancing state of one process that sends messages to server instances.
 
     `windows_of(header)` must return the flow-control windows of the instances that can currently accept messages with
-    that header. The code that uses the balancer must call `review` at the time `deadline`. After calling `review`, the
-    sender must try again to send its waiting messages, because an instance that was paused or excluded for failures may
-    have become usable.
+    that header. The code that uses the balancer must call `review` at the time stored in the balancer's `deadline`
+    attribute. After calling `review`, the sender must try again to send its waiting messages, because an instance that
+    was paused or excluded for failures may have become usable.
     """
 
     def __init__(self, windows_of: Callable[[Header], Sequence[SendWindow]]) -> None:
         self.deadline: int | None = None
         self._windows_of = windows_of
         self._flows: dict[int, Header] = {}
-        """One sample header for each flow-control id (`Header.flow`) that may have messages in flight or waiting."""
+        """One representative message header for each flow that may have messages in flight or waiting. A flow is a
+        combination of route, stage and priority (`Header.flow`).
+        """
         self._review_count = 0
         self._choice_count = 0
 
     def choose(
         self, header: Header, windows: Sequence[SendWindow], now: int, avoid: Peer | None = None
     ) -> tuple[SendWindow, int] | None:
-        """Choose an instance for the next messages, and return its send window and how many messages fit into the
-        window. Return None if no instance has room.
+        """Choose an instance for the next messages. Return the instance's send window and the number of messages that
+        fit into that window. Return None if no instance has room.
 
         The instance that holds the fewest of this sender's messages is chosen, and ties go to the instance that was
         used least recently. `avoid` names an instance on which the messages have already failed; that instance is
@@ -69,8 +71,8 @@ class Balancer:
         return chosen
 
     def choose_idle(self, header: Header, windows: Sequence[SendWindow], now: int) -> SendWindow | None:
-        """Choose an instance for a single message, more cheaply than `choose` does, and return the instance's send
-        window.
+        """Choose an instance for a single message, and return the instance's send window. This method is a faster
+        alternative to `choose`.
 
         Call this method only if `SendWindow.is_steady` is true for all of `windows`, meaning that all instances are
         healthy. Returns None if even the least loaded instance has unfinished messages in its window, in which case the

@@ -25,15 +25,15 @@ Member = TypeVar("Member", bound=Sized)
 class FairQueue(Generic[Item]):
     """A fair queue that consists of one FIFO queue for each stage of each job.
 
-    To dequeue, take items from the FIFO queue that `next_queue` returns, and then call `record_served`. An empty FIFO
-    queue is removed when it would next be served.
+    To dequeue, take items from the FIFO queue that `next_queue` returns, and then call `record_served`. A FIFO queue
+    that has become empty is not removed immediately, but when its next turn comes.
     """
 
     def __init__(self) -> None:
         self._levels: dict[int, _UsageOrder[_UsageOrder[deque[Item]]]] = {}
         """For each priority, the clients and their FIFO queues."""
         self._skipped: dict[int, int] = {}
-        """For each priority, how many times higher priorities have been served since it was last served."""
+        """For each priority level, the number of turns that have gone to higher levels since that level's last turn."""
 
     def __bool__(self) -> bool:
         return self.next_queue() is not None
@@ -102,8 +102,9 @@ class _UsageOrder(Generic[Member]):
         self._members: dict[Hashable, Member] = {}
         self._used: dict[Hashable, float] = {}
         self._heap: list[tuple[float, int, Hashable]] = []
-        """One heap entry for each member. The usage in an entry may be out of date, and is corrected by
-        `next_queue`."""
+        """A heap with one entry for each client or job that this object orders by usage. The usage in an entry may be
+        out of date, and is corrected by `next_queue`.
+        """
         self._virtual_time = 0.0
         self._entries = 0
 

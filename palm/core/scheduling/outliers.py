@@ -1,5 +1,5 @@
-"""Outlier detection: an instance that fails messages which other instances can handle is ejected from load balancing,
-and gets only occasional probe messages.
+"""Detects outliers among a server's instances. If messages fail on one instance but succeed on others, the failing
+instance is ejected from load balancing and gets only occasional probe messages.
 
 An instance is ejected only if it does worse than another instance. Input that fails on every instance therefore causes
 no ejection, and the last remaining instance is never ejected. Each sender decides independently which instances to
@@ -16,15 +16,17 @@ MIN_FAILURES = 5
 """The number of consecutive failures after which a previously working instance can be ejected from load balancing."""
 
 MAX_FALSE_POSITIVE_RATE = 1e-4
-"""An instance is ejected from load balancing only if its series of failures is unlikely to be chance. The probability
-that a healthy instance fails as many times in a row must be below this value.
+"""An instance is ejected from load balancing only if its consecutive failures are unlikely to have happened by chance.
+This value is the threshold: a healthy instance must have a lower probability of failing the same number of times in a
+row.
 """
 
 PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)
 PROBE_SPACING = 32
 """The maximum spacing between two probe messages to an instance that was ejected from load balancing. The spacing is
-the number of messages that the other instances must finish between one probe and the next, and doubles with each probe
-up to this maximum. Spacing out the probes ensures that only a small share of all messages fail on the ejected instance.
+the number of messages that the other instances must finish between one probe and the next. The spacing doubles with
+each probe, up to this maximum. Spacing out the probes ensures that only a small share of all messages fail on the
+ejected instance.
 """
 
 MAX_PROBE_INTERVAL_NS = 60_000_000_000
@@ -62,7 +64,7 @@ class Health:
         self._probes = 0
         self._last_probe: tuple[int, int] | None = None
         """The time of the last probe message, and how many messages other instances had finished by then. Until the
-        first probe, the time is that of the instance's ejection from load balancing.
+        first probe is sent, the recorded time is the time at which the instance was ejected from load balancing.
         """
 
     def record(self, succeeded: int, failed: int) -> None:
@@ -83,14 +85,14 @@ class Health:
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the instance has failed often enough to be ejected from load balancing, provided that another
-        instance does better.
+        """Whether the instance has failed often enough to be a candidate for ejection from load balancing. A candidate
+        is ejected only if another instance fails less often.
         """
         return self.failures >= (MIN_FAILURES if self.has_succeeded else 1)
 
     def is_outlier(self, others: Iterable[Health]) -> bool:
-        """Whether the instance fails so much more often than one of the instances in `others` that it should be ejected
-        from load balancing.
+        """Whether this instance should be ejected from load balancing because it fails much more often than at least
+        one of the instances in `others`.
 
         An instance that has not returned any result yet counts as healthy, because it may only be slow.
         """

@@ -1,11 +1,12 @@
 """Flow control: limits how many unfinished messages a sender may have at one server instance.
 
 Each combination of route, stage and priority has its own limit, called its send window. The size of a send window is
-the number of messages that the instance needs to stay busy, plus the number that it can finish in 100 ms (`TARGET_NS`)
-and one network round trip. As in the BBR congestion control algorithm (Cardwell et al., 2016), the window size is
-derived from the measured rate at which messages finish. When several senders share an instance, each sender measures
-only its own share of the instance's throughput. The windows of all senders therefore add up to about 100 ms of work,
-without any coordination between the senders.
+the sum of two message counts. The first is the number of messages that the instance needs in order to stay busy. The
+second is the number of messages that the instance can finish in a period of 100 ms (`TARGET_NS`) plus one network round
+trip. As in the BBR congestion control algorithm (Cardwell et al., 2016), the window size is derived from the measured
+rate at which messages finish. When several senders share an instance, each sender measures only its own share of the
+instance's throughput. The windows of all senders therefore add up to about 100 ms of work, without any coordination
+between the senders.
 """
 
 from __future__ import annotations
@@ -25,8 +26,8 @@ message.
 
 GROWTH_INTERVAL_NS = 500_000_000
 GROWTH_STEP = 16
-"""After an instance has rejected messages, the send window for a function with unlimited concurrency grows back by at
-least this many messages per growth interval (`GROWTH_INTERVAL_NS`).
+"""The minimum number of messages by which a send window grows in each `GROWTH_INTERVAL_NS`, after a rejection has
+shrunk the window. This growth applies to functions with unlimited concurrency.
 """
 FAST_GROWTH_AFTER_NS = 3_000_000_000
 """Once an instance has rejected no messages for this long, the send window for a function with unlimited concurrency
@@ -34,8 +35,9 @@ doubles in each growth interval (`GROWTH_INTERVAL_NS`).
 """
 
 UNTRIED_LIMIT = 32
-"""The maximum number of messages that are sent to a new instance until it returns its first successful result, or until
-`TARGET_NS` has passed. The limit keeps the number of failures small if the instance fails every message.
+"""The maximum number of messages that are sent to a new instance at first. The limit is lifted when the instance
+returns its first successful result, or when `TARGET_NS` has passed. The limit keeps the number of failures small if the
+instance fails every message.
 """
 
 
@@ -76,8 +78,8 @@ class Destination:
         reset to 0 when the instance finishes a message.
         """
         self.unconfirmed_since: int | None = None
-        """The time since which large payloads sent to the instance have been waiting for an acknowledgement, or None if
-        none are waiting.
+        """The time at which the sender started waiting for the instance to acknowledge large payloads, or None if no
+        large payload is unacknowledged.
         """
         self.is_slow = False
         """True if large payloads have taken seconds to reach the instance, and the instance has not answered a ping
@@ -87,7 +89,8 @@ class Destination:
 
     def is_congested(self, now: int) -> bool:
         """Whether large payloads are congesting the network connection to the instance. On a congested connection,
-        unfinished messages may still be in transit, so they do not show that the instance is busy.
+        unfinished messages may still be in transit, so a large number of unfinished messages does not mean that the
+        instance is busy.
         """
         return self.is_slow or (self.unconfirmed_since is not None and now - self.unconfirmed_since >= TARGET_NS)
 
@@ -159,8 +162,8 @@ class SendWindow:
         self._rejected_at = 0
         self._first_sent_at: int | None = None
         self._period_at = 0
-        """The start of the current period for measuring throughput. Time during which the window is empty is excluded
-        from the measurement by moving the period's start forward.
+        """The start of the current period for measuring throughput. If the window is empty for a while, this start time
+        is moved forward by the same amount, so that idle time is not measured.
         """
         self._period_count = 0
         self._burst_at = 0
@@ -185,7 +188,8 @@ class SendWindow:
 
     def is_steady(self, now: int) -> bool:
         """Whether the window is in a steady state, in which its instance is healthy and responsive. In the steady
-        state, an empty window always has room for a message, and a successful message does not end the steady state.
+        state, an empty window always has room for a message, and the window remains in the steady state after a message
+        succeeds.
         """
         is_growing = not self.slots and self.limit < MAX_IN_FLIGHT
         return not (self.health.failures or self.destination.busy_ns or now < self.paused_until or is_growing)
@@ -258,9 +262,9 @@ class SendWindow:
         self._period_at, self._period_count = now if self.in_flight else self.progress_at, 0
 
     def _recover(self, now: int) -> int:
-        """Grow the send window of a function with unlimited concurrency after a rejection has shrunk it, and return the
-        new size. The window grows by a sixteenth each time that a full window of messages has finished, and also grows
-        at regular intervals.
+        """Grow the send window again after a rejection has shrunk it, and return the new size. This method applies to
+        functions with unlimited concurrency. The window grows by a sixteenth each time that a full window of messages
+        has finished, and also grows at regular intervals.
         """
         is_due = now >= self._period_at + GROWTH_INTERVAL_NS
         if is_due or self._period_count >= self.limit:

@@ -19,13 +19,13 @@ PERIODS = 9
 MIN_PERIODS = 2
 
 MIN_MEASURED_FRACTION = 0.1
-"""A call can be rejected for overload only after the queue's throughput has been measured for this fraction of the
-call's time limit.
+"""The minimum time for which a queue's throughput must be measured before a call may be rejected for overload,
+expressed as a fraction of the call's time limit.
 """
 
 HEADROOM = 0.8
-"""While an overloaded instance is rejecting calls, it accepts a new call only if the call is predicted to need at most
-this fraction of its time limit.
+"""The maximum ratio of a call's predicted duration to the call's time limit. An overloaded instance that has started to
+reject calls accepts a new call only if the call stays within this ratio.
 """
 
 

@@ -35,9 +35,10 @@ from palm.core.text.names import BUILT_IN
 class Admission:
     """Decides which incoming messages to run, and returns `Invoke` effects that run the user's function on them.
 
-    Duplicates are answered from the deduplication table, and messages over the instance's limit are rejected. In a sink
-    server that joins messages, a message is buffered until its other parts or its predecessors have arrived. A message
-    that has expired or names an unknown function is answered with an error, without running user code.
+    Duplicates are answered from the deduplication table, and messages over the instance's limit are rejected. A sink
+    server may buffer a message instead of running it, until all parts of the message have arrived or until all earlier
+    messages have arrived. A message that has expired or names an unknown function is answered with an error, without
+    running user code.
     """
 
     def __init__(

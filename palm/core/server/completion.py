@@ -186,8 +186,8 @@ class Completion:
         return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)
 
     def answer_duplicates(self, table: DedupTable, batch: Batch, new_indices: set[int], now: int) -> list[Effect]:
-        """Answer duplicate messages with their cached outcomes from the deduplication table. Duplicates of messages
-        that are still running are ignored.
+        """Answer duplicate messages with their cached outcomes from the deduplication table. A duplicate is ignored if
+        the original message is still running.
         """
         self._state.counters.duplicates += len(batch) - len(new_indices)
         expires = None if batch.remaining is None else now + batch.remaining

@@ -1,5 +1,5 @@
-"""A server instance's deduplication tables. There is one table for each job and stage, which is kept until the job
-ends.
+"""A server instance's deduplication tables. There is one table for each combination of job and stage. A table is kept
+until its job ends.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId, Payload, Peer
 
 MAX_ENDED_JOBS = 4_096
-"""The number of ended jobs that an instance remembers, so that a late duplicate of one of their messages does not
-run.
+"""The number of ended jobs that an instance remembers, so that the instance does not run a duplicate message that
+arrives after its job has ended.
 """
 
 MAX_CACHED_BYTES = 64 << 20
@@ -23,7 +23,7 @@ server's memory. If the client resends a message whose result was evicted from t
 
 LARGE_RESULT_BYTES = 4_096
 """Cached results of at least this many bytes count towards the cache's size limit. Smaller results need no size limit,
-because the client's limit on unfinished messages bounds their number.
+because the number of cached results is already bounded by the client's limit on unfinished messages.
 """
 
 TableKey = tuple[JobId, int, int]

@@ -28,7 +28,9 @@ class DoneCounter:
     unreported: int = 0
     """The number of messages that have arrived and have not yet been reported to the sender as finished."""
     held: int = 0
-    """How many of the unreported messages are still queued or running on this instance."""
+    """The number of messages that have not been reported to the sender as finished and are still queued or running on
+    this instance.
+    """
     succeeded: int = 0
     failed: int = 0
     largest_report: int = 0
@@ -48,11 +50,12 @@ class DoneReporter:
         self._is_backed_up = is_backed_up
         self._by_sender: dict[Peer, dict[int, DoneCounter]] = {}
         self.pending: dict[DoneCounter, None] = {}
-        """The per-sender counters that include finished messages which have not yet been reported to the sender."""
+        """The counters of those senders that have not yet been told about all of their finished messages."""
 
     def record_arrivals(self, sender: Peer, header: Header, count: int) -> DoneCounter:
-        """Count newly arrived messages from `sender`, and return the counter. The caller must add the messages that it
-        accepts to the counter's `held` field; all other messages are reported to the sender as finished.
+        """Count newly arrived messages from `sender`, and return the counter. The caller must increase the counter's
+        `held` field by the number of messages that the instance accepts. Messages that are not counted in `held` are
+        reported to the sender as finished.
         """
         counter = self.counter_for(sender, header)
         counter.unreported += count
@@ -68,8 +71,8 @@ class DoneReporter:
         self.pending[counter] = None
 
     def held_for(self, sender: Peer) -> tuple[tuple[int, int], ...]:
-        """Return, for a heartbeat reply, how many of the sender's messages in each send window have not yet been
-        reported as finished. Counters that have reached zero are deleted.
+        """For each of the sender's send windows, return the number of messages that have not yet been reported to the
+        sender as finished. The counts are sent in a heartbeat reply. Counters that have reached zero are deleted.
         """
         flows = {flow: counter for flow, counter in self._by_sender.pop(sender, {}).items() if counter.unreported}
         if flows:
@@ -80,12 +83,12 @@ class DoneReporter:
         self._by_sender.pop(sender, None)
 
     def has_due_reports(self, changed: DoneCounter | None, now: int) -> bool:
-        """Return whether any report of finished messages is due, more cheaply than by calling `due_reports`. If no
+        """Return whether any report of finished messages is due. This check is faster than calling `due_reports`. If no
         report is due, update `deadline` to the time of the next report.
 
         The answer is valid only if two conditions have held since the last call of `due_reports`. First, the instance
-        has had no backlog of results. Second, finished messages have been added to no counter except the one passed as
-        `changed`.
+        has had no backlog of results. Second, `changed` is the only counter whose number of finished messages has
+        increased.
         """
         deadline = self.deadline
         if changed is not None:

@@ -1,4 +1,6 @@
-"""Tells callers that an instance is draining, and finds out when they have received everything that it sent."""
+"""Tells callers that an instance is draining (shutting down gracefully), and detects when the callers have received
+everything that the instance sent.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +14,8 @@ class DrainNotices:
 
     Callers are notified directly, because the registry may tell them about the drain only after the instance has
     exited. Connections deliver data in order, so an acknowledgement proves two things: the caller has received all
-    earlier results and rejections, and all of its own messages have arrived. Callers of release 0.2.0 and earlier get
-    no notices.
+    earlier results and rejections, and all messages that the caller sent earlier have arrived at this instance. Callers
+    of release 0.2.0 and earlier get no notices.
     """
 
     def __init__(self, callers: Callers) -> None:

@@ -48,8 +48,8 @@ class ServerFastPath:
     ) -> None:
         self._wake_at = NEVER_NS
         self.unrecorded: tuple[DedupTable, Peer, Batch, int] | None = None
-        """The deduplication table, sender, batch and arrival time of the message that is running but has not yet been
-        recorded in the server's state, if there is one.
+        """The message, if any, that is already running but has not yet been recorded in the server's state. The tuple
+        holds the message's deduplication table, sender, batch and arrival time.
         """
         self.on_forwarded: Callable[[list[Effect], int], list[Effect]] = lambda effects, now: effects
         """A callback that may modify the I/O actions for forwarding results to the next stage. Forwarding a result may
@@ -87,8 +87,8 @@ class ServerFastPath:
         return self._wake_at
 
     def is_busy(self) -> bool:
-        """Whether the fast path must not be used at the moment, because any event could trigger extra work, such as
-        sending buffered results.
+        """Whether the fast path is temporarily disabled. The fast path is disabled while the server has pending work
+        that any event could trigger, such as sending buffered results.
         """
         return self._joins or self._state.draining or self._replies.count + self._forwarder.outbox.count > 0
 
@@ -199,8 +199,9 @@ class ServerFastPath:
     # -- messages that run before they are recorded (see `palm.runtime.fast_path`) -------------------------------------
 
     def plan_unrecorded(self, header: Header) -> tuple[DedupTable, Header] | None:
-        """Check whether a message with this header may start running immediately, with the server's bookkeeping for the
-        message deferred until later. If so, return the message's deduplication table and the header for its result.
+        """Check whether the server may run a message with this header immediately and do the bookkeeping for the
+        message afterwards. If the bookkeeping may be deferred, return the message's deduplication table and the header
+        for its result.
 
         The bookkeeping may be deferred only if the instance is idle and needs no new timer. The returned value is valid
         until the state machine handles an event other than a `Done` report, or until `is_busy()` is true.
@@ -213,8 +214,9 @@ class ServerFastPath:
         return None if table is None else (table, self._results.next_header(header))
 
     def begin_unrecorded(self, table: DedupTable, peer: Peer, batch: Batch, now: int) -> int | None:
-        """Prepare to run a single message with the server's bookkeeping for it deferred, and return the id that the
-        message's `Invoke` request will have. Return None if the message cannot skip the usual admission checks.
+        """Prepare to run a single message before the server has done its bookkeeping for the message. Return the id
+        that the message's `Invoke` request will have. Return None if the message cannot skip the usual admission
+        checks.
 
         The caller must call `record_running`, which does the deferred bookkeeping, before the state machine handles any
         event other than a `Done` report. If the message succeeds before `record_running` has been called, the caller
@@ -235,7 +237,9 @@ class ServerFastPath:
         return self._in_flight.next_invoke_id
 
     def record_running(self) -> Invoke:
-        """Record the message that is already running in the server's state, as if it had been accepted on arrival."""
+        """Do the deferred bookkeeping for the message that is already running. Afterwards, the server's state is the
+        same as if the message had been accepted normally on arrival.
+        """
         assert self.unrecorded is not None, "`begin_unrecorded` comes first"
         (_, peer, batch, arrived_at), self.unrecorded = self.unrecorded, None
         effects = self._accept(peer, batch, arrived_at)

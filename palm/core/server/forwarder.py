@@ -41,8 +41,9 @@ from palm.core.server.replies import Replies
 from palm.core.server.spread import CHUNK_RESULTS
 
 MAX_EXPECTED_SERVERS = 64
-"""The maximum number of downstream servers that an instance looks up in the registry before it needs them. The number
-is limited because a client can name any server in a route.
+"""The maximum number of downstream servers that an instance looks up in the registry before it needs them. A limit is
+needed because clients can put any server names in their routes, so the number of downstream servers could otherwise
+grow without bound.
 """
 
 
@@ -81,8 +82,8 @@ class Forwarder:
         self._watched: set[str] = set()
         """The names of the servers whose instances are being watched in the registry."""
         self._listed: set[str] = set()
-        """The servers whose initial list of instances has arrived from the registry. Until a sink server's instances
-        have all been listed, the instance that receives a job cannot be chosen.
+        """The servers whose initial list of instances has arrived from the registry. For a sink server, the forwarder
+        needs the complete list before it can choose the instance that receives a job.
         """
 
     @property
@@ -106,8 +107,8 @@ class Forwarder:
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def send(self, table: DedupTable, batch: Batch, previous_peer: Peer | None, now: int) -> list[Effect]:
-        """Send results to the next stage, or queue them if it has no room. `previous_peer` is the instance to which
-        these results were sent earlier, if any, and they are sent to that instance again if possible.
+        """Send results to the next stage, or queue them if it has no room. If these results have been sent before,
+        `previous_peer` is the instance that they were sent to. The same instance is used again if possible.
         """
         if previous_peer is None and (send := self._send_single(table, batch, now)) is not None:
             return [send]
@@ -170,8 +171,8 @@ class Forwarder:
     def _excessive_wait(
         self, key: ResultQueueKey, queued: QueuedBatch, windows: list[SendWindow], now: int
     ) -> int | None:
-        """If the results belong to calls that would miss their deadline while waiting for the next stage, return the
-        expected wait in nanoseconds. Otherwise return None.
+        """Return the expected wait (ns) for the next stage, but only if that wait would make the calls that produced
+        these results miss their deadline. Otherwise return None.
         """
         queue, header = self.outbox.queues.get(key), queued.batch.header
         if not header.is_call or queued.expires is None or queue is None or queue.throughput is None:
@@ -262,7 +263,7 @@ class Forwarder:
 
     def is_backed_up(self, header: Header) -> bool:
         """Whether the next stage is a bottleneck for messages with this header. The next stage counts as a bottleneck
-        when enough results are queued for it to fill all of its flow-control windows.
+        when the results queued for that stage would fill all of the stage's flow-control windows.
 
         At the first stage of a route, only results for the header's own client are counted, so that one client's
         backlog does not slow down another client.
@@ -298,16 +299,17 @@ class Forwarder:
         return [self._links.ping(link, now) for link in links if link.usable and link.instance.slots is None]
 
     def drain(self, now: int) -> list[Effect]:
-        """Tell the instances of later stages that this instance is about to exit, so that they stop sending rejected
-        messages back to it. After this call, `flush` sends queued results without regard to flow control.
+        """Tell the instances of later stages that this instance is about to exit, so that those instances stop
+        returning rejected messages to this instance. After this call, `flush` sends queued results without regard to
+        flow control.
         """
         return self._links.announce_drain(now)
 
     # -- results that come back ---------------------------------------------------------------------------------------
 
     def on_returned(self, peer: Peer, batch: Batch, now: int) -> None:
-        """Queue for resending the messages that the next stage has sent back, either because it did not start them or
-        because its function needs a retry.
+        """Queue the messages that the next stage has sent back, so that they are sent again. A stage sends a message
+        back if the stage did not start the message, or if the stage's function needs a retry.
         """
         self._stable.clear()
         link, header = self._links.get(peer), batch.header
@@ -349,8 +351,8 @@ class Forwarder:
     def on_bounced(self, peer: Peer, batch: Batch, now: int) -> list[Effect]:
         """Send results to another instance, because the transport could not send them to `peer`.
 
-        If an earlier copy of the results may have reached `peer` and crashed it, the results are not sent. The client
-        decides whether to retry messages that may have caused a crash.
+        The results are not redirected if they may already have reached `peer` in an earlier attempt and caused `peer`
+        to crash. The client decides whether to retry messages that may have caused a crash.
         """
         self._stable.clear()
         link = self._links.get(peer)

@@ -27,8 +27,8 @@ class AcceptedBatch(Struct):
     unfinished: int
     batch: Batch
     sender: Peer | None
-    """The peer that sent the messages. The sender is None for messages that this instance has joined, because their
-    parts may have come from several peers.
+    """The peer that sent the messages. The sender is None for messages that this instance has assembled from several
+    parts, because the parts may have come from several peers.
     """
     done_counter: DoneCounter | None
     """The counter of finished messages that is used to tell the sender when it may send more. The counter is None if
@@ -37,7 +37,8 @@ class AcceptedBatch(Struct):
 
 
 def unreserved_capacity(limit: int) -> int:
-    """Return how many of an instance's `limit` unfinished messages any client may use, regardless of its fair share.
+    """Return the number of message slots that any client may use, even a client that has exceeded its fair share.
+    `limit` is the total number of slots, that is, the instance's maximum number of unfinished messages.
 
     The last quarter of the limit is reserved for clients that are below their fair share, so that early clients cannot
     lock out later ones.
@@ -46,7 +47,8 @@ def unreserved_capacity(limit: int) -> int:
 
 
 def withdrawals(batches: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Yield the `Withdraw` effects that take back the unstarted messages which a sender has asked to have returned.
+    """Handle a sender's request to get its unstarted messages back, by yielding the `Withdraw` effects that stop those
+    messages from being run.
 
     `batches` lists the id and the number of unfinished messages of each accepted batch, oldest first.
     """

@@ -33,8 +33,8 @@ class LossReporter:
     def on_leader_replaced(self, event: InstanceUp) -> list[Effect]:
         """Report the messages that were forwarded to an unresponsive leader, which a new leader has just replaced.
 
-        A report makes the client resend the messages. At-most-once messages must not be resent, so they are not
-        reported, and their client keeps waiting for the old leader's answer.
+        A report makes the client resend the messages. At-most-once messages are left out of the report, because they
+        must not be resent. The client keeps waiting for the old leader to answer those messages.
         """
         effects: list[Effect] = []
         for old_leader in self._forwarder.silenced_by(event.instance):
@@ -47,8 +47,8 @@ class LossReporter:
         return effects
 
     def on_instance_down(self, event: InstanceDown) -> list[Effect]:
-        """Report the messages that were forwarded to an instance that has left the registry. Nothing is reported if the
-        departed instance shut down gracefully.
+        """When an instance has left the registry, report the messages that were forwarded to that instance as possibly
+        lost. Nothing is reported if the departed instance shut down gracefully.
         """
         link = self._forwarder.link_to(event.peer)
         if link is None or link.draining or link.instance.server != event.server:

@@ -12,8 +12,8 @@ from palm.core.message import Peer, Pong
 from palm.core.peers.callers import Callers
 
 REPEAT_FOR_NS = 2_000_000_000
-"""For how long the replies to a client's heartbeats keep listing an instance that received the client's messages. Each
-instance is listed repeatedly, in case a heartbeat reply is lost.
+"""After a client's messages are forwarded to an instance, the replies to the client's heartbeats list that instance for
+this long. Each instance is listed repeatedly, in case a heartbeat reply is lost.
 """
 
 
@@ -23,7 +23,9 @@ class Referrals:
     def __init__(self, callers: Callers) -> None:
         self._callers = callers
         self._sent_at: dict[Peer, dict[Peer, int]] = {}
-        """For each client, the time at which its messages were last forwarded to each instance."""
+        """A mapping from client and instance to the time at which that client's messages were last forwarded to that
+        instance.
+        """
 
     def record(self, client: Peer, instance: Peer, now: int) -> bool:
         """Record that messages of the client are being forwarded to the instance. Returns True if none of the client's
@@ -35,15 +37,15 @@ class Referrals:
         return is_new
 
     def on_hello(self, client: Peer) -> list[Effect]:
-        """Send a client that has just connected the list of instances that received its forwarded messages while it was
-        not connected.
+        """Send a list of instances to a client that has just connected. The list names the instances to which the
+        client's messages were forwarded while the client was not connected.
         """
         return self.announce(client, tuple(self._sent_at.get(client, ())))
 
     def for_heartbeat(self, client: Peer, now: int) -> tuple[Peer, ...]:
         """Return the instances that have received the client's messages, to be listed in the reply to the client's
-        heartbeat. An instance that has not received the client's messages recently is listed once more and then
-        forgotten.
+        heartbeat. If an instance has not received the client's messages recently, the instance is included in one last
+        reply and then removed from the list.
         """
         sent_at = self._sent_at.pop(client, {})
         if recent := {instance: time for instance, time in sent_at.items() if now - time < REPEAT_FOR_NS}:

@@ -24,7 +24,7 @@ from palm.core.server.state import ServerState
 
 
 class Rejections:
-    """Decides whether messages may be sent back without being run, and to which peer.
+    """Decides whether this instance may send messages back without running them, and chooses the peer to send them to.
 
     A server instance sends messages back when it is full, is draining or cannot run their function. Messages are also
     sent back when their sender requests it, and when their function needs a retry. If possible, messages go back to the
@@ -77,7 +77,9 @@ class Rejections:
         return list(withdrawals(batches, recall))
 
     def can_return(self, accepted: AcceptedBatch) -> bool:
-        """Whether the sender can give these messages to another instance, without earlier stages running again."""
+        """Whether the sender could redirect these messages to another instance, so that the earlier stages of the route
+        would not have to run again.
+        """
         return self.can_return_to(accepted.sender, accepted.header)
 
     def can_return_to(self, sender: Peer | None, header: Header) -> bool:
@@ -149,8 +151,8 @@ class Rejections:
     def release_to_client(
         self, accepted: AcceptedBatch, sequences: Sequence[int], status: Status | None, now: int
     ) -> list[Effect]:
-        """Remove unstarted messages from the deduplication table. Unless `status` is None, also send the client a
-        rejection of the messages with that status.
+        """Remove unstarted messages from the deduplication table. If `status` is not None, also tell the client that
+        the messages were rejected, giving `status` as the reason.
         """
         table, header = accepted.table, accepted.header
         if self._tables.by_key.get(table_key(header)) is not table:
@@ -184,9 +186,9 @@ class Rejections:
     ) -> list[Effect]:
         """Send a rejection of the messages to their client.
 
-        If the rejecting stage is not the first of the route, the payload contains the stage's name, which tells the
-        client that earlier stages have already run. For at-most-once messages, the rejection includes the delivery
-        attempt number, and any later duplicate of that attempt is rejected too.
+        If the rejecting stage is not the first stage of the route, the rejection's payload contains the stage's name.
+        From that name, the client can tell that earlier stages have already run. For at-most-once messages, the
+        rejection includes the delivery attempt number, and any later duplicate of that attempt is rejected too.
         """
         attempts = None
         if table is not None and header.at_most_once and not header.parts:

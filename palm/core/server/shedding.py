@@ -1,4 +1,5 @@
-"""Load shedding: rejects a call on arrival if the calls ahead of it will take longer than its deadline allows.
+"""Load shedding: rejects a call on arrival if the calls that are already queued would delay the new call past its
+deadline.
 
 Each client also sheds load, but it can see only its own queue of calls. This module handles the overload that arises
 when many clients each have a few calls at the same instance.

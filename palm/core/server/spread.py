@@ -17,7 +17,7 @@ at once would delay other messages.
 """
 
 Columns = tuple[list[int], list[Payload], list[int]]
-"""Parallel lists of message ids, payloads and statuses."""
+"""Three lists of equal length that hold the ids, payloads and statuses of some messages, in the same order."""
 
 
 def targets_of(header: Header) -> list[int]:

@@ -64,9 +64,9 @@ class ServerState:
     def can_reject_later(self) -> bool:
         """Whether this instance may reject messages that it has already accepted.
 
-        A worker may not reject accepted messages, because its leader is responsible for them. A sink server that
-        processes messages in order may not reject accepted messages either, because their position in the order is
-        already fixed.
+        A worker may not reject accepted messages, because the worker's leader is responsible for those messages. A sink
+        server that processes messages in order may not reject accepted messages either, because their position in the
+        order is already fixed.
         """
         return self.accepts_from_clients and self.join != "order"
 

@@ -162,8 +162,8 @@ class Backups:
             self._queue_command(peer, backup, now, chunk, has_data)
 
     def _queue_command(self, peer: Peer, backup: Backup, now: int, chunk: int | None, has_data: bool) -> None:
-        """Queue the next replication command for one backup, or resend the previous command if it or its answer was
-        lost.
+        """Queue the next replication command for one backup. If the previous command or the backup's answer was lost,
+        resend the previous command instead.
 
         Loss is detected with pings instead of a fixed timeout, so that a slow network does not cause resends. An answer
         counts as lost if the backup has replied to a ping that was sent after the answer was due.

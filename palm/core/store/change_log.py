@@ -20,7 +20,9 @@ ROW_BYTES = 64
 
 
 class _RetainedEntry(NamedTuple):
-    """A log entry, the changes that it made to the store, and the memory (in bytes) needed to keep it in the log."""
+    """A log entry, together with the entry's changes to the store and the number of bytes of memory that retaining the
+    entry uses.
+    """
 
     entry: LogEntry
     changes: tuple[WriteResult, ...]
@@ -101,8 +103,8 @@ def _affects(change: WriteResult, prefix: str) -> bool:
 def _size_bytes(entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> int:
     """Return the memory, in bytes, needed to keep an entry in the change log.
 
-    The memory of an `AppendBuffer` is shared with the store's current value, so it is counted only for the log entry
-    that replaces or deletes that value.
+    If a value is an `AppendBuffer`, the log shares the value's memory with the store. That memory is therefore counted
+    only for the log entry that replaces or deletes the value.
     """
     written = sum(len(change.value) for change in changes if not append_buffer_bytes(change.value))
     freed = sum(

@@ -53,8 +53,8 @@ limit, the store forgets the job that wrote least recently.
 """
 
 MAX_INCREMENTS = 100_000
-"""Maximum number of counter increments that the store remembers, so that a server function that runs again for the same
-message does not increment twice.
+"""Maximum number of counter increments that the store remembers. The store remembers increments so that a counter is
+not incremented twice when a server function runs again for the same message.
 
 Each remembered increment takes about 500 bytes, and the oldest is forgotten first.
 """
@@ -62,8 +62,8 @@ Each remembered increment takes about 500 bytes, and the oldest is forgotten fir
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
-"""A reserved job number for the metadata rows that track writes made by server functions, to distinguish those rows
-from the ones that track clients' writes. Real job numbers never get this high.
+"""A reserved job number that marks a metadata row as tracking writes made by server functions. The rows that track
+clients' writes use real job numbers. Real job numbers never get this high.
 """
 
 
@@ -84,12 +84,14 @@ class StoreContent:
         """The keys and their values. Code outside this class must treat this attribute as read-only."""
         self._expiries = Expiries()
         self._replies: dict[JobId, dict[int, Reply]] = {}
-        """Saved replies to writes that their clients may still retry."""
+        """The store's saved replies to write requests. A reply is kept while the client may still retry the request."""
         self._callers: dict[JobId, CallerRow] = {}
-        """One row for each job that has written to the store, ordered from the least to the most recent writer."""
+        """One row for each job that has written to the store. The rows are ordered by each job's latest write, oldest
+        first.
+        """
         self._increments: OrderedDict[tuple[JobId, int], int] = OrderedDict()
-        """An index of the saved replies to counter increments by server functions, oldest first. Each value is the
-        store version that the increment created.
+        """An index of the saved replies to counter increments by server functions, oldest first. The index maps each
+        increment to the store version that the increment created.
         """
         self._change_log = ChangeLog()
         """The log of recent changes, ending with the last entry that was applied."""
@@ -162,7 +164,7 @@ class StoreContent:
         return self.items.copy(), rest
 
     def put(self, row: Row) -> Row:
-        """Store the row and return the one that it replaces."""
+        """Store the given row, and return the previous row that was overwritten."""
         match row:
             case KeyRow(key, item):
                 return KeyRow(key, self.items.put(key, item))
@@ -264,8 +266,8 @@ class StoreContent:
         return self._replies.get(job, {}).get(sequence)
 
     def saved_increment(self, origin: Origin | None) -> Reply | None:
-        """Return the saved reply if a server function already made this counter increment during an earlier attempt to
-        process the same message.
+        """Return the store's saved reply to this counter increment, if the increment is a duplicate. It is a duplicate
+        if a server function already requested it during an earlier attempt to process the same message.
         """
         if origin is None or origin.increment is None:
             return None
@@ -327,8 +329,8 @@ class StoreContent:
         return None if before is None else before + int(request.value)
 
     def apply(self, entry: LogEntry) -> tuple[Reply, list[Row], list[Row]]:
-        """Apply the next log entry to the store. Return the reply for the client, the new rows, and the replaced rows,
-        which `undo()` needs for a rollback.
+        """Apply the next log entry to the store. Return three things: the reply for the client, the new rows, and the
+        rows that were replaced. `undo()` needs the replaced rows to roll the entry back.
         """
         assert entry.position.version == self.version + 1, f"{entry.position} does not follow {self.position}"
         reply, rows, changes = self._outcome(entry)
@@ -416,8 +418,8 @@ class StoreContent:
         return key
 
     def _reply_rows(self, entry: LogEntry, reply: Reply) -> list[Row]:
-        """Return the rows that save the reply to a write and delete the older replies that the client no longer
-        needs.
+        """Return the row updates that save the store's reply to a write request. The updates also delete any older
+        saved replies that the client no longer needs.
         """
         job, floor = entry.job, entry.floor
         rows: list[Row] = [CallerRow(job, floor, entry.position.version), ReplyRow(job, entry.sequence, reply)]
@@ -448,8 +450,8 @@ class StoreContent:
         return rows
 
     def _evict(self, writing: list[JobId]) -> list[Row]:
-        """Return the rows that delete the deduplication records of the jobs that wrote least recently, to make room for
-        the jobs in `writing`.
+        """Make room for the deduplication records of the jobs in `writing`, by evicting the records of the jobs that
+        wrote least recently. Return the row updates that delete the evicted records.
         """
         excess = len(self._callers) + sum(job not in self._callers for job in writing) - MAX_CALLERS
         rows: list[Row] = []
@@ -466,8 +468,9 @@ def _job_of(origin: Origin) -> JobId:
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
     """Return a sort key that puts jobs in the same order in which `StoreContent.apply` stores them.
 
-    Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs:
-    the job that carried the request to the store, and the job whose message the function was processing. Both jobs then
-    have the same version, and the job that carried the request sorts first.
+    Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs.
+    One job is the one that delivered the write request to the store, and the other is the job whose message the
+    function was processing. Both jobs then have the same version, and the job that delivered the write request sorts
+    first.
     """
     return caller.version, caller.job.number == _ORIGIN

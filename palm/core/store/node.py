@@ -42,8 +42,9 @@ from palm.core.store_data.rows import StoreRecord
 from palm.errors import BadFrame
 
 _LINK_EFFECTS = frozenset({WatchServer, Dial, HangUp})
-"""The types of action that open or close a connection or watch the registry. `StoreNode` intercepts connection and
-registry actions from the state machine that it wraps, because the store shares the same connections and registry watch.
+"""The types of action that open or close a connection or watch the registry. `StoreNode` intercepts these actions when
+the server state machine that it wraps returns them, because the store and the server share their connections and their
+registry watch.
 """
 
 
@@ -102,8 +103,8 @@ class StoreNode:
         self._reports = reports
         self._step_down_policy = StepDownPolicy()
         self._unreachable_primary = ""
-        """The ID of a primary that a client has reported as unreachable, as this instance last published it in the
-        registry.
+        """The ID of the primary that a client has reported as unreachable. This attribute holds the value that this
+        instance most recently published in the registry.
         """
         self.primary: Primary | None = None
         """The object that acts as the store's primary while this instance is the leader, and None at other times."""
@@ -126,9 +127,10 @@ class StoreNode:
         self._last_number = 0
         """The sequence number of the last replication command that was sent to another replica."""
         self._undecided: list[StoreRecord] = []
-        """Updates to the list of in-sync replicas whose outcome was still unknown when this instance last stopped being
-        the primary. If the instance becomes the primary again in the same election term, it must assume that any
-        unconfirmed update may have taken effect.
+        """The unconfirmed updates to the list of in-sync replicas. An update is unconfirmed if this instance did not
+        yet know whether the update had succeeded when the instance last stopped being the primary. If the instance
+        becomes the primary again in the same election term, it must assume that any unconfirmed update may have taken
+        effect.
         """
         self._inner_dialed: dict[Peer, None] = {}
         """The peers to which the wrapped server state machine (`inner`) has opened a connection. The store shares those
@@ -227,8 +229,8 @@ class StoreNode:
 
     @property
     def is_being_copied(self) -> bool:
-        """Whether this instance must delay its shutdown because it has the only replica of the store and another
-        instance can still copy it.
+        """Whether this instance must delay its shutdown so that the store can be copied. The delay is needed if this
+        instance has the only replica and another instance is still able to copy that replica.
         """
         return self.primary is not None and self.primary.is_being_copied
 
@@ -243,8 +245,8 @@ class StoreNode:
         return StoreRecord(primary.record.epoch, (), closed=True) if alone else None
 
     def filter_inner_effects(self, effects: list[Effect], now: int) -> list[Effect]:
-        """Adjust the actions that the wrapped state machine requests, so that it can share connections and a registry
-        watch with the store.
+        """Adjust the actions that the wrapped state machine requests, so that the wrapped state machine and the store
+        can share connections and a registry watch.
         """
         if _LINK_EFFECTS.isdisjoint(map(type, effects)):
             return effects
@@ -342,8 +344,8 @@ class StoreNode:
     def _step_down(self) -> list[Effect]:
         """Stop being the store's primary.
 
-        Clients that are waiting for a reply are asked to retry, since the next primary will know which writes took
-        effect.
+        Clients that are waiting for a reply are asked to retry. Retrying is safe, because the next primary will know
+        which writes have already taken effect.
         """
         primary, self.primary = self.primary, None
         if primary is None:
@@ -374,7 +376,7 @@ class StoreNode:
         return effects
 
     def _filter_primary_effects(self, effects: list[Effect]) -> list[Effect]:
-        """Filter out requests to disconnect from peers that the wrapped state machine is also connected to."""
+        """Drop the primary's requests to close connections that the wrapped server state machine is also using."""
         return [item for item in effects if not (isinstance(item, HangUp) and item.peer in self._inner_dialed)]
 
     def _send_response(self, response: Response) -> Send:
@@ -413,8 +415,8 @@ class StoreNode:
         return []
 
     def _reply_busy(self, batch: Batch) -> list[Effect]:
-        """Tell the client to retry its request, because this instance is not currently the store's primary. A primary
-        will be known soon, and it may be this instance.
+        """Tell the client to retry its request, because this instance is not currently the store's primary. Retrying is
+        worthwhile because some instance, possibly this one, will soon be known to be the primary.
         """
         count = len(batch)
         return [
@@ -436,8 +438,8 @@ class StoreNode:
         ]
 
     def _on_command(self, peer: Peer, batch: Batch, index: int) -> list[Effect]:
-        """Handle a replication command from a primary. A command from an earlier election term is not executed, and the
-        answer tells its sender the current term.
+        """Handle a replication command from a primary. A command from an earlier election term is not executed, and
+        this instance replies to the outdated primary with the current term.
         """
         payload = batch.payloads[index]
         try:

@@ -3,9 +3,10 @@ committed.
 
 A write is acknowledged once every in-sync replica has it. Before writes can be acknowledged without an unresponsive
 replica, the primary must remove that replica from the in-sync set recorded in the registry. Only the leader of the
-current election term can commit a change to the in-sync set. Because of these rules for the in-sync set, a new leader
-finds every acknowledged write on any in-sync replica, and a deposed leader cannot acknowledge any write. The
-replication protocol follows PacificA (Lin et al., 2008) and resembles Kafka's in-sync replicas.
+current election term can commit a change to the in-sync set. The rules for changing the in-sync set give two
+guarantees. A new leader can get all acknowledged writes from any one in-sync replica, and a deposed leader cannot
+acknowledge any write. The replication protocol follows PacificA (Lin et al., 2008) and resembles Kafka's in-sync
+replicas.
 
 The primary serves a read from its local replica, and replies once all earlier writes are committed. The caller is
 responsible for checking that the leader's lease is still valid (see `palm.core.peers.terms.Leadership`). The primary
@@ -59,8 +60,8 @@ class Primary:
         self.is_used = False
         """Whether any client has sent a store request in the current election term."""
         self.is_serving = False
-        """Whether the primary can serve requests, because every in-sync replica has all the data written by earlier
-        primaries. Once the primary is serving, this flag stays True for the rest of its election term.
+        """Whether the primary can serve requests. Serving starts when every in-sync replica has all the data written by
+        earlier primaries. Once the primary is serving, this flag stays True for the rest of its election term.
         """
         self.is_unreachable = False
         """Whether this instance has been reported as unreachable, by other instances of the server or by clients. An
@@ -86,8 +87,8 @@ class Primary:
         only if the registry still has this revision.
         """
         self._is_record_current = False
-        """Whether the cached `record` is known to match the registry. The cached record is known to match once it has
-        been read from the registry, provided that the outcome of every later update is known.
+        """Whether the cached `record` is known to match the registry. The flag is true if the record has been read from
+        the registry, and this primary has learned the outcome of every update that it has attempted since then.
         """
         self._registry_lost_data = False
         """Whether the cached `record` may be out of date, because the registry lost data after the record was
@@ -101,12 +102,13 @@ class Primary:
         """Whether the store's record is currently being read from the registry."""
         self._proposal: StoreRecord | None = None
         """The new set of in-sync replicas that is being written to the registry, if any. While a change to the in-sync
-        set is pending, a store write is acknowledged only when the replicas in both the old and the new set have it.
+        set is pending, a store write is acknowledged only when every replica in the old set and every replica in the
+        new set has received the write.
         """
         self._unconfirmed_records = list(undecided)
         """Sets of in-sync replicas that this instance tried to write to the registry, without learning whether it
-        succeeded. Until a later registry update succeeds, a store write is acknowledged only when the replicas in every
-        unconfirmed set have it too.
+        succeeded. Until a later registry update succeeds, a store write is acknowledged only when the write has also
+        reached every replica in these unconfirmed sets.
         """
         self._elected_at = now
         self._unserved_since: int | None = None
@@ -116,29 +118,31 @@ class Primary:
         self._warned_unavailable = False
         """Whether a warning has been logged that the store is unavailable."""
         self._committed = 0
-        """The highest committed store version, meaning that all in-sync replicas have it. The committed version never
-        decreases.
+        """The highest committed version of the store. A version is committed once all in-sync replicas have it. The
+        committed version never decreases.
         """
         self._next_timeout_check = now
         """When to check next for requests that have waited too long."""
 
     @property
     def is_active(self) -> bool:
-        """Whether the primary has any work to do: a client has used the store, or the registry may have a record of the
-        store.
+        """Whether the primary has any work to do. The primary has work if a client has used the store, or the registry
+        may have a record of the store.
         """
         known = self._is_record_current and not self._registry_lost_data
         return not known or self.record is not None or self.is_used
 
     @property
     def is_dormant(self) -> bool:
-        """Whether the store is unused and has no connections, so that `update_siblings` and `advance` do nothing."""
+        """Whether the store is unused and has no connections. In this dormant state, calling `update_siblings` or
+        `advance` has no effect.
+        """
         return not (self.is_active or self._recovery.has_data or self.backups.by_peer)
 
     @property
     def is_being_copied(self) -> bool:
-        """Whether shutdown must wait because this instance has the only in-sync replica and another instance could
-        still copy it.
+        """Whether this instance must delay its shutdown so that the store can be copied. The delay is needed if this
+        instance has the only in-sync replica and another instance is still able to copy that replica.
 
         An unresponsive instance still counts as able to copy the store, since it may be busy receiving a large value
         over a slow network. An instance that has really died stops counting when it disappears from the registry.
@@ -224,8 +228,8 @@ class Primary:
             link.suspected = True
 
     def on_write_failed(self, error: str, now: int) -> None:
-        """Fail the pending client writes, which have been rolled back because they could not be written to the local
-        disk.
+        """Answer the pending client writes with an error. Those writes have been rolled back because they could not be
+        saved to the local disk.
         """
         text = f"the store of {self._server!r} cannot be written to disk: {error}"
         if not self.is_serving:
@@ -302,8 +306,8 @@ class Primary:
         return effects + self._log_availability(now)
 
     def _is_too_early(self, now: int) -> bool:
-        """Whether it is too early to conclude which replicas exist, because instances may still be registering again
-        after the registry lost its data.
+        """Whether the primary must wait before it trusts the registry's list of replicas. If the registry has lost its
+        data, the list is incomplete until the instances have registered again.
 
         If a client reports a later election term than this primary's, the registry has certainly lost its data. A
         registry that has only just started may also have lost its data.
@@ -375,11 +379,12 @@ class Primary:
         return [WriteReplicaSet(self.term, wanted, self._revision)]
 
     def _may_be_cut_off(self, now: int) -> bool:
-        """Whether this primary, rather than its backups, may be the one that is cut off by a network partition.
+        """Whether a network partition may have isolated this primary, as opposed to isolating the backups.
 
-        The primary assumes that it is cut off if no backup responds and, in addition, either no client is waiting or
-        another instance may soon take over. A primary that is cut off must not remove the backups from the in-sync set,
-        because the next primary would then have no up-to-date replica and would have to wait for this instance.
+        The primary assumes that it is cut off if two conditions hold. First, no backup responds. Second, either no
+        client is waiting for the primary, or another instance may soon take over as primary. A primary that is cut off
+        must not remove the backups from the in-sync set, because the next primary would then have no up-to-date replica
+        and would have to wait for this instance.
         """
         links = [sibling.link for sibling in self.backups.by_peer.values()]
         if not self.is_serving or not links or not all(link.suspected for link in links):
@@ -433,8 +438,8 @@ class Primary:
         self.requests.release_replies(self._committed)
 
     def _committed_version(self) -> int:
-        """Return the highest store version that all in-sync replicas have, counting also the replicas that a pending
-        registry update may add.
+        """Return the highest store version that all in-sync replicas have. A replica also counts as in sync here if a
+        pending registry update may add it to the in-sync set.
         """
         committed = self.replica.persisted.version
         for record in (self.record, self._proposal, *self._unconfirmed_records):

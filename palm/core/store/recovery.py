@@ -18,14 +18,17 @@ from palm.core.store.replica import Replica, SnapshotChunk
 from palm.core.store_data.rows import Position, StoreMember, StoreRecord
 
 RESET_GRACE_NS = 10_000_000_000
-"""How long all replicas of an in-memory store must be absent from the registry before it restarts empty."""
+"""How long all replicas of an in-memory store must be absent from the registry before the store restarts with no
+data.
+"""
 
 REPLICA_WAIT_NS = 1_500_000_000
 """How long a newly elected primary waits for existing replicas to appear, if the registry has just started and has no
 record of the store.
 
-After the registry loses its data, an instance without a replica may be the first to reconnect and be elected. The
-instances that do have replicas follow soon, because they try to reconnect twice a second.
+The wait is needed because, after the registry loses its data, an instance that has no replica may reconnect first and
+be elected primary. The instances that do have replicas reconnect to the registry soon afterwards, because they try to
+reconnect twice a second.
 """
 
 
@@ -60,7 +63,9 @@ class Recovery:
         self._warned_of_lost_writes = False
         """Whether the warning about lost writes has been logged."""
         self._replicas_gone_since: int | None = None
-        """The time since which all in-sync replicas have been gone, or None while one may still exist."""
+        """The time at which all in-sync replicas were first found to be gone, or None while an in-sync replica may
+        still exist.
+        """
 
     @property
     def download(self) -> tuple[Peer | None, int]:
@@ -122,12 +127,12 @@ class Recovery:
     def find_newest_replica(
         self, record: StoreRecord | None, siblings: AbstractSet[Peer], complete: bool, now: int
     ) -> list[Effect] | None:
-        """Take the next step of recovery when the registry may have lost its list of in-sync replicas, by looking for
-        the most up-to-date replica.
+        """Take the next step in the search for the most up-to-date replica. Recovery uses this search when the registry
+        may have lost its list of in-sync replicas.
 
-        `complete` is true if no instance other than those in `siblings` can have a replica. Returns None if every
-        replica found is older than the registry's `record`, in which case the caller should trust that record after
-        all.
+        `complete` is true if `siblings` is known to include every instance that could have a replica. Returns None if
+        every replica found is older than the registry's `record`, in which case the caller should trust that record
+        after all.
         """
         if self._is_fetching():
             return []
@@ -180,9 +185,10 @@ class Recovery:
     def _is_fetching(self) -> bool:
         """Whether a snapshot is being downloaded from an instance that is still responding.
 
-        If the sending instance stops responding, the primary looks for another source but keeps accepting chunks from
-        the first until it finds one. On a slow network, every chunk may take longer than the failure detection timeout,
-        so abandoning the download at once would make it restart forever.
+        If the instance that is sending the snapshot stops responding, the primary looks for another source. Until a new
+        source is found, the primary keeps accepting chunks from the unresponsive instance. On a slow network, every
+        chunk may take longer than the failure detection timeout, so abandoning the download at once would make it
+        restart forever.
         """
         return self._source is not None and not self._backups.by_peer[self._source].link.suspected
 

@@ -251,8 +251,8 @@ class Replica:
 
 
 def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
-    """Return as many of the first log entries as fit in one replication command. The first entry is included even if it
-    exceeds the size limit.
+    """Return the longest prefix of the given log entries that fits in one replication command. The first entry is
+    included even if it exceeds the size limit.
     """
     batch: list[LogEntry] = []
     size = 0

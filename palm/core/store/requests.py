@@ -15,8 +15,8 @@ from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, deni
 from palm.core.store_data.rows import LogEntry, Position
 
 HOLD_TIMEOUT_NS = 2_000_000_000
-"""The longest time that the primary holds a request that it cannot serve yet, or a watch request for keys that have not
-changed, before it replies.
+"""The longest time that the primary waits before replying to a request. The limit applies to requests that the primary
+cannot serve yet, and to watch requests whose keys have not changed.
 """
 
 MAX_PENDING_REQUESTS = 4_096
@@ -51,9 +51,9 @@ class Requests:
     """Executes client requests on the primary's replica, and holds back the replies until the writes are committed.
 
     `replica` is the primary's replica, and `term` is the election term in which the primary was elected.
-    `outdated_instance` is a function that returns the name of an instance whose release is too old for newer store
-    operations, or "" if there is none. This class does no I/O: the caller must send the replies that accumulate in the
-    `responses` list.
+    `outdated_instance` is a callback that returns the name of an instance whose PALM release is too old to support the
+    newer store operations. The callback returns "" if no instance is too old. This class does no I/O: the caller must
+    send the replies that accumulate in the `responses` list.
     """
 
     def __init__(self, replica: Replica, server: str, term: int, outdated_instance: Callable[[], str] = str) -> None:
@@ -120,8 +120,8 @@ class Requests:
             self._serve(pending)
 
     def release_replies(self, committed: int) -> None:
-        """Release the replies that were waiting for a store version no higher than `committed`, the highest committed
-        version.
+        """Release each reply that was waiting for a store version that is now committed. `committed` is the highest
+        committed version.
         """
         while self._uncommitted and self._uncommitted[0][0] <= committed:
             _, pending, reply = self._uncommitted.popleft()
@@ -129,8 +129,8 @@ class Requests:
         self._wake_watches()
 
     def on_rollback(self, text: str) -> None:
-        """After uncommitted changes were rolled back, fail their writes with the error message `text`, and repeat the
-        reads that saw those changes.
+        """Handle a rollback of uncommitted changes. The write requests that made the changes fail with the error
+        message `text`, and the read requests that saw the changes are executed again.
         """
         persisted = self._replica.store.version
         self._watches_checked_to = min(self._watches_checked_to, persisted)

@@ -21,8 +21,8 @@ CHUNK_ROWS = BLOCK_KEYS
 class Snapshot:
     """A snapshot of a store, split into chunks for transfer to another instance.
 
-    Keys are sent in sorted order. The log position is sent last, because a replica may claim that position only once it
-    has all the data.
+    Keys are sent in sorted order. The log position is sent last, because the receiving replica must not report that it
+    has reached that position until all of the snapshot's data has arrived.
     """
 
     def __init__(self, store: StoreContent) -> None:

@@ -9,8 +9,9 @@ from __future__ import annotations
 from typing import Iterator
 
 BLOCK_BYTES = 16 * 1024
-"""The size of the blocks in which appended values are stored on disk. A value up to this size is simply copied and
-rewritten on each append, which costs no more than writing one block. The block size is part of the on-disk format.
+"""The size of the blocks in which appended values are stored on disk. A value that is no larger than one block is
+copied and rewritten in full on each append, because doing so costs no more than writing one block. The block size is
+part of the on-disk format.
 """
 
 
@@ -34,8 +35,8 @@ class AppendBuffer:
         return AppendBuffer(buffer)
 
     def blocks(self, written_bytes: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the index and content of each block that must be written to disk, given that the first `written_bytes`
-        bytes of the value are already there.
+        """Yield the index and content of each block of the value that must still be written to disk. `written_bytes` is
+        the number of bytes at the start of the value that are already on disk.
 
         This generator can safely be consumed on another thread, because slicing a bytearray is atomic.
         """
@@ -72,7 +73,9 @@ def append(value: Value, data: bytes) -> Value:
 
 
 def append_buffer_bytes(value: Value | None) -> int:
-    """Return the length of the value if it is an `AppendBuffer`, which is stored on disk in blocks, and otherwise 0."""
+    """Return the length of the value if the value is an `AppendBuffer`, and 0 otherwise. `AppendBuffer` values are the
+    ones that are stored on disk in blocks.
+    """
     return len(value) if isinstance(value, AppendBuffer) else 0
 
 

@@ -40,7 +40,7 @@ class Expiries:
         return rows
 
     def put(self, row: ExpiryRow) -> ExpiryRow:
-        """Store the row and return the one that it replaces."""
+        """Store the given row, and return the previous row that was overwritten."""
         before = self._rows.pop((row.key, row.is_prefix), None)
         if row.at_ms:
             self._rows[row.key, row.is_prefix] = row

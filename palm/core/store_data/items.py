@@ -18,12 +18,14 @@ from palm.core.store_data.append_buffer import Value, append_buffer_bytes
 
 BLOCK_KEYS = 2_048
 BLOCK_BYTES = 1024 * 1024
-"""The size in bytes above which a block of keys is split in two. Only a block with a single key can be larger than this
-limit.
+"""The size in bytes above which a block of keys is split in two. A block may exceed this limit only if the block holds
+a single key and therefore cannot be split.
 """
 
 _HIGHEST = "\U0010ffff" * 129
-"""A suffix that sorts after any other, so `prefix + _HIGHEST` is an upper bound for all keys with that prefix."""
+"""A key suffix that sorts after every other possible suffix, so `prefix + _HIGHEST` is an upper bound for all keys with
+that prefix.
+"""
 
 
 class StoreItem(msgspec.Struct, frozen=True, gc=False):
@@ -42,8 +44,9 @@ class Block:
 
     def __init__(self, items: dict[str, StoreItem], first: str) -> None:
         self.items = items
-        """The block's keys and values, in no particular order. The items are kept in a dict because the garbage
-        collector skips a dict of untracked objects, whereas it would scan a list.
+        """The block's keys and values, in no particular order. The items are kept in a dict to reduce garbage
+        collection work. Python's garbage collector scans every list, but skips a dict that contains only untracked
+        objects, such as bytes.
         """
         self.first = first
         """A lower bound for the keys in this block."""
@@ -168,13 +171,15 @@ class StoreItems:
         return self._share_blocks(start, self._split_at(prefix + _HIGHEST))
 
     def remove(self, subset: StoreItems) -> None:
-        """Remove the range of keys that extends from the first to the last key of the map `subset`."""
+        """Remove from this map every key that lies between the first and the last key of `subset`, inclusive. `subset`
+        is another `StoreItems` map.
+        """
         start = self._split_at(subset.blocks[0].first)
         self._replace(start, self._split_at(max(subset.blocks[-1].items) + "\0"), [])
 
     def insert(self, subset: StoreItems) -> None:
-        """Insert all keys of the map `subset`. No existing key may lie between the first and the last of the inserted
-        keys.
+        """Insert all keys of `subset`, another `StoreItems` map, into this map. No existing key may lie between the
+        first and the last of the inserted keys.
         """
         split = self._split_at(subset.blocks[0].first)
         self._replace(split, split, subset.blocks)
@@ -184,8 +189,8 @@ class StoreItems:
         return max(0, bisect_right(self._first_keys, key) - 1)
 
     def _split_at(self, key: str) -> int:
-        """Return the index of the block that starts at the smallest key >= `key`, splitting a block to create that
-        boundary if necessary.
+        """Find the smallest stored key that is greater than or equal to `key`, and return the index of the block that
+        starts with it. If that stored key is in the middle of a block, the block is split there first.
         """
         if not self.blocks:
             return 0

@@ -58,7 +58,7 @@ class Origin(NamedTuple):
     """
     sequence: int
     watermark: int
-    """A sequence number below which all of the job's messages have finished processing."""
+    """All of the job's messages whose sequence number is below this value have finished processing."""
     token: int | None = None
     """The fencing token that lets the store reject writes from a replaced process (see `palm.core.store.fencing`). The
     fencing token is None unless the server is a sink that processes messages in order.
@@ -78,8 +78,8 @@ class Ttl(NamedTuple):
     session: str = ""
     session_ms: int = 0
     start_ms: int = 0
-    """The Unix time at which the key's and the session's time to live begin. The primary sets this field, so that all
-    replicas compute the same expiry time.
+    """The Unix time from which the TTLs of the key and of its session are counted. The primary sets this field, so that
+    all replicas compute the same expiry time.
     """
 
 

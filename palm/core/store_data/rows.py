@@ -45,8 +45,8 @@ class KeyRow(NamedTuple):
 
 
 class DroppedRange(NamedTuple):
-    """A range of keys that is deleted in a single operation, because it may contain millions of keys. If `is_restore`
-    is true, the keys are restored instead, to roll back the deletion.
+    """A range of keys to delete. The whole range is deleted in one operation instead of key by key, because the range
+    may contain millions of keys. If `is_restore` is true, the keys are restored instead, to roll back the deletion.
     """
 
     items: StoreItems
@@ -64,15 +64,15 @@ class ReplyRow(NamedTuple):
 
 
 class Fence(NamedTuple):
-    """Records which process currently handles a job for a sink server that processes messages in order, so that late
-    writes from an earlier process can be rejected.
+    """Records which process of an ordered sink server currently handles a job. The store uses this record to reject
+    late writes from a process that handled the job earlier.
 
     Each process is identified by the peer ID that it uses as a client of the store.
     """
 
     owner: str
-    """The process that last took over the job. `token` is that process's fencing token, and `first` is the sequence
-    number of the first message for which it wrote to the store.
+    """The process that last took over the job. `token` is that process's fencing token. `first` is the sequence number
+    of the first message that caused that process to write to the store.
     """
     token: int
     first: int
@@ -99,8 +99,8 @@ class CallerRow(NamedTuple):
 
 
 class ExpiryRow(NamedTuple):
-    """A row with the Unix time at which a key expires or, if `is_prefix` is true, at which all keys with that prefix
-    expire. If `at_ms` is 0, the expiry time is removed.
+    """A row that holds the Unix time at which a key expires. If `is_prefix` is true, the key is treated as a prefix,
+    and all keys that start with the prefix expire at that time. If `at_ms` is 0, the expiry time is removed.
     """
 
     at_ms: int

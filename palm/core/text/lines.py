@@ -73,7 +73,9 @@ def _add(line: bytearray, more: bytes, max_bytes: int) -> None:
 
 
 def _cut(complete: list[bytes], is_text: bool, max_bytes: int) -> list[bytes]:
-    """Strip the CR of CRLF endings and truncate lines that are too long."""
+    """Remove the carriage return that a CRLF line ending leaves at the end of a line, and truncate lines that are too
+    long.
+    """
     if is_text:
         complete = [line.removesuffix(b"\r") for line in complete]
     return [line[: max_bytes + 1] for line in complete]
