@@ -1,4 +1,4 @@
-"""The entry point of the child processes in which a server runs its functions that have `process=True`.
+"""The entry point of a server's child processes, which run the functions that are declared with `process=True`.
 
 The server starts each child with `python -m palm.cli.child FD...`.
 """

@@ -142,8 +142,8 @@ def _purge(args: argparse.Namespace) -> int:
 class _ReplayTotals(NamedTuple):
     delivered: list[int]
     dead_again: list[int]
-    """The ids of dead letters whose replay was dead-lettered again. Each is replaced by a new entry that records the
-    new failure.
+    """The ids of the dead letters that were replayed and became dead letters again. Each of these dead letters is
+    replaced by a new one that records the latest failure.
     """
     failed: dict[int, str]
 

@@ -155,7 +155,9 @@ class _Failures:
         self._report(line, error, f"line {line}: {error}")
 
     def add_unsent(self, ledger: Ledger) -> Ledger:
-        """Return the job's counts, with the lines that were never sent added as failures."""
+        """Return the job's message counts, in which each input line that was never sent is counted as a failed
+        message.
+        """
         unsent = len(self._too_long)
         return ledger._replace(sent=ledger.sent + unsent, failed=ledger.failed + unsent)
 

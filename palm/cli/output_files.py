@@ -30,8 +30,8 @@ def atomic_text_file(path: str, sources: Iterable[str] = ()) -> Iterator[StringI
     """Yield a text buffer whose content replaces the file at `path` if the block succeeds. On error the file is
     unchanged.
 
-    Raises BadRequest if the file is one of `sources`, and OSError (with the file name) if it cannot be written. Both
-    conditions are checked before the block runs, but the final write can still fail.
+    Raises BadRequest if the file is one of `sources`, and OSError (with the file name) if it cannot be written. The
+    checks for these two errors run before the `with` block does, but writing the file after the block can still fail.
     """
     check_not_an_input(path, sources)
     existed = os.path.exists(path)

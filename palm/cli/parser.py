@@ -10,8 +10,9 @@ from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
 _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)
-"""Matches the arguments that are parsed as options even by a subcommand that accepts free text. The pattern matches
-every long option, and the short options that the subcommands share.
+"""Matches the arguments that are always parsed as options, even in a subcommand whose positional arguments may be
+arbitrary text that begins with a dash. The pattern matches every long option, and the short options that the
+subcommands share.
 """
 
 
@@ -35,8 +36,8 @@ class CommandParser(argparse.ArgumentParser):
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:  # argparse's own signature
         """Parse the arguments, and report unknown options in the subcommand's own parser.
 
-        argparse would leave the error to the top-level parser, which cannot suggest a spelling because it does not know
-        the subcommand's options.
+        By default, argparse reports an unknown option from the top-level parser. The top-level parser does not know the
+        subcommand's options, so it could not suggest the correct spelling.
         """
         known, unknown = super().parse_known_args(args, namespace)
         if unknown and " " in self.prog:
@@ -52,7 +53,8 @@ class CommandParser(argparse.ArgumentParser):
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         """Reject an invalid choice with an error that suggests the most similar valid choice.
 
-        The error also lists all choices, because the suggestion may be wrong, such as `top` for `stop`.
+        The error also lists all choices, because the suggestion may be wrong. For example, a user who types `stop` gets
+        the suggestion `top`.
         """
         if action.choices is not None and value not in action.choices:
             hint = f"{did_you_mean(str(value), action.choices)}; choose from {', '.join(action.choices)}"

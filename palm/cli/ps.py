@@ -75,7 +75,8 @@ def _print_table(entries: list[dict[str, Any]], notes: list[str]) -> None:
 def table(entries: list[dict[str, Any]], width: int) -> Table:
     """Return a table with one line per instance.
 
-    If the terminal is too narrow, each instance takes two lines, and the election term numbers of leaders are omitted.
+    If the terminal is too narrow, each instance takes two lines, and a leader's role is shown without its election
+    term.
     """
     from rich.console import Console
     from rich.markup import escape

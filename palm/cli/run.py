@@ -232,7 +232,8 @@ def _needs_supervisor(args: argparse.Namespace) -> bool:
 def _with_registry(launch: Launch, args: argparse.Namespace) -> Launch:
     """Add the default registry address to a child process's command line if the user gave no address.
 
-    A process with an explicit address does not start a development registry, so only the parent process starts one.
+    A process that is given an explicit address does not start a development registry. Passing the address therefore
+    ensures that only the parent process starts one.
     """
     return launch if endpoints(args) else launch.with_arguments("--etcd", DEFAULT_ENDPOINT)
 

@@ -83,8 +83,8 @@ def _has_required_parameters(function: object) -> bool:
 
 
 def unreachable_call_warnings(program: Program, server: object) -> Iterator[str]:
-    """Yield a warning for each `run_server` call in the file that is unreachable because an earlier call never
-    returns.
+    """Yield a warning for each unreachable `run_server` call in the file. `run_server` never returns, so a call that
+    follows another `run_server` call cannot run.
     """
     served = getattr(server, "__name__", "")
     if program.class_name or not os.path.isfile(program.file):

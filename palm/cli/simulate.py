@@ -181,7 +181,9 @@ def _run_one(args: argparse.Namespace, scenario: Scenario, task: SweepTask, trac
 
 
 def _write_frame(trace: IO[str], task: SweepTask, line: str) -> None:
-    """Write one frame to the trace file, labelled with its run because several runs can share the file."""
+    """Write one network frame to the trace file. Several runs can share the file, so each frame is labelled with the
+    run that it belongs to.
+    """
     trace.write(json.dumps(json.loads(line) | {"scenario": task.path, "seed": task.seed}) + "\n")
 
 

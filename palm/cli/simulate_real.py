@@ -122,7 +122,7 @@ def _show(result: RealResult, path: str, scale: float) -> None:
 
 
 def _show_unsupported(result: RealResult) -> None:
-    """Print the steps of a scenario that real processes cannot perform.
+    """Print the scenario steps that work only in the simulator and cannot be performed on real processes.
 
     A scenario with such steps is not run at all, because skipping the steps would change what it tests.
     """

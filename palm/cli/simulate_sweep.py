@@ -18,8 +18,8 @@ if TYPE_CHECKING:
     from rich.progress import Progress
 
 SEVERITY = (0, 2, 1, 3)
-"""The exit codes, from best to worst. A failed check is worse than an inconclusive run. A failure of the simulator
-itself is worst, because the scenario's result is then unknown.
+"""The exit codes, from best to worst. A failed check is worse than an inconclusive run. An error in the simulator
+itself ranks as the worst result, because it leaves the scenario's result unknown.
 """
 _LABELS = {0: "hold", 1: "broken", 2: "inconclusive", 3: "failed to run"}
 _PROGRESS_INTERVAL_S = 10.0

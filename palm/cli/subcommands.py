@@ -36,6 +36,6 @@ SUBCOMMANDS: Final = {
 """Each subcommand is a module in `palm.cli` that defines `add_parser` and `run`."""
 
 CHECKING_SUBCOMMANDS: Final = ("simulate", "scenario", "calibrate", "plan")
-"""The subcommands whose exit code reports the result of a check. These subcommands exit with 3 for usage errors,
-because 2 means that the check was inconclusive.
+"""The subcommands whose exit code reports the result of a check. These subcommands use exit code 2 for an inconclusive
+check, so they report usage errors with exit code 3 instead of the usual 2.
 """

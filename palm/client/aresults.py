@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     from palm.client.progress import ProgressBar
 
 RESULTS_BEFORE_YIELD = 128
-"""The iterator yields to other tasks after this many results in a row."""
+"""After returning this many results in a row, the iterator lets the event loop run other tasks."""
 
 Value = TypeVar("Value")
 
@@ -40,8 +40,8 @@ class AsyncJob(Job[Result]):
 class AsyncResults(AsyncIterator[Result]):
     """An async iterator over the results of a submitted job. Cancelling a pending `anext` loses no result.
 
-    Dropping the iterator after the first `anext`, as `break` does, cancels the job. If it is dropped before that, the
-    job runs to completion and its results are discarded.
+    Dropping the iterator after the first `anext`, as `break` does, cancels the job. If the iterator is dropped before
+    the first `anext`, the job runs to completion and its results are discarded.
     """
 
     def __init__(

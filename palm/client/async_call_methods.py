@@ -32,7 +32,9 @@ Arguments = ParamSpec("Arguments")
 
 
 class AsyncCallMethods(AsyncJobMethods):
-    """The part of `AsyncClient` that makes single calls. A streaming call is a job with one message."""
+    """The part of `AsyncClient` that makes single calls. A call that streams its results is implemented as a job with
+    one message.
+    """
 
     _calls: AsyncCalls | None = None
 

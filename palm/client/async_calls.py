@@ -30,7 +30,9 @@ class AsyncCalls:
         self.loop = loop
         self.thread = get_ident()
         self.woken: deque[_Waiter] = deque()
-        """The calls that another thread has woken, and whose futures are not resolved yet."""
+        """The calls for which another thread has requested a wake-up, but whose futures the event loop has not resolved
+        yet.
+        """
         self.is_resume_scheduled = False
         self._core = core
         self._in_flight = 0
@@ -100,7 +102,9 @@ class AsyncCalls:
             steps.close()
 
     def _timer_for(self, wait_s: float) -> dict[_Waiter, None]:
-        """Return the set of waiting calls that share a timer that fires in `wait_s` seconds, or slightly earlier."""
+        """Find or create a timer that fires in `wait_s` seconds or slightly earlier. Returns the set of calls that wait
+        on that timer.
+        """
         until = self.loop.time() + wait_s
         if not 0 <= until - self._timer_at <= MAX_EARLY_S < wait_s / 10:
             self._timed, self._timer_at = {}, until

@@ -183,8 +183,8 @@ class AsyncJobMethods:
     ) -> AsyncResults[Any]:
         """Start a job and return an async iterator over its results. See `Client.submit`.
 
-        This method returns immediately, so a connection error is raised by the iterator or by `await job.wait()`. The
-        default job is the last one that this task created.
+        This method returns immediately, so a connection error is raised by the iterator or by `await job.wait()`. If no
+        job is given, this method starts the job that the current asyncio task created most recently.
         """
         submitted_job = self._core.mark_submitted(job)
         runner = runner_of(submitted_job)

@@ -33,7 +33,9 @@ Arguments = ParamSpec("Arguments")
 
 
 class CallMethods(JobMethods):
-    """The part of `Client` that makes single calls. A streaming call is a job with one message."""
+    """The part of `Client` that makes single calls. A call that streams its results is implemented as a job with one
+    message.
+    """
 
     @overload
     def call(
@@ -80,23 +82,24 @@ class CallMethods(JobMethods):
                 encoded according to its type.
             returns: The type to decode the result as. The default is bytes, or the return type of the last stage if
                 that stage is given as a method.
-            timeout: Seconds to wait for the result. Defaults to the client's `timeout`, then 60.
-            deadline: Seconds after which the message expires. Servers do not start it after that.
+            timeout: Seconds to wait for the result. Defaults to the client's `timeout`, or to 60 if the client has
+                none.
+            deadline: Seconds after which the message expires. Servers do not start processing an expired message.
             trace: A 16-byte trace id that functions and their logs see with the message.
             priority: From -100 to 100. Servers run messages with a higher priority first, without starving the rest.
             headers: Strings that every stage sees as `self.message.headers`: at most 64, and 8 KiB in total.
 
         Returns:
-            The function's result. It is None if the function returned None, and either its return hint or `returns`
-            allows that.
+            The function's result. If the function returned None, `call` returns None, provided that the function's
+            return type hint or `returns` allows None.
 
         Raises:
             HandlerFailed: The function raised an exception.
             MessageFailed: The message failed in another way, or the function did not give exactly one result.
             DeadlineExpired: The deadline passed.
             WaitTimeout: The timeout passed. The function may still have run.
-            Overloaded: The server is too busy to answer in time. The exception is also a `DeadlineExpired` or a
-                `WaitTimeout`.
+            Overloaded: The server is too busy to answer in time. An `Overloaded` exception is also an instance of
+                either `DeadlineExpired` or `WaitTimeout`.
             NoSuchServer: No instance of a server on the route appeared in time.
             NoSuchFunction: The server does not have the function.
             PayloadTooLarge: The payload exceeds `max_payload_bytes`.
@@ -184,8 +187,9 @@ class CallMethods(JobMethods):
         Use this for output that should be shown as it is produced, such as the tokens of a language model. Stopping
         early, with `break` or `close()`, cancels the message.
 
-        If the instance dies, another one runs the function again, and results that you already have are skipped. If
-        that run yields different results, the iterator raises `MessageFailed`.
+        If the server instance dies, another instance runs the function again, and the iterator skips the results that
+        you have already received. If the second run yields different results from the first, the iterator raises
+        `MessageFailed`.
 
         Args:
             route: `"server.function"` or a method such as `Text.upper`, or a list of these for a pipeline.
@@ -247,7 +251,8 @@ class CallMethods(JobMethods):
     ) -> Callable[..., Any]:
         """Get a function that calls a server's method, with the same parameters and result type.
 
-        `remote` works for methods with and without `@palm.rpc`. A generator method gives an iterator, as with `stream`.
+        `remote` works for methods with and without `@palm.rpc`. If the method is a generator, the returned function
+        returns an iterator, as `stream` does.
 
         Args:
             method: The method, such as `Calc.add`.
@@ -255,7 +260,7 @@ class CallMethods(JobMethods):
             options: `timeout`, `deadline`, `trace` and `priority`, as for `call`.
 
         Returns:
-            The function. Calling it raises the errors of `call`, and `TypeError` for arguments that do not fit the
+            A function that raises the same errors as `call`. It also raises `TypeError` if its arguments do not fit the
             method.
 
         Raises:

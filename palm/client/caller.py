@@ -26,8 +26,8 @@ from palm.wire.payloads import form_of_value
 CALL_TIMEOUT_S = 60.0
 
 DEADLINE_FACTOR = 1.05
-"""The factor by which a call's message deadline exceeds its timeout. The timeout should expire before the deadline,
-because `WaitTimeout` explains the cause better than `DeadlineExpired`.
+"""The factor by which a call's message deadline exceeds its timeout. The timeout should expire first, because its error
+(`WaitTimeout`) tells the user more about the cause of the delay than the deadline's error (`DeadlineExpired`) does.
 """
 
 MAX_IDLE_CALL_JOBS = 64
@@ -45,7 +45,7 @@ class _Limits(Struct):
     first_wait_s: float
     deadline_ns: int
     waits_for_deadline: bool
-    """Whether the caller has set a deadline that comes before the timeout."""
+    """Whether the caller has set a deadline for the message that expires before the call's timeout does."""
 
 
 class Caller:
@@ -67,7 +67,9 @@ class Caller:
         self.max_payload_bytes = max_payload_bytes
         self.jobs: dict[tuple[Route, bytes, int], CallJob] = {}
         self.is_intercepted = False
-        """Whether the simulator has wrapped `ClientCore.call`, so that every call must be made through that method."""
+        """Whether the simulator has wrapped `ClientCore.call`. If it has, every call must be made through
+        `ClientCore.call`.
+        """
         self._timeout_s = timeout_s or CALL_TIMEOUT_S
         self._ready_timeout_s = ready_timeout_s or inf
         self._dead_letter_store = dead_letter_store
@@ -234,8 +236,8 @@ class Call(PendingCall):
         return decoder.decode(0, answer, self._route[-1])
 
     def finish(self) -> Steps[Any]:
-        """Wait for the answer, and return the result or raise the error. A wait that takes too long ends in an error
-        that explains the cause.
+        """Wait for the answer, and return the result or raise the error. If the wait times out, this method raises an
+        error that explains why no answer arrived.
         """
         if not self.is_answered:
             yield from self._wait()

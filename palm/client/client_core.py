@@ -94,7 +94,9 @@ class ClientCore(EngineHandle):
         return bool(self._jobs)
 
     def reset_after_fork(self) -> None:
-        """Forget the connection, jobs and calls in a forked child, because they belong to the parent."""
+        """In a forked child process, discard the inherited connection, jobs and calls, which belong to the parent
+        process.
+        """
         super().reset_after_fork()
         self.caller.reset_after_fork()
         for job in self.jobs:
@@ -202,7 +204,9 @@ class ClientCore(EngineHandle):
         self._latest_job = self._latest_job_by_caller[_current_task_or_thread()] = job
 
     def mark_submitted(self, job: Job[Any] | None) -> Job[Any]:
-        """Mark a job as submitted and return it. The default is the last job that this thread or task created."""
+        """Mark a job as submitted and return it. If no job is given, use the job that this thread or asyncio task
+        created most recently.
+        """
         job = job or self._latest_job_by_caller.get(_current_task_or_thread()) or self._latest_job
         if job is None:
             raise ValueError("there is no job to submit: create one with client.job(payloads, route)")
@@ -275,7 +279,9 @@ class ClientCore(EngineHandle):
         return (yield from self.await_on_io_thread(wake, lambda: running_jobs(engine)))
 
     def drain(self, wake: Wake, server: str, instance: str, timeout: float) -> Steps[list[Departure]]:
-        """Drain instances of a server, and return their progress once all have left or `timeout` has passed."""
+        """Ask instances of a server to finish their current work and exit. Returns each instance's drain progress once
+        all of them have exited or `timeout` has passed.
+        """
         timeout_ns = round((check_seconds("timeout", timeout) or 0) * 1e9)
         check_name("server", server)
         engine = yield from self.connect(wake)

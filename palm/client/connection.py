@@ -20,7 +20,9 @@ from palm.core.text.names import check_name
 from palm.runtime.client.world import ClientWorld
 
 REGISTRY_S = 5.0
-"""Timeout for one registry request across all endpoints, unless the client's `timeout` is shorter."""
+"""The total time that one registry request may take, including its attempts on all endpoints. The client's `timeout`
+applies instead if it is shorter.
+"""
 
 
 class ClientConnection:
@@ -169,7 +171,9 @@ def dead_letters_in(
 
 
 def endpoints_of(etcd: str | Sequence[str] | None) -> tuple[str, ...]:
-    """Split `etcd` into endpoints. None selects PALM_ETCD, then the local default."""
+    """Split `etcd` into endpoints. If `etcd` is None, use the `PALM_ETCD` environment variable, or the default local
+    address if that variable is not set.
+    """
     if etcd is None:
         etcd = os.environ.get("PALM_ETCD") or "127.0.0.1:2379"
     return tuple(part.strip() for part in etcd.split(",")) if isinstance(etcd, str) else tuple(etcd)

@@ -1,7 +1,7 @@
 """Saves dead letters in a small SQLite file in the user's state directory, where `palm dlq` reads them.
 
-Each operation opens the file again, so any thread or process can use it. Writes run in a background thread, because
-large payloads can take seconds and the I/O thread must keep sending heartbeats.
+Each operation opens its own connection to the file, so any thread or process can use the file. Writes run in a
+background thread, because large payloads can take seconds and the I/O thread must keep sending heartbeats.
 """
 
 from __future__ import annotations
@@ -29,10 +29,14 @@ regardless of their namespace.
 """
 
 MAX_WRITE_WAIT_S = 0.1
-"""How long the I/O thread waits for a write to finish. Heartbeats are delayed by this much at most."""
+"""How long the I/O thread waits for dead letters to be written to the store. The I/O thread also sends heartbeats, so a
+slow write delays them by at most this long.
+"""
 
 LOCK_TIMEOUT_S = 10.0
-"""How long to wait for another process's lock on the file. `palm dlq purge` holds it while rewriting the whole file."""
+"""How long to wait for another process's lock on the file. `palm dlq purge` holds the lock while it rewrites the whole
+file.
+"""
 
 SCHEMA = """
 CREATE TABLE IF NOT EXISTS letter (
@@ -43,7 +47,7 @@ CREATE TABLE IF NOT EXISTS letter (
 
 
 LetterRow = tuple[float, str, str, int, int, str, str, bytes]
-"""The columns of the table, without the id."""
+"""The columns of the dead letter table, except for the id column."""
 
 
 class DeadLetter(NamedTuple):
@@ -77,7 +81,9 @@ class _Writer:
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        """Reset the writer's state. This also runs in a forked child, since pending writes belong to the parent."""
+        """Reset the writer's state. This method also runs in a forked child process, so that the child does not repeat
+        the parent's pending writes.
+        """
         self._lock = Lock()
         self._pending: deque[Callable[[], None]] = deque()
         self._thread: Thread | None = None
@@ -138,7 +144,8 @@ class DeadLetterStore:
         return self.path.stat().st_mtime_ns if self.path.exists() else 0
 
     def save(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
-        """Save dead letters on a background thread. The write completes before this process reads the store or exits.
+        """Save dead letters on a background thread. This process waits for the write to complete before it reads the
+        dead letter store or exits.
 
         A write error is only logged, because the job still has its dead letters in memory.
         """
@@ -202,7 +209,9 @@ class DeadLetterStore:
         return [letter for letter_id in sorted(set(ids)) for letter in self._select(True, letter_id)]
 
     def remove(self, ids: Sequence[int]) -> int:
-        """Delete dead letters and return how many existed. The file shrinks unless another process is writing to it."""
+        """Delete dead letters and return how many existed. The database file is then compacted, unless another process
+        is writing to the file.
+        """
         _WRITER.wait()
         if self._is_empty:
             return 0
@@ -246,7 +255,9 @@ class DeadLetterStore:
 
     @property
     def _is_empty(self) -> bool:
-        """Whether the file is missing or empty, because nothing was saved yet or the disk was full."""
+        """Whether the database file is missing or empty. The file is in that state if nothing has been saved yet, or if
+        the disk was full.
+        """
         return not self.path.exists() or self.path.stat().st_size == 0
 
     def _open(self) -> sqlite3.Connection:

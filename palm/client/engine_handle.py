@@ -30,7 +30,8 @@ class EngineHandle:
     def connect(self, wake: Wake, timeout: float | None = None) -> Steps[ClientEngine]:
         """Return the engine, starting it on first use.
 
-        Raises RegistryUnavailable, AuthRefused, or WaitTimeout after `timeout` seconds. The next use tries again.
+        Raises RegistryUnavailable, AuthRefused, or WaitTimeout after `timeout` seconds. After a failure, the next use
+        of the client tries to connect again.
         """
         if self.engine is not None and not self.is_closed:
             return self.engine

@@ -33,7 +33,9 @@ class FailureLog:
     def log_failures(
         self, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int], now: int
     ) -> None:
-        """Count the failures among these outcomes, and log the last one unless one was logged recently."""
+        """Count the failures among these outcomes. Log the last of these failures, unless another failure was logged
+        recently.
+        """
         failed = [index for index, status in enumerate(statuses) if status not in UNLOGGED_STATUSES]
         if self._log is None or not failed:
             return
@@ -46,8 +48,8 @@ class FailureLog:
         self._log.error("message %d of the job to %s: %s", sequences[last], self._route_text, one_line(error))
 
     def log_totals(self, ledger: Ledger, error: BaseException | None) -> None:
-        """Log the job's final counts if anything failed. `error` is the error that failed the whole job; it is omitted
-        if a caller will receive it.
+        """Log the job's final counts if anything failed. `error` is the error that made the whole job fail. Do not pass
+        `error` if it will also be raised to the user's code.
         """
         if self._log is None:
             return

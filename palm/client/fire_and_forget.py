@@ -25,7 +25,9 @@ _cores: WeakSet[ClientCore] = WeakSet()
 
 
 def finish_unread_jobs(core: ClientCore, wake: Wake) -> Steps[None]:
-    """Wait for the jobs whose results the caller never started to read, and cancel the others. Errors are logged."""
+    """Wait for each job whose results the caller never started to read, and cancel every other unfinished job. Errors
+    are logged.
+    """
     if all(job.has_reader for job in core.jobs):
         return
     for job in core.jobs:
@@ -42,7 +44,9 @@ def finish_unread_jobs(core: ClientCore, wake: Wake) -> Steps[None]:
 
 
 def finish_at_exit(core: ClientCore) -> None:
-    """Register a client so that its fire-and-forget jobs finish at exit, and its connection is reset after a fork."""
+    """Register a client for cleanup. At program exit, the client's fire-and-forget jobs are run to completion. After a
+    fork, the client's connection is reset.
+    """
     _cores.add(core)
     _register_hooks()
 
@@ -51,8 +55,8 @@ def finish_at_exit(core: ClientCore) -> None:
 def _register_hooks() -> None:
     """Register the exit and fork hooks.
 
-    The exit hook does not use `atexit`, because Python cannot start threads by the time that `atexit` hooks run, and
-    each job needs a thread to read its payloads.
+    The exit hook may have to start threads, because each job needs a thread to read its payloads. Python can no longer
+    start threads when `atexit` hooks run, so the exit hook does not use `atexit`.
     """
     os.register_at_fork(after_in_child=_reset_after_fork)
     import concurrent.futures.thread  # noqa: F401  # its exit hook must run after ours, as sources may use it

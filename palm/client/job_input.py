@@ -22,7 +22,8 @@ callbacks: one for payloads and one for the end of the iterable.
 
 
 class JobInput:
-    """The base class of `JobRunner`, which passes a job's payloads from the user's iterable to the client engine.
+    """Passes a job's payloads from the user's iterable to the client engine. `JobInput` is the base class of
+    `JobRunner`.
 
     The class uses no lock. When two threads can race, each sets its own flag before it reads the other thread's flag,
     so that at least one of them sees both flags set.
@@ -57,8 +58,8 @@ class JobInput:
         self.number: int | None = None
         self.has_ended = False
         self.error: BaseException | None = None
-        """The error that failed the whole job, because the job was refused or its payload iterable raised. The error is
-        raised after the last result.
+        """The error that made the whole job fail. Either the job was refused, or its payload iterable raised an
+        exception. The error is raised after the last result.
         """
         self.engine: ClientEngine | None = None
         self._world: ClientWorld | None = None
@@ -133,7 +134,9 @@ class JobInput:
             self._feed.stop()
 
     def _choose_consumer(self, consumer: str) -> str:
-        """Record who consumes the job's results, unless that is already decided, and return the recorded consumer."""
+        """Set the consumer of the job's results if no consumer has been set yet. Returns the consumer that is now in
+        effect.
+        """
         consumer = self._consumer.setdefault("is", consumer)
         if not self._wants_outcomes:
             self.payloads.discard_all()
@@ -144,8 +147,8 @@ class JobInput:
 
     @property
     def _is_source_in_memory(self) -> bool:
-        """Whether the job's payloads can be read without blocking or encoding, as is true of a single payload or a list
-        of bytes.
+        """Whether the job's payloads can be read without blocking and need no encoding. A single payload and a list of
+        bytes objects both qualify.
 
         Only the first element's type is checked.
         """

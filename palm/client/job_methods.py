@@ -154,13 +154,13 @@ class JobMethods:
                 and only as fast as you consume the results. Each payload is bytes or a value, as for `call`.
             route: `"server.function"` or a method such as `Text.upper`, or a list of these for a pipeline.
             ordered: Yield results in the order of the payloads, instead of as they finish.
-            errors: How to report a failed message. `"raise"` raises its error from the iterator, which you can
-                continue to use. `"yield"` yields the error in place of the result. `"skip"` only counts it in the
-                ledger.
+            errors: How to report a failed message. With `"raise"`, the iterator raises the message's error, and you can
+                continue iterating afterwards. `"yield"` yields the error in place of the result. `"skip"` yields
+                nothing, and only counts the failure in `job.ledger`.
             returns: The type to decode results as. The default is bytes, or the return type of the last stage if that
                 stage is given as a method.
-            deadline: Seconds that each message may take, counted from when it is first sent. Servers do not start
-                it after that, and it fails with `DeadlineExpired`.
+            deadline: Seconds that each message may take, counted from when it is first sent. After the deadline,
+                servers do not start the message, and the message fails with `DeadlineExpired`.
             at_most_once: Never resend a message that may have run. Such a message fails with `FateUnknown` instead.
             window: The maximum number of messages in flight. Defaults to the client's `window`.
             trace: A 16-byte trace id that functions and their logs see with each message.
@@ -222,13 +222,13 @@ class JobMethods:
         `NoSuchFunction` for a wrong route, and `WaitTimeout`. You can continue iterating after a timeout.
 
         Args:
-            job: The job to start. Defaults to the last one that this thread created.
-            timeout: Seconds to wait for each result. Defaults to the client's `timeout`. If neither is set, a wait
-                times out when no server has made progress for a minute.
+            job: The job to start. Defaults to the job that this thread created most recently.
+            timeout: Seconds to wait for each result. Defaults to the client's `timeout`. If the client has no `timeout`
+                either, a wait times out when no server has made progress for a minute.
             progress: Show a progress bar if stderr is a terminal.
 
         Returns:
-            An iterator of results. Its `job` attribute is the job, and its `close()` method cancels it.
+            An iterator of results. The iterator's `job` attribute is the job, and its `close()` method cancels the job.
 
         Raises:
             RegistryUnavailable: The client could not connect. You can submit the job again.
@@ -372,7 +372,7 @@ class JobMethods:
             headers: Strings that every stage sees as `self.message.headers`: at most 64, and 8 KiB in total.
 
         Returns:
-            An iterator of results, like that of `submit`. Its `job.ledger` has the message counts.
+            An iterator of results, like that of `submit`. The iterator's `job.ledger` attribute has the message counts.
 
         Raises:
             RegistryUnavailable: The client could not connect.

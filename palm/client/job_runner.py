@@ -41,8 +41,8 @@ class JobRunner(JobInput):
     the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
     to completion, its results are discarded and its failures are logged.
 
-    Like its base class `JobInput`, this class uses no lock: each thread sets its own flag before it reads the other
-    thread's flag.
+    Like its base class `JobInput`, this class uses no lock. Where the caller's thread and the I/O thread can race, each
+    sets its own flag before it reads the other thread's flag, so at least one of them sees both flags set.
     """
 
     def __init__(
@@ -86,7 +86,9 @@ class JobRunner(JobInput):
         self._dead_letter_store = dead_letter_store
         self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
         self.is_part_of_named_job = False
-        """Whether this job sends messages for a named job, which then handles middleware and dead letters itself."""
+        """Whether this job sends messages on behalf of a named job. If so, the named job runs the middleware and
+        handles the dead letters, and this job does neither.
+        """
         self.was_submitted = False
         self.is_ready = False
         self.is_closed = False
@@ -198,7 +200,9 @@ class JobRunner(JobInput):
         return ResultBuffer(self.route, ordered=self.ordered, report_interval=self._report_interval)
 
     def take_scope(self) -> JobScope | None:
-        """Return the job's active middleware for the caller to finish. Later calls return None."""
+        """Return the job's active middleware scope. The caller becomes responsible for finishing the middleware. Later
+        calls return None.
+        """
         scope, self.scope = self.scope, None
         return scope
 
@@ -209,8 +213,9 @@ class JobRunner(JobInput):
         self.report(*self.buffer.count())
 
     def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
-        """Let the job send more messages, because the caller has consumed `outcomes` outcomes. Of these, `results` were
-        successful, with a total size of `payload_bytes`.
+        """Report that the caller has consumed outcomes, so that the job can send more messages. `outcomes` is the
+        number of outcomes consumed. `results` is the number of those outcomes that succeeded, and `payload_bytes` is
+        the total size of their results.
         """
         if not outcomes or self._world is None or self.engine is None or self.number is None:
             return
@@ -342,7 +347,7 @@ class JobRunner(JobInput):
     def abandon_results(self) -> None:
         """Discard the remaining results. Thread-safe and idempotent.
 
-        This cancels the job if the caller had started consuming them. Otherwise the job runs to completion.
+        If the caller had started consuming the results, the job is cancelled. Otherwise the job runs to completion.
         """
         self._choose_consumer(NO_CONSUMER)
         if self.is_abandoned or self.is_closed:
@@ -367,7 +372,7 @@ class JobRunner(JobInput):
             log_job_error(logging.getLogger("palm.client"), self.route, error)
 
     def disown_after_fork(self) -> None:
-        """Mark the job as closed in a forked child, because it belongs to the parent."""
+        """Mark the job as closed in a forked child process, because the job belongs to the parent process."""
         self.buffer = self._new_buffer()
         self.is_closed = self.has_ended = True
         self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
@@ -422,7 +427,9 @@ class JobRunner(JobInput):
             self._failure_log.log_totals(self._last_ledger, None if self._watchers else self.error)
 
     def _claim_results(self) -> bool:
-        """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned them."""
+        """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned the
+        results.
+        """
         if self._choose_consumer(CALLER) != CALLER:
             raise PalmError(
                 f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     Result = TypeVarWithDefault("Result", default=Any)  # so that a bare `Job` is a valid type
 else:
     Result = TypeVar("Result")
-"""The type of one result: bytes or the `returns` type, and with `errors="yield"` also `PalmError`."""
+"""The type of one result, which is bytes or the type given as `returns`. With `errors="yield"`, a result can also be a
+`PalmError`.
+"""
 
 
 class Job(Generic[Result]):
@@ -23,8 +25,8 @@ class Job(Generic[Result]):
 
     Use the job to read its progress, wait for it or cancel it. The results come from the iterator that `submit`
     returns. Once you have started iterating, stopping early (with `break`, `close()` or by dropping the iterator)
-    cancels the job. If you never iterate, the job runs to completion and its results are discarded. That happens as
-    soon as the iterator is dropped, `wait` is called, the client is closed or the program exits.
+    cancels the job. If you never iterate, the job runs to completion and its results are discarded. The job starts
+    discarding results as soon as you drop the unused iterator, call `wait`, close the client or exit the program.
 
     Example:
         job = client.job(lines, "words.count")
@@ -64,8 +66,9 @@ class Job(Generic[Result]):
     def wait(self, timeout: float | None = None) -> Ledger:
         """Wait until every message of the job has finished.
 
-        If iteration over the results has not started, they are discarded and failures are logged. A thread that is
-        already iterating still receives its results. An exception from the payload iterator is re-raised here.
+        If you have not started iterating over the results, the results are discarded and any failures are logged. A
+        thread that is already iterating still receives its results. An exception from the payload iterator is re-raised
+        here.
 
         Args:
             timeout: Seconds to wait. With None, wait for as long as the servers make progress.

@@ -21,9 +21,9 @@ class Outcome:
             belongs to no single message.
         payload: The payload as you gave it. A named job returns bytes, strings and JSON data, so a dataclass comes
             back as a dict.
-        results: The message's results: usually one, but any number for a generator. Empty if it failed.
+        results: The message's results: usually one, but any number for a generator. Empty if the message failed.
         error: The exception that describes the failure, or None.
-        id: The value of `self.message.id`, for a message of a named job. Otherwise it is empty.
+        id: The value of `self.message.id`, for a message of a named job. For any other job, `id` is empty.
     """
 
     sequence: int | None
@@ -34,7 +34,9 @@ class Outcome:
 
 
 def decode_outcome(outcome: Outcome, decoder: ResultDecoder, stage: object) -> Outcome:
-    """Decode an outcome's results in place. If one is not of the expected type, the outcome gets that error."""
+    """Decode an outcome's results in place. If a result does not have the expected type, the decoding error becomes the
+    outcome's error.
+    """
     try:
         outcome.results = [decoder.decode(outcome.sequence or 0, result, stage) for result in outcome.results]
     except MessageFailed as error:

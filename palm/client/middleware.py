@@ -17,7 +17,9 @@ from palm.wire.metadata import decode_metadata, encode_metadata
 Headers = Mapping[str, str] | None
 
 _TASKS: set[asyncio.Task[Any]] = set()
-"""Keeps the tasks that run async middleware for jobs alive, because the event loop holds them only weakly."""
+"""Strong references to the asyncio tasks that run the async middleware of jobs. The event loop holds only weak
+references to tasks, so they could otherwise be garbage-collected.
+"""
 
 
 @dataclass(slots=True)
@@ -99,7 +101,8 @@ class JobScope:
         self._entering: asyncio.Task[None] | None = None
 
     def enter(self, on_entered: Callable[[BaseException | None], None]) -> None:
-        """Let the middleware set the job's headers, and then call `on_entered` with None or the middleware's exception.
+        """Start the middleware, which may set the job's headers, and then call `on_entered`. The argument of
+        `on_entered` is the exception that the middleware raised, or None on success.
 
         Async middleware runs in a separate task. Synchronous middleware runs before this method returns.
         """
@@ -123,8 +126,8 @@ class JobScope:
         return error
 
     async def leave(self, error: BaseException | None) -> BaseException | None:
-        """Run the part of the middleware that follows its `yield`. Returns the exception that the middleware raised,
-        unless that exception is `error` itself.
+        """Run the part of the middleware that follows its `yield`. Returns any new exception that the middleware
+        raised. If the middleware only re-raised the argument `error`, returns None.
         """
         if self._entering is not None:
             await asyncio.shield(self._entering)
@@ -132,7 +135,9 @@ class JobScope:
         return None if raised is error else raised
 
     def drop(self) -> None:
-        """Finish the middleware because the result iterator was garbage-collected, which can happen in any thread."""
+        """Finish the job's middleware after the result iterator has been garbage-collected. The garbage collector may
+        call this method on any thread.
+        """
 
         async def run() -> None:
             raise_if(await self.leave(None))

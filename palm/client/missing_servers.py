@@ -1,4 +1,6 @@
-"""The warning and the error for servers that a client waits for, but that do not appear in the registry."""
+"""Builds the warning and the error that a client reports when a server that it needs does not appear in the
+registry.
+"""
 
 from __future__ import annotations
 
@@ -8,13 +10,15 @@ from palm.errors import NoSuchServer, PalmError, did_you_mean
 from palm.runtime.client.engine import ClientEngine
 
 WAIT_WARNING_S = 5.0
-"""How long a client waits before it logs a warning, such as that a server's name may be misspelled."""
+"""How long a client waits for a missing server before it logs a warning. The warning may say, for example, that the
+server's name could be misspelled.
+"""
 WARNING_INTERVAL_S = 10.0
 """Minimum interval between warnings about the same missing servers."""
 
 LIST_SERVERS_TIMEOUT_S = 2.0
-"""How long an error about a missing server waits for the list of existing servers. This wait is short because the
-caller's own timeout has already passed.
+"""How long the client waits for the list of existing servers, which it includes in the error about a missing server.
+This wait is short because the caller's own timeout has already passed.
 """
 
 
@@ -24,8 +28,8 @@ class MissingServerReporter:
     def __init__(self, handle: EngineHandle) -> None:
         self._handle = handle
         self._warned_at_s: dict[tuple[str, ...], float] = {}
-        """The time of the last warning about each set of missing servers. This record limits repeated warnings when
-        thousands of jobs wait for the same server.
+        """The time of the last warning about each set of missing servers. These times are used to rate-limit the
+        warnings when thousands of jobs wait for the same server.
         """
 
     def warn(self, wake: Wake, engine: ClientEngine, job_number: int, remaining_s: float) -> Steps[None]:

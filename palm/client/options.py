@@ -35,7 +35,7 @@ class MapOptions(TypedDict, total=False):
 
 
 class CallOptions(TypedDict, total=False):
-    """The options of `call` and `stream` that do not affect their result type."""
+    """The keyword arguments of the `call` and `stream` methods that do not affect the return type of these methods."""
 
     timeout: float | None
     deadline: float | None

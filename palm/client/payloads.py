@@ -28,8 +28,8 @@ from palm.wire.payloads import (
 
 @lru_cache(maxsize=256)
 def _decoder_for(returns: Any, way: CodecName | None) -> tuple[ValueCodec | None, StringForm, bool]:
-    """Return how to decode the type `returns`. The result is cached, because building a decoder takes longer than
-    decoding a value.
+    """Return the decoder for results of the type `returns`. The result is cached, because building a decoder takes
+    longer than decoding a value.
     """
     return codec_of(returns, way), form_of(returns, way), allows_none(returns)
 
@@ -54,7 +54,9 @@ class ResultDecoder:
             ) from error
 
     def decode(self, sequence: int, result: bytes, stage: object) -> Any:
-        """Decode a result from stage `stage`. Raises MessageFailed if it is not of the expected type."""
+        """Decode a result. `stage` identifies the stage of the route that produced the result. Raises MessageFailed if
+        it is not of the expected type.
+        """
         if self._codec is None:
             return result
         try:

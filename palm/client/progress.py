@@ -30,8 +30,8 @@ class ResultRate:
 
 
 class ProgressBar:
-    """A progress bar that counts results. The bar appears with the first result. After `stop`, the next result shows it
-    again.
+    """A progress bar that counts results. The bar appears with the first result. If another result arrives after `stop`
+    was called, the bar appears again.
     """
 
     _progress: Progress | None = None  # a default for `__del__`, in case Ctrl-C interrupts `__init__`

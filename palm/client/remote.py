@@ -1,5 +1,5 @@
-"""Typed calls: turns a method of a server class into a stage of a route, and into a function that calls the method
-remotely.
+"""Support for typed calls. This module converts a method of a server class either into a stage of a route, or into a
+function that calls the method remotely.
 
 Only the method's signature is used. The client never runs the method or instantiates its class.
 """
@@ -28,7 +28,7 @@ _Item = TypeVar("_Item", covariant=True)
 
 
 class _Function(Protocol):
-    """The type that mypy infers for a list's items if they are methods with different signatures."""
+    """The item type that mypy infers for a list of methods with different signatures."""
 
     __name__: str
 
@@ -49,13 +49,15 @@ LazyRoute = _Lazy[Value] | tuple[*tuple[_Stage, ...], _Lazy[Value]] | _ListOf[_L
 PlainRoute = _Plain[Value] | tuple[*tuple[_Stage, ...], _Plain[Value]] | _ListOf[_Plain[Value]]
 """A route whose last stage is an ordinary method (not a coroutine or generator) that returns `Value`.
 
-Type checkers can tell which item of a tuple is the last, but cannot do so for a list.
+Type checkers can infer `Value` from the last item of a tuple. They cannot single out the last item of a list, so a list
+matches only if all of its items are such methods.
 """
 
 AnyRoute = RouteText | Callable[..., object] | tuple[object, ...] | list[object] | _ListOf[_Stage | _Function]
-"""A route whose stages are names or methods.
+"""The type of a route in which each stage is either a `"server.function"` string or a method of a server class.
 
-It accepts sequences of `object`, because that is the item type that mypy infers when names and methods are mixed.
+The type includes sequences of `object`, because mypy infers the item type `object` for a list that mixes strings and
+methods.
 """
 
 
@@ -124,8 +126,8 @@ def remote_function(
 
 
 def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
-    """Replace the methods in a route with their names. If the last stage is a method, its return type is the default
-    for `returns`.
+    """Replace the methods in a route with their names. If the route's last stage is given as a method, the `returns`
+    argument defaults to that method's return type.
     """
     if type(route) is str:
         return route, returns
@@ -140,9 +142,10 @@ def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
 
 
 def _check_string_forms(first: RemoteMethod, second: RemoteMethod) -> None:
-    """Raise BadRequest if one of two consecutive stages has strings as plain text, and the other has them as JSON.
+    """Raise BadRequest if two consecutive stages encode strings differently, one as plain text and the other as JSON.
 
-    Bytes pass between stages unchanged, so the text "12" would arrive as a number, and a date would gain quotes.
+    Bytes pass between stages unchanged. A stage that expects JSON would therefore read the plain text "12" as a number,
+    and a stage that expects plain text would receive a JSON-encoded date with its quotes.
     """
     forms = {first.signature.declared.result, second.signature.declared.argument}
     if len(forms) == 2 and StringForm.TEXT in forms and StringForm.OTHER not in forms:
@@ -168,7 +171,9 @@ def _inspect_method(method: Callable[..., Any]) -> RemoteMethod:
 
 
 def _class_of(method: Callable[..., Any]) -> tuple[Any, str]:
-    """Return the method's class and the name of that class. The class is None if it was defined inside a function."""
+    """Return the method's class and the name of that class. If the class was defined inside a function, None is
+    returned in place of the class.
+    """
     *path, name = getattr(method, "__qualname__", "").split(".")
     if not path or path[-1] == "<locals>" or name.startswith("_") or isinstance(method, type):
         raise BadRequest(f"{method!r:.200} is not a public method of a server class, such as Calc.add")

@@ -25,8 +25,8 @@ Ending = bytes | tuple[bytes, ...] | PalmError
 
 
 class ReducedIndexes(list[int]):
-    """A list of sequence numbers. This subclass marks a batch as holding the results of a reduction, instead of the
-    results of individual messages.
+    """A list of sequence numbers. If a batch's sequence numbers have this type, the batch holds the results of a
+    reduction instead of the results of individual messages.
     """
 
 
@@ -43,21 +43,21 @@ def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
 
 
 class PartialResults(tuple[bytes, ...]):
-    """The results that a function has yielded so far for a message that is still running. A message does not count as
-    consumed when the caller reads these results.
+    """The results that a function has yielded so far for a message that is still running. Reading these partial results
+    does not mark the message as consumed.
     """
 
 
 class ResultBuffer:
-    """A queue of one job's outcomes that counts what the caller has consumed, so that the job can send further
-    messages.
+    """A queue of one job's outcomes. The queue counts the outcomes that the caller has consumed, because flow control
+    lets the job send more messages only as outcomes are consumed.
 
     `put` and `all_chunks` are called on the I/O thread, and all other methods on the caller's thread.
     """
 
     def __init__(self, route: Route, *, ordered: bool, report_interval: int) -> None:
         self.report_interval = report_interval
-        """How many outcomes the caller consumes between two updates of the consumed count."""
+        """The number of outcomes that the caller consumes before the running total of consumed outcomes is updated."""
         self.consumed = 0
         """The number of outcomes that the caller has consumed since the last report to the client engine."""
         self.next_sequence = 0
@@ -87,11 +87,11 @@ class ResultBuffer:
         self._result_count = self._result_bytes = 0
 
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
-        """Add a batch of outcomes to the buffer. Returns True if the consumer last found the buffer empty, and so may
-        need to be woken.
+        """Add a batch of outcomes to the buffer. Returns True if the buffer was empty at the consumer's last read, in
+        which case the consumer may be waiting and need a wake-up.
 
-        `in_order` is true if the chunk's sequence numbers are positions in the ordered output. `in_order` is false for
-        the failures of a reduction.
+        `in_order` is true if the sequence numbers in the batch give the order in which an ordered job must yield these
+        outcomes. `in_order` is false for the failures of a reduction.
         """
         if in_order or not self._ordered:
             self._chunks.append(chunk)
@@ -125,8 +125,8 @@ class ResultBuffer:
         return self._sequences[index], self._values[index]  # type: ignore[return-value]  # tuples occur only in ordered jobs
 
     def pop_chunk(self) -> Chunk | None:
-        """Return the next batch of outcomes in arrival order, or None. The caller must count them as consumed
-        itself.
+        """Return the next batch of outcomes in arrival order, or None. This method does not count the returned outcomes
+        as consumed, so the caller must do so.
         """
         self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
         queue = self._unordered or self._chunks
@@ -151,8 +151,9 @@ class ResultBuffer:
             self._index = self._stop
 
     def pop_results(self, max_count: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
-        """Remove up to `max_count` results, of about `until_bytes` bytes in total, from the batch being read. Nothing
-        is removed unless the job is unordered and the batch has only successful results.
+        """Remove results from the batch that the caller is currently reading. Stop after `max_count` results, or once
+        their total size reaches about `until_bytes` bytes. Nothing is removed unless the job is unordered and the batch
+        has only successful results.
 
         Returns the sequence numbers, the payloads and the total size of the removed results.
         """
@@ -204,8 +205,8 @@ class ResultBuffer:
     def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
         """Start reading a batch of outcomes in which some messages have several results.
 
-        If the batch's first message has several results, only that message is read. Otherwise the batch is read up to
-        the first message with several results. The rest of the batch goes back into the queue.
+        If the batch's first message has several results, only that message is read. Otherwise, reading stops just
+        before the first message that has several results. The rest of the batch goes back into the queue.
         """
         split_at = statuses.index(Status.MANY) or 1
         if len(sequences) > split_at:
@@ -250,7 +251,9 @@ class ResultBuffer:
         return self.next_sequence - 1, result
 
     def _update_counts(self) -> None:
-        """Add the outcomes read from the current batch to the totals. Ordered jobs count each outcome as it is read."""
+        """Add the outcomes read from the current batch to the totals. Ordered jobs do not need this step, because they
+        count each outcome as it is read.
+        """
         if self._ordered:
             return
         index = self._index - len(self.ready)
@@ -261,7 +264,7 @@ class ResultBuffer:
         self._counted = index
 
     def _count_multi_result(self) -> None:
-        """Count a message with several results as consumed, after the caller has read its last result."""
+        """Mark a message as consumed once the caller has read the last of the message's multiple results."""
         assert self._multi_results is not None
         if type(self._multi_results) is not PartialResults:
             self.consumed += 1

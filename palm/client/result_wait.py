@@ -31,7 +31,9 @@ class ResultWait:
         self.job = job
         self._core = core
         self.timeout = check_seconds("timeout", timeout) or core.timeout
-        """The limit on the wait for each result. With None, a wait lasts as long as the servers make progress."""
+        """The limit on the wait for each result. If the limit is None, a wait continues for as long as the servers make
+        progress.
+        """
         self._ready_timeout_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
         self._has_warned = False
 
@@ -159,7 +161,9 @@ class ResultWait:
         return WaitTimeout(f"no result within {waited_s:g} s: {description}")
 
     def _finish(self, wake: Wake) -> Steps[None]:
-        """Close the job after its last outcome was consumed, and check that its message counts add up."""
+        """Close the job after the caller has consumed the last outcome, and check that the job's message counts are
+        consistent with each other.
+        """
         core, job, number = self._core, self.job, self.job.number
         engine = job.engine
         job.report_consumed()

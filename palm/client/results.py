@@ -20,8 +20,8 @@ Value = TypeVar("Value")
 class Results(Iterator[Result]):
     """An iterator over the results of a submitted job. Its `job` attribute is the job.
 
-    Dropping the iterator after the first `next`, as `break` does, cancels the job. If it is dropped before that, the
-    job runs to completion and its results are discarded.
+    Dropping the iterator after the first `next`, as `break` does, cancels the job. If the iterator is dropped before
+    the first `next`, the job runs to completion and its results are discarded.
     """
 
     def __init__(

@@ -1,6 +1,6 @@
 """Keeps a job's payloads so that `outcomes()` can return each one with its results.
 
-The payloads are discarded as soon as the caller starts to read only the results.
+If the caller iterates over the plain results instead of calling `outcomes()`, the payloads are discarded at once.
 """
 
 from __future__ import annotations
@@ -38,8 +38,9 @@ class RetainedPayloads:
             self._failed.update((sequence, payloads.pop(sequence, None)) for sequence in failed)
 
     def discard_below(self, limit: int) -> None:
-        """Discard the payloads with sequence numbers below `limit`. This is needed for messages that were merged into a
-        reduction, because they have no outcome of their own.
+        """Discard the payloads with sequence numbers below `limit`. A payload is normally released when its message's
+        outcome is read. Messages that were merged into a reduction have no outcome of their own, so this method
+        releases their payloads.
         """
         payloads = self.by_sequence
         if payloads is not None:

@@ -1,9 +1,10 @@
-"""The type of the generators with which `Client` and `AsyncClient` share one implementation of each operation.
+"""Defines the generator type `Steps`. Each client operation is written once as such a generator, so that `Client` and
+`AsyncClient` can share it.
 
-An operation is a generator of the type `Steps`, and never blocks. To wait, the generator yields a number of seconds
-(None for no limit), and receives True if its `wake` callback was called during the wait. The generator's return value
-or exception goes to the user. `Client` performs the waits by blocking a thread, and `AsyncClient` by awaiting a future.
-Any thread may call `wake`, after which the generator checks what has changed.
+An operation is a generator of the type `Steps`, and never blocks. To wait, the generator yields a timeout in seconds,
+or None for no limit. The `yield` expression returns True if the operation's `wake` callback was called during the wait.
+The generator's return value or exception goes to the user. `Client` performs the waits by blocking a thread, and
+`AsyncClient` by awaiting a future. Any thread may call `wake`, after which the generator checks what has changed.
 """
 
 from __future__ import annotations

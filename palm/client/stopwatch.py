@@ -5,17 +5,18 @@ from __future__ import annotations
 from typing import Callable
 
 POLL_INTERVAL_S = 1.0
-"""How often a wait wakes up, to check whether its job has stalled or the client was closed."""
+"""How often a waiting caller wakes up to check whether the job has stalled or the client was closed."""
 
 MAX_STEP_S = 5 * POLL_INTERVAL_S
 """If two readings of the clock are further apart than this, the process is assumed to have been suspended."""
 
 
 class Stopwatch:
-    """Counts the seconds since `started_ns` or its creation, excluding pauses of the process. The stopwatch
-    must be read at least every `POLL_INTERVAL_S`.
+    """Counts the seconds since `started_ns`, or by default since the stopwatch was created. Time during which the
+    process was suspended is not counted. The stopwatch must be read at least every `POLL_INTERVAL_S`.
 
-    A paused client could not have received an answer, so the pause must not use up its timeout.
+    A client cannot receive an answer while its process is suspended, so that time must not count towards the client's
+    timeout.
     """
 
     __slots__ = ("_now", "_read_at_ns", "_elapsed_ns")

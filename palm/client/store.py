@@ -79,8 +79,9 @@ class Store(_StoreBase):
 
         Args:
             value: The value to write.
-            key: The key. If it is None, the store generates an unused one.
-            ttl: Seconds after which the key is deleted. None keeps it forever, even if it had a ttl before.
+            key: The key. If `key` is None, the store generates an unused key.
+            ttl: Seconds after which the key is deleted. If `ttl` is None, the key never expires, even if an earlier
+                write gave the key a ttl.
 
         Returns:
             The key.
@@ -97,7 +98,8 @@ class Store(_StoreBase):
         Args:
             key: The key to write.
             value: The new value.
-            ttl: Seconds after which the key is deleted. None keeps it forever, even if it had a ttl before.
+            ttl: Seconds after which the key is deleted. If `ttl` is None, the key never expires, even if an earlier
+                write gave the key a ttl.
 
         Raises:
             StoreRefused: The key or value is too large, or a disk is full.
@@ -121,20 +123,21 @@ class Store(_StoreBase):
         return self.compare_and_set(key, None, value, ttl=ttl)
 
     def compare_and_set(self, key: str, expected: bytes | None, value: bytes, *, ttl: float | None = None) -> bool:
-        """Write a value only if the key still has the expected one.
+        """Write a value only if the key's current value equals `expected`.
 
         Args:
             key: The key to write.
             expected: The value that the key must have, or None if it must not exist.
             value: The new value.
-            ttl: Seconds after which the key is deleted. None keeps it forever, even if it had a ttl before.
+            ttl: Seconds after which the key is deleted. If `ttl` is None, the key never expires, even if an earlier
+                write gave the key a ttl.
 
         Returns:
             True if the value was written.
 
         Raises:
-            StoreRefused: The two values exceed 16 MiB together, a disk is full, or a replica runs release 0.2.0 or
-                older.
+            StoreRefused: `expected` and `value` together exceed 16 MiB, a disk is full, or a replica runs release 0.2.0
+                or older.
         """
         written: bool = self._run_steps(lambda wake: self._operations.compare_and_set(wake, key, expected, value, ttl))
         return written
@@ -143,12 +146,12 @@ class Store(_StoreBase):
         """Add to a counter atomically. A missing key counts as 0, and the value is stored in decimal, as in `b"42"`.
 
         In a server function, the increment is applied once even if the message runs twice, and both runs get the same
-        result. This does not hold for functions with `batch` or for reductions.
+        result. This exactly-once guarantee does not apply in reductions or in functions that are declared with `batch`.
 
         Args:
             key: The counter's key.
             amount: The number to add, which may be negative.
-            ttl: Seconds after which the key is deleted, if this increment creates it.
+            ttl: Seconds after which the key is deleted. `ttl` applies only if this increment creates the key.
 
         Returns:
             The new value.
@@ -192,7 +195,8 @@ class Store(_StoreBase):
         return existed
 
     def list(self, prefix: str = "") -> list[str]:
-        """List keys. The keys are read in pages of 1,000, so a longer list is not a consistent snapshot.
+        """List keys. The keys are read in pages of 1,000, so a list of more than 1,000 keys is not a consistent
+        snapshot.
 
         Args:
             prefix: List only the keys that start with this.
@@ -239,7 +243,8 @@ class Store(_StoreBase):
 
         Args:
             name: The session's name: up to 128 letters, digits, `_` or `-`.
-            ttl: Seconds after the last write through this view at which the whole session is dropped.
+            ttl: The session's time to live in seconds. All of the session's keys are deleted this long after the last
+                write through this view.
 
         Returns:
             A store with one extra method, `drop()`, which deletes all of the session's keys and returns their number.
@@ -337,7 +342,7 @@ class AsyncStore(_StoreBase):
     async def compare_and_set(
         self, key: str, expected: bytes | None, value: bytes, *, ttl: float | None = None
     ) -> bool:
-        """Write a value only if the key still has the expected one. See `Store.compare_and_set`."""
+        """Write a value only if the key's current value equals `expected`. See `Store.compare_and_set`."""
         return await self._await(lambda wake: self._operations.compare_and_set(wake, key, expected, value, ttl))
 
     async def increment(self, key: str, amount: int = 1, *, ttl: float | None = None) -> int:
@@ -363,7 +368,7 @@ class AsyncStore(_StoreBase):
     def watch(self, prefix: str = "", *, after: Version | None = None, timeout: float | None = None) -> AsyncWatch:
         """Return an async iterator of changes. See `Store.watch`.
 
-        Without `after`, the watch starts when you first iterate.
+        If the `after` argument is omitted, the iterator reports only the changes made after you start iterating.
         """
         return AsyncWatch(self._operations, self._run_steps, prefix, after, timeout)
 

@@ -40,7 +40,8 @@ class CsvRows:
     ) -> None:
         """Read the header row. Raises BadRequest if the header does not match the rows below it.
 
-        `types` comes from the user, and overrides `hinted_types`, which comes from the receiving function.
+        `types` holds the column types that the user specified. They override `hinted_types`, the column types from the
+        type hints of the function that receives the rows.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self._text = text
@@ -171,7 +172,8 @@ def _sample_rows(lines: list[str], delimiter: str) -> list[list[str]]:
 def _delimiter_score(rows: list[list[str]]) -> tuple[bool, int, int]:
     """Score how well a candidate delimiter has split the sample `rows`.
 
-    In order of importance, a good delimiter splits the header, gives many rows the same width, and gives many columns.
+    The score has three criteria, in order of importance: whether the delimiter splits the header, how many rows have
+    the same number of fields, and how many columns there are.
     """
     if rows and (width := len(rows[0])) > 1:
         return True, sum(len(row) == width for row in rows), width
@@ -179,8 +181,8 @@ def _delimiter_score(rows: list[list[str]]) -> tuple[bool, int, int]:
 
 
 def _is_title(names: list[str], rows: list[list[str]]) -> bool:
-    """Return whether the first row looks like a title line instead of a header, because it has names for too few of the
-    columns below it.
+    """Return whether the first row looks like a title line instead of a header. A row looks like a title if it names
+    too few of the columns that the following rows have.
     """
     is_wider = [len(_without_trailing_blanks(row)) > len(names) for row in rows]
     table = is_wider[is_wider.index(True) :] if True in is_wider else []

@@ -28,8 +28,8 @@ LINGER_S = 5.0
 
 _MAX_NAME_BYTES = 255
 _UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
-"""Matches the characters in an id that must be escaped in a file name. Unescaped, they could point outside the output
-directory, create a hidden file, or give two ids the same name.
+"""Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
+outside the output directory, a hidden file, or the same file name as another id.
 """
 
 
@@ -84,9 +84,9 @@ class FileSink:
     def _merge(self) -> None:
         """Merge the new part files into the output file, after any results that this job has already written there.
 
-        The merged output is written to a temporary file that is named after the last part file. The journal records
-        that name, and only then does the temporary file replace the output file. Each part is therefore merged exactly
-        once, even after a crash at any step.
+        The merged output is written to a temporary file that is named after the last part file. The temporary file's
+        name is recorded in the journal before the temporary file replaces the output file. Each part is therefore
+        merged exactly once, even after a crash at any step.
         """
         location, scratch = self._location, self._scratch
         merged = self._last_merged()

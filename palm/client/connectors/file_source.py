@@ -33,8 +33,8 @@ class _Position(msgspec.Struct):
     """An offset in one file, and a summary of the files that were read before it.
 
     Attributes:
-        version: The file's size and modification time, and a hash of the parsing options. If these are unchanged, the
-            file offset in `mark` is still valid.
+        version: The file's size and modification time, and a hash of the parsing options. If `version` is unchanged,
+            the file offset in `mark` is still valid.
         checksum: The CRC-32 of the records that have been read from the file.
         earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
         listed_at: The newest modification time among the files when they were listed.
@@ -67,8 +67,8 @@ class FileSource:
         """The index of the next file to open."""
         self._current = _Position()
         self._returned_position: Any = ()
-        """The position that `read` last returned. If `read` receives a different one, it lists and opens the files
-        again.
+        """The position that `read` last returned. If `read` is called with a different position, the source lists and
+        opens the files again.
         """
         self._reader: Reader | None = None
         self._records: Iterator[bytes | Unreadable] = iter(())
@@ -93,8 +93,9 @@ class FileSource:
         self._stack.close()
 
     def _next_batch(self) -> Batch | None:
-        """Read the next batch of records, which is either one chunk of records or individual records from one or more
-        files. If a whole file is sent as one message, the file's name is the message id.
+        """Read the next batch. With the `chunk` option, the batch bundles several records into one message. Otherwise
+        the batch has one message per record, and may span several files. If a whole file is sent as one message, the
+        file's name is the message id.
         """
         payloads: list[bytes | Unreadable] = []
         ids: list[str] = []
@@ -180,8 +181,8 @@ class FileSource:
         return f"{file.size} {file.changed_at} {zlib.crc32(ascii(self._options).encode())}"
 
     def _restore(self, position: Any) -> Batch | None:
-        """List the files and seek to `position`. If the file that was being read has been deleted, return a batch with
-        one `Unreadable` record that reports the deletion.
+        """List the files and seek to `position`. If the file that `position` points into has been deleted, return a
+        batch with one `Unreadable` record that reports the deletion.
         """
         self._current, self._reader = _Position(), None
         self._files = files = self._location.matches()

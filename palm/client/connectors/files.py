@@ -24,10 +24,12 @@ class Files(Connector):
     """Files on a local disk or at an fsspec URL such as `s3://bucket/key`, as the source or sink of a named job.
 
     As a source, it reads the matching files in the order of their names, and sends each record as a message. Rows of
-    CSV and Parquet files become JSON objects. A record that cannot be parsed fails alone, and blank lines are skipped.
+    CSV and Parquet files become JSON objects. A record that cannot be parsed is counted as a failed message, and the
+    other records are unaffected. Blank lines are skipped.
 
-    As a sink, it writes one file when the job ends. If the path contains `{id}`, it writes files while the job runs:
-    one for each batch of results, or for each result in the format `"whole"`. A file never appears partly written.
+    As a sink, it writes one file when the job ends. If the path contains `{id}`, the sink instead writes one file for
+    each batch of results while the job runs. With `{id}` and `format="whole"`, the sink writes one file for each
+    result. A file never appears partly written.
 
     Args:
         path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
@@ -35,14 +37,15 @@ class Files(Connector):
         format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
             file's suffix selects the format, and files with an unknown suffix are read whole. A `.json` file is read
             whole unless it contains JSON Lines.
-        chunk: Send up to this many records in each message, as a small file of the same format. Files with an
-            unknown suffix are then split into lines.
+        chunk: Send up to this many records in each message, as a small file of the same format. If `chunk` is set,
+            files with an unknown suffix are split into lines instead of being read whole.
         encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
         columns: The column names for CSV files that have no header.
-        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in them become None. By default
-            the type hint of the route's first function decides, and columns without a hint are strings.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None. By
+            default, the column types come from the payload type hint of the route's first function. Columns without a
+            hint are strings.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
 
     Raises:
@@ -86,15 +89,15 @@ class Files(Connector):
 
     @property
     def is_one_file(self) -> bool:
-        """Internal: whether this sink writes a single file, in which case two jobs cannot share it."""
+        """Internal: whether this sink writes all results to a single file. Two jobs cannot share such a sink."""
         return "{id}" not in self._url
 
     def __repr__(self) -> str:
         return self.describe()
 
     def describe(self) -> str:
-        """Internal: identify the files. Parsing options are omitted, so that a job can resume after they are
-        corrected.
+        """Internal: identify the files. The description omits the parsing options, so that the user can correct these
+        options and still resume the job.
         """
         options = {"format": self._options.format, "chunk": self._chunk}
         arguments = "".join(f", {name}={value!r}" for name, value in options.items() if value)

@@ -46,8 +46,8 @@ class Kafka(Connector):
         partition: The only partition to read or write. By default, a source reads all partitions.
         follow: Whether a source waits for new records. If False, the job finishes at the end of the topic.
         key: For a sink, the field of each result that becomes the record's key. The default key is the result's id.
-        config: More librdkafka settings, for example for TLS and SASL. `group.id` defaults to `palm-` and the job's
-            name, and `"auto.offset.reset": "latest"` makes a new job start at the end of the topic.
+        config: More librdkafka settings, for example for TLS and SASL. `group.id` defaults to `palm-` followed by the
+            job's name. Set `"auto.offset.reset": "latest"` to make a new job start at the end of the topic.
 
     Raises:
         BadRequest: An argument is invalid, or confluent-kafka is not installed.
@@ -101,7 +101,7 @@ class Kafka(Connector):
             client: The client that runs the jobs.
             name: The first part of the jobs' names.
             route: The route of every job.
-            into: A sink or a list of sinks. Each job gets a shallow copy of each.
+            into: A sink or a list of sinks. Each job gets its own shallow copy of every sink.
             worker: The number of this process, starting at 0. The process runs every partition with `partition %
                 workers == worker`.
             workers: The number of processes that share the topic.
@@ -110,7 +110,8 @@ class Kafka(Connector):
             The result of `Client.run` for each job of this process, in the order of the partitions.
 
         Raises:
-            BadRequest: `worker` is not below `workers`, or all jobs would write the same file.
+            BadRequest: `worker` is not less than `workers`, or a sink's path would make all jobs write to the same
+                file.
             ConnectorError: The brokers cannot be reached, or the topic does not exist.
         """
         if not 0 <= worker < workers:
@@ -176,7 +177,9 @@ class Kafka(Connector):
             return self._read_batch()
 
     def ack(self, position: Any) -> None:
-        """Internal: commit offsets to the consumer group. A failure is harmless, because the journal has them too."""
+        """Internal: commit offsets to the consumer group. A failed commit is harmless, because the journal also stores
+        the offsets.
+        """
         if position:
             with self._translate_errors():
                 self._connect().commit(offsets=self._topic_partitions(position), asynchronous=True)

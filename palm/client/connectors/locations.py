@@ -23,7 +23,7 @@ class FileInfo(NamedTuple):
     """A file that a path or glob matched.
 
     Attributes:
-        name: The path relative to the last directory before the first wildcard.
+        name: The file's path, relative to the deepest directory of the glob that precedes any wildcard.
         changed_at: When the file was last written or moved, in seconds since 1970, or 0 if that is unknown.
     """
 
@@ -94,7 +94,7 @@ class Location:
         return sorted(files)
 
     def is_special(self) -> bool:
-        """Whether the path is a directory, device or pipe, which a written file must not replace."""
+        """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
         path = self.root + self.pattern
         return os.path.exists(path) and not os.path.isfile(path) if self.is_local else bool(self.fs.isdir(path))
 
@@ -122,7 +122,7 @@ class Location:
     def open_for_writing(self, name: str, scratch: str, *, compress_as: str = "") -> Iterator[BinaryIO]:
         """Write a file in the directory `scratch`, and rename it to `name` once it is complete and on disk.
 
-        The suffix of `compress_as` selects the compression.
+        `compress_as` is a file name whose suffix, such as `.gz`, selects the compression format.
         """
         temporary = f"{scratch}/{uuid.uuid4().hex}.tmp"
         stem, compression = split_compression(posixpath.basename(compress_as))

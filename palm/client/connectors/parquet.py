@@ -14,7 +14,7 @@ Rows = list[dict[str, Any]]
 _BATCH_ROWS = 1024
 _ROW_GROUP_BYTES = 16 << 20
 _CONVERSION_ERRORS = (ValueError, TypeError, OverflowError, RuntimeError)
-"""The built-in base classes of pyarrow's errors about values and types."""
+"""The built-in Python exception classes from which pyarrow's errors about invalid values and types derive."""
 
 
 class ParquetRows:
@@ -100,7 +100,9 @@ def as_text(value: Any) -> str | None:
 
 
 def _common_type(arrow: Any, known_type: Any, values: list[Any]) -> Any:
-    """Return an Arrow type that can represent both the type `known_type` and `values`, or None if Parquet has none."""
+    """Return an Arrow type that can hold both the given `values` and any value of the type `known_type`. Returns None
+    if Parquet supports no such type.
+    """
     try:
         schemas = [arrow.schema({"column": arrow_type}) for arrow_type in (known_type, arrow.array(values).type)]
         arrow_type = arrow.unify_schemas(schemas, promote_options="permissive").field(0).type

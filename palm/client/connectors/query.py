@@ -63,7 +63,9 @@ class Query(Connector):
         return f"Query({', '.join(parts)})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: remember the job's journal, whose database is queried if no URL was given."""
+        """Internal: remember the job's journal. If the `Query` was created without a URL, it runs on the journal's
+        database.
+        """
         self._journal, self._columns = job.journal, []
 
     def close(self) -> None:

@@ -28,7 +28,7 @@ _FORMATS: dict[str, Format] = {
     ".txt": "lines", ".log": "lines",
 }  # fmt: skip
 _JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
-"""Matches the first line of a JSON value that continues on the next line."""
+"""Matches a line that begins a multi-line JSON value."""
 
 
 def format_of(name: str) -> Format | None:
@@ -75,7 +75,9 @@ class Reader(Protocol):
     def __iter__(self) -> Iterator[bytes | Unreadable]: ...
 
     def tell(self) -> Any:
-        """Return the offset after the last record read, as a JSON value, or None if `seek` cannot return to it."""
+        """Return the offset just after the last record that was read, as a JSON value. Returns None if `seek` cannot go
+        back to that offset.
+        """
         ...
 
     def seek(self, offset: Any) -> None:

@@ -30,14 +30,16 @@ class UserDatabase:
         self._connection: Connection | None = None
 
     def unconnected(self) -> UserDatabase:
-        """Return an object for the same database that will open a connection of its own."""
+        """Return a new `UserDatabase` for the same database. The new object opens its own connection."""
         other = copy.copy(self)
         other._connection = None
         return other
 
     @contextmanager
     def transaction(self) -> Iterator[Transaction]:
-        """Open a transaction. Database errors are raised as JournalError, because the journal's adapters are reused."""
+        """Open a transaction. Errors in the user's database are raised as JournalError, because this class uses the
+        same database adapters as the journal.
+        """
         connection = self._begin()
         try:
             yield connection
@@ -83,7 +85,9 @@ class UserDatabase:
 
 
 def database_error_text(error: JournalError) -> str:
-    """Return the error's message with "the journal" replaced by "the database", for an error in a user's database."""
+    """Return the message of an error that occurred in a user's own database. The words "the journal" in the message are
+    replaced by "the database".
+    """
     return str(error).replace("the journal ", "the database ", 1)
 
 

@@ -40,15 +40,18 @@ class Table(Connector):
     """A table in SQLite or PostgreSQL, as the sink of a named job.
 
     Each result becomes a row, and the fields of a JSON object go into the columns of the same names. A result that the
-    table rejects fails only its own message. A missing table is created with the fields of the first results.
+    table rejects fails only its own message. If the table does not exist, it is created with a column for each field of
+    the first results.
 
-    A table in the journal's database is written in the journal's transaction, and so exactly once. A table in another
-    database is written by an upsert, so that a repeated write changes nothing. The upsert uses `key`, or else a unique
-    text column `palm_id` that PALM fills, or else the primary key.
+    If the table is in the journal's database, rows are written in the journal's own transaction, so each result is
+    written exactly once. A table in another database is written by an upsert, so that a repeated write changes nothing.
+    The upsert matches rows on the `key` columns. Without `key`, it matches on a unique text column named `palm_id`,
+    which PALM fills. If the table has no such column, it matches on the primary key.
 
     Args:
         name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
-        url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's.
+        url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's
+            database.
         key: A column or columns with a unique constraint. A result replaces the row that has the same key.
 
     Raises:
@@ -71,7 +74,9 @@ class Table(Connector):
         return self.describe()
 
     def describe(self) -> str:
-        """Internal: identify the table. The key is omitted, so that a job can resume after the key is corrected."""
+        """Internal: identify the table. The description omits the `key` argument, so that the user can correct `key`
+        and still resume the job.
+        """
         return f"Table({self._name!r}{f', url={self._database.url!r}' if self._database else ''})"
 
     def open(self, job: JobContext) -> None:

@@ -29,7 +29,9 @@ _NOT_TEXT = {
 }
 _UNDECODED = re.compile("[\udc00-\udcff]")
 BLANK = " \t\r\n\xa0\x1a"
-"""The characters of a blank line. Some Windows programs end a file with Ctrl-Z."""
+"""The characters that a line may contain and still count as blank. Ctrl-Z is included because some Windows programs end
+a file with it.
+"""
 
 
 def _keep_undecoded(error: Any) -> tuple[str, int]:
@@ -41,7 +43,8 @@ codecs.register_error("palm.keep_undecoded", _keep_undecoded)
 
 
 class TextFile:
-    """The lines of a file, with their endings. Invalid bytes become lone surrogates, which `str.encode` rejects.
+    """Iterates over the lines of a text file, keeping the line endings. Invalid bytes become lone surrogates, which
+    `str.encode` rejects.
 
     Attributes:
         sample: The beginning of the text.
@@ -76,7 +79,9 @@ class TextFile:
             yield line.lstrip("\ufeff")  # concatenated files have a byte order mark each
 
     def tell(self) -> Any:
-        """Return a JSON value for `seek`, or None if the file cannot seek."""
+        """Return the current position as a JSON value that can be passed to `seek`. Returns None if the file is not
+        seekable.
+        """
         return [self.line_number, hex(self._text.tell())] if self._text.seekable() else None
 
     def seek(self, offset: Any) -> None:
@@ -86,7 +91,8 @@ class TextFile:
     def unreadable(self, number: int, text: str, problem: str = "") -> Unreadable:
         """Return an `Unreadable` for the record that starts at line `line_number`.
 
-        The reason is `problem`, unless the record is too long or has invalid bytes.
+        The error message of the `Unreadable` is the text in `problem`. However, if the record is too long or has
+        invalid bytes, the message reports that instead.
         """
         if len(text) > MAX_PAYLOAD_BYTES:
             problem, text = f"the record is longer than {MAX_PAYLOAD_BYTES} bytes", text[:1000]

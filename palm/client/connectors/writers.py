@@ -63,7 +63,8 @@ def write_file(
     delimiter: str = ",",
     open_existing: Opener | None = None,
 ) -> None:
-    """Write the records of the file `open_existing`, if given, followed by the records in `parts`.
+    """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
+    records in `parts`.
 
     `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
     files get a column for every field that occurs in any record.

@@ -25,19 +25,21 @@ from palm.wire.declared import StringForm
 
 CHUNK_MESSAGES = 2048
 CHUNK_BYTES = 1 << 20
-"""The maximum messages and bytes in one stored chunk of inputs. After a restart, a chunk is read whole even if only one
-of its messages is unfinished, so small chunks keep restarts fast.
+"""The maximum messages and bytes in one stored chunk of inputs. Small chunks keep restarts fast, because a restarted
+job must read a whole chunk even if only one message in the chunk is unfinished.
 """
 
 
 @dataclass(slots=True)
 class Claim:
-    """A named job that this process has taken ownership of, and how far its source had been read at the last commit."""
+    """Describes a named job that this process has taken ownership of. The description includes how far the job's source
+    had been read at the last commit.
+    """
 
     job: JobInfo
     owner: str
-    """A random token that every commit checks, so that only the process that claimed the job most recently can
-    write.
+    """A random fencing token. Every commit checks the token, so only the process that claimed the job most recently can
+    write to the journal.
     """
     sent: int
     position: Any
@@ -137,8 +139,8 @@ class Commit:
     def _fence(self, tx: Transaction) -> bool:
         """Lock the job's row, and check that this process still owns the job.
 
-        Returns False if this commit is already in the database, because an earlier attempt succeeded despite reporting
-        an error.
+        Returns False if this commit is already in the database. A commit can already be there if an earlier attempt
+        reported an error but actually succeeded.
         """
         ownership = [self._id, self._claim.owner]
         rows = tx.execute(
@@ -236,7 +238,8 @@ class Commit:
     # -- sinks --------------------------------------------------------------------------------------------------------
 
     def _write_sinks(self, tx: Transaction) -> dict[int, Ending]:
-        """Write results to the sinks in the journal's database, and queue them in the outbox table for other sinks.
+        """Write results directly to each sink that is in the journal's database. For every other sink, queue the
+        results in the outbox table.
 
         Returns the error for each message whose results were rejected, by sequence number.
         """
@@ -257,8 +260,8 @@ class Commit:
     def _write_outbox(self, tx: Transaction, messages: list[MessageResults], already_queued: set[int]) -> None:
         """Queue results in the outbox table for the sinks outside the journal's database.
 
-        `already_queued` contains the retried messages whose results were queued once before. Their new results go only
-        to the sinks that rejected the earlier ones.
+        `already_queued` contains the retried messages whose results were queued once before. The new results of such a
+        message go only to the sinks that rejected the message's earlier results.
         """
         delete_sql = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
         sequences = [message[0] for message in messages if message[0] in already_queued] if already_queued else []
@@ -295,7 +298,7 @@ class Commit:
 def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:
     """Return how far the source can be acknowledged, as a sequence number and a source position.
 
-    That is the start of the oldest input chunk that still has an unfinished message.
+    The source can be acknowledged up to the start of the oldest input chunk that still has an unfinished message.
     """
     for start, chunk in shared.open_chunks.items():
         return start, chunk.previous_position
@@ -309,7 +312,9 @@ def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
 
 
 def _write_journal_sinks(tx: Transaction, sinks: Sequence[Connector], output: Output) -> None:
-    """Write the output to all the given sinks, and roll back every write if one sink rejects it."""
+    """Write the output to all the given sinks. If any sink rejects the output, roll back the writes to all of the
+    sinks.
+    """
     tx.execute("SAVEPOINT palm_output")
     for sink in sinks:
         try:

@@ -16,14 +16,14 @@ class Source(Protocol):
     """The input of a named job. Any object with `read` and `ack` methods is a source.
 
     A *position* is any JSON value that tells the source where to continue reading. The job stores the position in the
-    journal, and passes None to read from the beginning.
+    journal. To read from the beginning, the job passes None as the position.
     """
 
     def read(self, position: Any) -> Batch | Sequence[tuple[Any, Any]] | None:
         """Return the next records after `position`, as `(id, payload)` pairs or as a `Batch`.
 
-        The id of the last pair becomes the next position, so ids must be unique JSON values. Return an empty list if
-        there is nothing to read now, after waiting for up to a second, and None if the source is finished.
+        The id of the last pair becomes the next position, so ids must be unique JSON values. If no records are
+        available, wait for up to a second and then return an empty list. Return None if the source is finished.
         """
         ...
 
@@ -40,8 +40,9 @@ class Batch(NamedTuple):
     continues is not simply the id of the last record.
 
     Attributes:
-        payloads: Bytes or values, as for `Client.job`. An `Unreadable` fails without being sent.
-        position: The position of the next `read`. A batch without payloads can still advance it.
+        payloads: Bytes or values, as for `Client.job`. A payload that is an `Unreadable` object is counted as a failed
+            message and is not sent.
+        position: The position of the next `read`. A batch without payloads can still advance the position.
         ids: A unique id for each payload. By default the job numbers the messages, which is faster.
     """
 
@@ -52,7 +53,8 @@ class Batch(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Unreadable:
-    """A placeholder for a record that the source could not parse. The record fails, and the job continues.
+    """A placeholder for a record that the source could not parse. The job counts the record as a failed message and
+    continues.
 
     Attributes:
         reason: The error message, which should say where the record is in the source.
@@ -70,8 +72,8 @@ class Sink(Protocol):
         """Store a batch of results, and return once they are durable.
 
         The results are already committed to the journal, so the job may write the same output again after a crash. If a
-        result can never be stored, write nothing and raise `ResultRejected`. The job then retries with smaller parts of
-        the output, and fails only the messages whose results are rejected.
+        result can never be stored, write nothing and raise `ResultRejected`. The job then splits the batch and writes
+        the parts separately, so that only the messages whose results are rejected fail.
         """
         ...
 
@@ -81,11 +83,13 @@ class Output:
     """A batch of results to write to a sink. Iterating over an `Output` yields `(id, payload)` pairs.
 
     Attributes:
-        id: Identifies this output within the job, and is the same if it is written again. The id is safe in a file
-            name, and later outputs have ids that sort later.
-        ids: A stable id for each result: its message's id, followed by `/0`, `/1` and so on if there are several.
+        id: A string that identifies this output within the job. A repeated write of the output has the same id. The id
+            is safe in a file name, and later outputs have ids that sort later.
+        ids: A stable id for each result, which is the id of the result's message. If a message has several results,
+            `/0`, `/1` and so on are appended.
         payloads: The encoded results. The results of one message are never split between outputs.
-        form: `StringForm.TEXT` if the route's last function returns `str`, so that the payloads are plain text.
+        form: How string results are encoded. `StringForm.TEXT` means that the route's last function returns `str` and
+            the payloads are plain text.
     """
 
     id: str
@@ -107,8 +111,9 @@ class JobContext(NamedTuple):
         name: The job's name.
         token: Random characters that stay the same across restarts, and change if the job is deleted and run again.
         journal: The job's journal.
-        is_sink: Whether the connector is being opened as a sink, for classes that can also be a source.
-        field_types: Internal: asks the route's first server for the types of its payload's fields.
+        is_sink: Whether the connector is being opened as a sink. A class that can be either a source or a sink needs
+            this flag.
+        field_types: Internal: a function that asks the route's first server which field types it expects in a payload.
     """
 
     name: str
@@ -122,7 +127,8 @@ class Connector:
     """An optional base class for sources and sinks that need more than `read` and `ack`, or `write`.
 
     Attributes:
-        linger_s: How long results may wait in the outbox, so that a sink gets fewer and larger outputs.
+        linger_s: How long results may wait in the journal's outbox table before they are written to this sink. A longer
+            wait gives the sink fewer and larger writes.
     """
 
     linger_s: float = 0.0
@@ -137,7 +143,8 @@ class Connector:
         return type(self).__name__
 
     def open(self, job: JobContext) -> None:
-        """Prepare for a run of the job, for example by connecting. A job that has already finished opens nothing.
+        """Prepare for a run of the job, for example by connecting. This method is not called if the job has already
+        finished.
 
         Args:
             job: The job's name, token and journal.
@@ -160,8 +167,9 @@ class Connector:
     def write_in(self, tx: Transaction, output: Output) -> None:
         """Write results exactly once, by using the transaction that records their messages as finished.
 
-        The transaction may be rolled back afterwards, so do not cache anything that it changed. If this method raises
-        `ResultRejected`, or a `JournalError` for an invalid value, only the messages that caused the error fail.
+        The transaction may be rolled back after this method returns, so do not cache any data that the transaction
+        changed. If this method raises `ResultRejected`, or a `JournalError` for an invalid value, only the messages
+        that caused the error fail.
 
         Args:
             tx: The open transaction.
@@ -175,5 +183,5 @@ class Connector:
     def finish(self) -> None:
         """Complete a sink after its last write, for example by merging files.
 
-        This may be called again after a crash, or after failed messages were retried.
+        The job may call `finish` again after a crash, or after failed messages were retried.
         """

@@ -1,4 +1,6 @@
-"""Finds the types of the fields in a function's payload, so that a CSV source can convert its cells to them."""
+"""Finds the types of the fields in a function's payload, so that a CSV source can convert each cell to the type of the
+matching field.
+"""
 
 from __future__ import annotations
 
@@ -17,10 +19,11 @@ _JSON_TYPES = {"number": float, "integer": int, "boolean": bool}
 
 
 def fetch_field_types(core: ClientCore, stage: Stage) -> dict[str, Any] | None:
-    """Ask a server for the types of the fields in a function's payload. Only the fields for which the text of a CSV
-    cell must be converted are returned.
+    """Ask a server for the types of the fields in a function's payload. CSV cells are read as text, so the result
+    includes only the fields that must be converted from text to another type.
 
-    Returns None if the server does not describe the function, as with an older release or another language.
+    Returns None if the server provides no description of the function, for example because the server runs an older
+    PALM release or is not written in Python.
     """
     signal = core.world.create_signal()
     try:
@@ -42,13 +45,17 @@ def fetch_field_types(core: ClientCore, stage: Stage) -> dict[str, Any] | None:
 
 
 def _alternatives(schema: Schema, components: dict[str, Schema]) -> list[Schema]:
-    """Return the members of a union, or else the schema itself, with references resolved."""
+    """Return the member schemas if the JSON schema is a union, and otherwise the schema itself. `$ref` references are
+    resolved.
+    """
     members = schema.get("anyOf", [schema])
     return [components[member["$ref"].rpartition("/")[2]] if "$ref" in member else member for member in members]
 
 
 def _cell_type(alternatives: list[Schema]) -> Any:
-    """Return the type to convert a cell to. `Any` keeps the cell's text, but turns an empty cell into None."""
+    """Return the type to convert a cell to. If the returned type is `Any`, the cell's text is left unconverted, except
+    that an empty cell becomes None.
+    """
     if any(schema.get("type") == "string" and "format" not in schema for schema in alternatives):
         return str
     names = {schema.get("type") for schema in alternatives}

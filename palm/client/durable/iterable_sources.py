@@ -17,7 +17,7 @@ from palm.errors import JobChanged
 BATCH_RECORDS = 2048
 BATCH_BYTES = 1 << 20
 BATCH_WAIT_S = 0.02
-"""How long the records of a slow iterator are collected before they are committed."""
+"""How long the job collects records from a slow iterator before it commits the collected records to the journal."""
 
 MAX_HASHED_RECORDS = 100_000
 MAX_HASHED_LAZY_RECORDS = 1000
@@ -28,8 +28,8 @@ lists or tuples, because such sequences may compute or load each item on access.
 
 
 def source_of(source: Any) -> Source:
-    """Return `source` if it has `read` and `ack` methods, or wrap it in a `Source`. Raises TypeError if neither
-    works.
+    """Return `source` unchanged if it has `read` and `ack` methods, and otherwise wrap it in a `Source`. Raises
+    TypeError if `source` lacks these methods and cannot be wrapped.
     """
     if hasattr(source, "read") and hasattr(source, "ack"):
         _check_blocking(source, "read", "ack")
@@ -104,7 +104,7 @@ class SequenceSource(Connector):
         return Batch(items, start + len(items))
 
     def ack(self, position: int) -> None:
-        """Do nothing, because a sequence keeps its items."""
+        """Do nothing, because the items of an in-memory sequence need no acknowledgement."""
 
     def _slice(self, start: int, stop: int, step: int = 1) -> Sequence[Any]:
         if self._is_builtin:
@@ -128,7 +128,9 @@ class IterableSource(Connector):
         return "an iterator"
 
     def skip_to(self, position: list[int] | None, is_end: bool) -> None:
-        """Start iterating, and skip the items that earlier runs have read. Raises JobChanged if those items changed."""
+        """Start iterating, and skip the items that earlier runs have read. Raises JobChanged if the skipped items
+        differ from the items that the earlier runs read.
+        """
         count, checksum = position or (0, 0)
         if is_end and self._has_ended:
             return
@@ -155,7 +157,9 @@ class IterableSource(Connector):
         return None if self._has_ended else Batch(items, [self._count, self._checksum])
 
     def ack(self, position: list[int]) -> None:
-        """Do nothing, because the next run iterates from the beginning."""
+        """Do nothing. An iterable needs no acknowledgement, because a restarted job iterates over it from the
+        beginning.
+        """
 
     def _add(self, item: Any) -> int:
         payload = item if type(item) is bytes else _encoded([item])[0]

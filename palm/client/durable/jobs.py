@@ -19,8 +19,8 @@ from palm.ports.journal import Journal, Row, Transaction
 from palm.wire.declared import StringForm
 
 HEARTBEAT_INTERVAL_S = 5.0
-"""The longest interval between the commits of a running job. Each commit shows that the job is alive, and lets it
-notice a retry request or a takeover by another process.
+"""The longest interval between the commits of a running job. Each commit serves as the job's heartbeat. During a
+commit, the job also checks whether a user has requested a retry, and whether another process has taken the job over.
 """
 
 _COLUMNS = (
@@ -35,7 +35,8 @@ class JobInfo:
 
     Attributes:
         name: The job's name.
-        state: `"running"`, `"finished"` or `"stopped"`. A job whose process was killed counts as stopped after 15 s.
+        state: `"running"`, `"finished"` or `"stopped"`. If the process that runs a job is killed, the job's state
+            becomes `"stopped"` after 15 s.
         route: The job's route.
         source: A description of the source.
         sinks: A description of each sink.
@@ -44,7 +45,7 @@ class JobInfo:
         updated_at: The Unix time of the last commit.
         id: Internal: the job's key in the journal's tables.
         token: Internal: random characters that distinguish the job from earlier jobs with the same name.
-        form: Internal: how the results encode strings.
+        form: Internal: whether string results are encoded as plain text or as JSON.
         ledger: The message counts over all runs. Messages that were read but have no outcome count as in flight.
     """
 
@@ -63,7 +64,7 @@ class JobInfo:
 
     @property
     def prefix(self) -> str:
-        """The prefix of the message ids that the job generates when its source supplies none."""
+        """The prefix of generated message ids. The job generates ids if its source does not supply them."""
         return f"{self.name}:{self.token}:"
 
 
@@ -149,8 +150,8 @@ class NamedJobs:
     def retry(self, name: str) -> int:
         """Queue a job's failed messages to be sent again, with the same ids.
 
-        A running job sends them within a few seconds. Otherwise the next `Client.run` does. Records that could not be
-        read stay failed.
+        A running job sends them within a few seconds. If the job is not running, the next `Client.run` sends the queued
+        messages. Messages that failed because their source record was unreadable are not retried.
 
         Args:
             name: The job's name.
@@ -179,7 +180,7 @@ class NamedJobs:
         return counts.total()
 
     def delete(self, name: str) -> None:
-        """Delete a job with its outcomes and state, so that its name starts from the beginning again.
+        """Delete a job with its outcomes and state. A later job with the same name starts from the beginning.
 
         A process that is running the job stops with `JobTakenOver`. Results that were written to sinks stay there.
 

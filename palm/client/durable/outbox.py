@@ -17,8 +17,8 @@ from palm.wire.declared import StringForm
 
 MAX_OUTPUT_BYTES = 16 << 20
 MAX_OUTPUT_COMMITS = 10_000
-"""The limits on a single write to a sink: the total size of its results, and the number of journal commits that they
-come from.
+"""Two limits on a single write to a sink. One limits the total size of the results in the write. The other limits the
+number of journal commits that the write covers.
 """
 
 
@@ -29,7 +29,8 @@ MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]
 def write_isolating_rejections(
     write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm
 ) -> dict[int, ResultRejected]:
-    """Write the messages' results, bisecting a rejected batch to find the messages that the sink rejects.
+    """Write the messages' results to a sink. If the sink rejects the batch, split the batch in half repeatedly to find
+    the messages that cause the rejection.
 
     Returns the rejection errors by sequence number. If the sink rejects the result of a window or reduction, the error
     is raised instead, because there is no single message to mark as failed.
@@ -68,9 +69,9 @@ def output_id(commit: int) -> str:
 class OutboxWriter:
     """Copies committed results from the journal's outbox table to one external sink, on a thread of its own.
 
-    Each write to the sink contains all its outbox rows up to a chosen commit number. That number is stored in the
-    journal (*sealed*) before the write begins. If the write has to be repeated after a crash, it therefore has the same
-    id and contents.
+    Each write contains all of the sink's outbox rows up to a chosen commit number. That number is stored in the journal
+    (*sealed*) before the write begins. A write that is repeated after a crash uses the stored commit number, and
+    therefore has the same id and contents as the original write.
     """
 
     def __init__(self, shared: SharedState, job: JobInfo, index: int, sink: Sink) -> None:

@@ -26,7 +26,9 @@ IDLE_BACKOFF = Backoff(first_ns=1_000_000, max_ns=50_000_000)
 """The pause after a read that returned nothing. The pause doubles after each further empty read."""
 
 MAX_REMEMBERED_IDS = 65_536
-"""How many acknowledged ids are still recognized, in case the source delivers their records again."""
+"""The number of acknowledged record ids that the job remembers, so that it can detect duplicates if the source delivers
+these records again.
+"""
 
 
 class Reader:
@@ -38,7 +40,9 @@ class Reader:
 
     def __init__(self, shared: SharedState, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
         self.is_stream = False
-        """Whether the source has ever returned no records without being finished, as an endless stream does."""
+        """Whether a read has ever come back empty although the source was not finished. Such empty reads are typical of
+        an endless stream.
+        """
         self._shared = shared
         self._job = job
         self._source = source

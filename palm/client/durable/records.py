@@ -1,7 +1,8 @@
-"""The format in which the journal stores a named job's inputs and errors. Changing it changes the journal's schema.
+"""The format in which the journal stores a named job's inputs and errors. A change to this format is a change to the
+journal's schema.
 
-Consecutive inputs are stored together in a *chunk*, which is one MessagePack value. Writing a database row for each
-message would take longer than sending the message.
+Consecutive inputs are stored together in a *chunk*, which is one MessagePack value. Chunks are used because writing a
+database row for each message would take longer than sending the message.
 """
 
 from __future__ import annotations
@@ -23,7 +24,9 @@ pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
 
 BYTES, VALUE = "-", "v"
-"""The one-character type codes for bytes and for encoded values. A string payload uses its `StringForm` as its code."""
+"""The one-character codes that mark a stored payload as raw bytes or as an encoded value. The type code of a string
+payload is its `StringForm`, which says whether the string is plain text or JSON.
+"""
 
 
 class NumberedIds(Sequence[str]):

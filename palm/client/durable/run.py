@@ -40,12 +40,13 @@ class _FinishedJob:
 
 
 class Run(_FinishedJob):
-    """A finished named job, as returned by `Client.run`. This object reads from the journal, even after the client is
-    closed.
+    """A finished named job, as returned by `Client.run`. This object reads the job's outcomes from the journal, and
+    keeps working after the client is closed.
 
     Attributes:
         name: The job's name.
-        ledger: The job's message counts over all its runs, as the journal had them when this run ended.
+        ledger: The job's message counts, summed over all of the job's runs. The counts were read from the journal when
+            this run ended.
         stream: The keyed state and the late events, if the route has a `KeyedServer` or a `WindowedServer`.
     """
 

@@ -42,7 +42,9 @@ time is a wrong address.
 STOP_CHECK_INTERVAL_S = 0.25
 """How often the thread that commits checks whether the run was cancelled or the client was closed."""
 STOP_WAIT_S = 2.0
-"""How long a run that is stopping waits for its threads. A source or sink may be blocked for longer."""
+"""How long a run that is stopping waits for its threads. The wait is limited because a thread may stay blocked in a
+source or sink for much longer.
+"""
 
 MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
 """The shortest and longest interval between the commits of a busy job. The job commits after the shortest interval if
@@ -69,7 +71,7 @@ class NamedJobRunner:
     def __init__(self, core: ClientCore, spec: JobSpec) -> None:
         self.is_running = False
         self.is_cancelled = False
-        """Set from any thread to stop the run after a last commit."""
+        """A flag that any thread can set to stop the run. The run makes one final commit before it stops."""
         self._core = core
         self._spec = spec
         self._route = parse_route(spec.route)
@@ -113,8 +115,9 @@ class NamedJobRunner:
         """Return the job's record from the journal, and the saved position in its source. The record is None if the job
         must be created.
 
-        If the source, route or sinks have changed since the job was stored, this method raises `JobChanged`. However, a
-        changed job that has not read any input yet is treated as if it did not exist.
+        If the source, route or sinks have changed since the job was stored, this method raises `JobChanged`. However,
+        if the stored job has not read any input yet, no error is raised and the job is created again with the new
+        settings.
         """
         job = find_job(tx, self._core.namespace, self._spec.name, time.time())
         if job is None:
@@ -244,8 +247,9 @@ class NamedJobRunner:
 
 
 class JobSender:
-    """Implements `palm.client.durable.sender_context.SenderContext`, and sends the inputs as a stream, a reduction or a
-    plain job."""
+    """Implements `palm.client.durable.sender_context.SenderContext`, and sends the job's inputs. Depending on the
+    route, the inputs are processed as a stateful stream, as a reduction, or as independent messages.
+    """
 
     def __init__(self, shared: SharedState, job: JobInfo, route: Route, options: SendOptions) -> None:
         self.id, self.prefix = job.id, job.prefix
@@ -334,7 +338,8 @@ def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
 def _prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
     """Delete inputs and results that are older than `before`.
 
-    A chunk of inputs is kept if one of its messages has failed, or has results that a sink may still reject.
+    A chunk of inputs is kept if any message in the chunk has failed, or if a sink may still reject the results of any
+    message in the chunk.
     """
     [(lowest,)] = tx.execute("SELECT min(lowest) FROM palm_outbox WHERE job = ?", [job.id])
     tx.execute(

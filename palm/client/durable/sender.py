@@ -1,4 +1,6 @@
-"""Sends a named job's inputs through ordinary in-memory jobs, with stable message ids, and collects the outcomes."""
+"""Sends the inputs of a named (durable) job to the servers by submitting ordinary in-memory jobs, and collects the
+outcomes. Each message keeps the same id across restarts.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +29,16 @@ from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_metadata
 
 ROTATE_AFTER_MESSAGES = 16_384
-"""A named job sends its messages through ordinary in-memory jobs, and starts a new one when the current one is this
-many messages ahead of its oldest unfinished message.
+"""A named job sends its messages through ordinary in-memory jobs. Once an in-memory job has sent this many messages
+since its oldest unfinished message, the named job starts a new in-memory job.
 
 An in-memory job stops sending when it is 32,768 messages ahead of its oldest unfinished message. Switching to a new job
 at half that distance prevents one slow message from leaving the workers idle.
 """
 MAX_SEGMENTS = 16
-"""The maximum number of ordinary jobs that one named job uses at a time. Each ordinary job needs two threads."""
+"""A named job sends its messages through ordinary in-memory jobs. This value limits how many of those in-memory jobs
+run at a time. Each ordinary job needs two threads.
+"""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -86,8 +90,8 @@ class Segment:
         self.emitted: list[Ending] = []
         """The results of the route's reduction, if it has one."""
         self.explicit_id_count = 0
-        """The number of messages whose ids had to be sent individually, because a gap in the sequence numbers prevents
-        servers from computing the ids.
+        """The number of messages that had to be sent with an explicit id. Servers normally compute each id from the
+        message's index, but they cannot do so after a gap in the sequence numbers.
         """
         self._shared = shared
         self._queued = 0
@@ -104,15 +108,15 @@ class Segment:
 
     @property
     def window_span(self) -> int:
-        """The number of messages that have been queued since the oldest unfinished one, including that message."""
+        """The number of messages from the oldest unfinished message to the most recently queued message, inclusive."""
         with self._shared.changed:
             return self._queued - next(iter(self._sequences), self._queued)
 
     def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
-        """Run the job until it ends, and report finished messages to `on_endings`.
+        """Run this segment's in-memory job until it ends, and report finished messages to the callback `on_endings`.
 
-        The callback receives the messages' indexes in this segment, their sequence numbers in the named job, and their
-        results or errors.
+        `on_endings` receives three things for each finished message: its index in this segment, its sequence number in
+        the named job, and its results or error.
         """
         shared, runner, core = self._shared, self._runner, self._shared.core
         signal, wait = core.world.create_signal(), ResultWait(core, runner, None)
@@ -179,7 +183,7 @@ class Segment:
 
 
 def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
-    """Return a prefix and an offset from which servers can compute the messages' ids, or None if the ids are not
+    """Return a prefix and an offset that let servers compute the id of each message. Returns None if the ids are not
     numbered consecutively.
 
     Each id is the prefix followed by the sum of the offset and the message's index in the job. The argument `index` is
@@ -200,7 +204,9 @@ def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs
 
 
 def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate: bool) -> None:
-    """Send a named job's inputs along a stateless route as they arrive, and record each outcome immediately."""
+    """Send each input of a named job as soon as the input is available, and record each outcome immediately. The job's
+    route must have only stateless stages.
+    """
     inputs = shared.next_inputs()
     if inputs is None:
         return

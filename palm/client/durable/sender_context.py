@@ -1,8 +1,8 @@
 """The interface between a named job and its *sender*, the thread that sends the job's messages to the servers.
 
-The job reads its source, commits the inputs to the journal, and passes them to the sender. The sender reports finished
-messages, and the job commits these reports in order, together with the writes to the sinks. After a restart, the sender
-again receives every input whose outcome was not committed, in source order.
+The job reads its source, commits the inputs to the journal, and passes them to the sender. The sender reports the
+outcomes of finished messages. The job commits these outcomes in the order of the reports, together with the writes to
+the sinks. After a restart, the sender again receives every input whose outcome was not committed, in source order.
 """
 
 from __future__ import annotations
@@ -50,11 +50,11 @@ class Progress(NamedTuple):
         sequences: The sequence numbers of the finished messages. Each message must be reported exactly once.
         endings: The results or the error of each finished message.
         emitted: `(id, payload)` pairs of results that belong to no single message, such as the totals of time windows.
-            An error in place of a payload is reported by `Run.outcomes` and `Run.failures`.
+            A pair may hold an error instead of a payload. `Run.outcomes` and `Run.failures` report such errors.
         form: Whether string results are encoded as plain text or as JSON.
         write: A callback that saves additional state, such as that of a stream. The callback runs on another thread,
-            and runs again if the transaction is retried. Any table that it writes must reference `palm_jobs (id)` with
-            `ON DELETE CASCADE`, so that deleting the job deletes the state.
+            and runs again if the transaction is retried. Any table that the callback writes must reference `palm_jobs
+            (id)` with `ON DELETE CASCADE`, so that deleting the job deletes the state.
     """
 
     sequences: Sequence[int] = ()
@@ -73,8 +73,8 @@ class SenderContext(Protocol):
     id: int
     """The job's key in the table `palm_jobs`."""
     prefix: str
-    """A prefix for the ids of window and reduction results. The prefix is unique to the job and stable across
-    restarts.
+    """A prefix for the ids that the job gives to the results of windowed stages and reductions. The prefix is unique to
+    the job and stable across restarts.
     """
     route: Route
     journal: Journal
@@ -93,8 +93,8 @@ class SenderContext(Protocol):
     def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
         """Send messages through `route`, which may be a part of the job's route, and wait for them to finish.
 
-        Returns the results or the error of each message, in order, and the encoding of string results. Several threads
-        may call this method at the same time.
+        Returns two values. The first lists each message's results or error, in the order of the messages. The second
+        says how string results are encoded. Several threads may call this method at the same time.
         """
         ...
 
@@ -107,11 +107,13 @@ class SenderContext(Protocol):
         ...
 
     def has_backlog(self) -> bool:
-        """Whether records have been read from the source that `next_inputs` has not returned yet."""
+        """Whether any records have been read from the source but not yet returned by `next_inputs`."""
         ...
 
     def record(self, progress: Progress) -> None:
-        """Queue progress for the next commit. This waits only if the journal has fallen far behind."""
+        """Queue a `Progress` report for the next commit. This method blocks only if a large backlog of reports is
+        waiting to be committed.
+        """
         ...
 
     def flush(self) -> None:

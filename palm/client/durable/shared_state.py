@@ -22,12 +22,14 @@ Role = Literal["reader", "sender", "outbox"]
 MAX_BACKLOG = 32_768
 MAX_BACKLOG_BYTES = 32 << 20
 """The maximum count and size of the inputs that have been read but not yet sent. The same limits apply to outcomes that
-are waiting for a commit. The limits allow more than half a second of work at full speed, so that workers stay busy
-during a slow commit.
+are waiting for a commit. The limits are large enough to buffer more than half a second of work at full throughput, so
+that the workers stay busy during a slow commit.
 """
 
 JOURNAL_RETRY_S = 30.0
-"""How long a running job keeps trying while the journal is unavailable, unless the client has a `timeout`."""
+"""How long a running job retries while the journal is unavailable. If the client has a `timeout`, that value is used
+instead.
+"""
 JOURNAL_BACKOFF = Backoff(first_ns=50_000_000, max_ns=1_000_000_000)
 FOREVER_S = 1e9
 
@@ -102,7 +104,9 @@ class SharedState:
         self.backlog = self.backlog_bytes = 0
         self.has_all_inputs = False
         self.source_wait: tuple[float, float | None] = (0.0, None)
-        """The seconds spent waiting for the source, and the monotonic time at which the current wait began."""
+        """A pair: the total seconds that the job has spent waiting for its source, and the monotonic time at which the
+        current wait began.
+        """
         self.open_chunks: dict[int, OpenChunk] = {}
         """The input chunks that have unfinished messages, keyed and ordered by their first sequence number."""
         self.retrying: dict[int, Retry] = {}
@@ -111,14 +115,16 @@ class SharedState:
         self.retries = 0
         """The number of times that a user has asked to retry the job's failed messages, as of the last commit."""
         self.ackable: tuple[int, Any] = (0, None)
-        """A sequence number below which all messages have committed outcomes, and the matching source position."""
+        """A pair of a sequence number and the source position that corresponds to it. Every message with a lower
+        sequence number has a committed outcome.
+        """
         self.acked = 0
 
         self.progress: list[Progress] = []
         self.progress_count = self.progress_bytes = 0
         self.recorded = self.flushed = self.committed = 0
-        """Three counts of `Progress` reports: those queued for a commit, those that `flush` has been asked to wait for,
-        and those committed.
+        """Three counters of `Progress` reports. The first counts the reports that have been queued for a commit. The
+        second counts the reports that `flush` must wait for. The third counts the reports that have been committed.
         """
         self.outbox_bytes = Counter[int]()
         """The size of the results that each sink has yet to write, by the sink's index."""
@@ -154,7 +160,9 @@ class SharedState:
                 callback()
 
     def wait(self, is_done: Callable[[], object], timeout_s: float | None = None) -> bool:
-        """Wait until `is_done()`, and return False after `timeout_s`. Raises JobStopped if the job is stopping."""
+        """Wait until `is_done()` returns true. Returns False if `timeout_s` seconds pass first. Raises JobStopped if
+        the job is stopping.
+        """
         with self.changed:
             # Always use a timeout: the simulator forbids an unlimited wait on the thread that reads a job's payloads.
             wait_s = FOREVER_S if timeout_s is None else timeout_s
@@ -203,7 +211,7 @@ class SharedState:
 
     @property
     def is_commit_awaited(self) -> bool:
-        """Whether a thread or the caller cannot continue until the next commit."""
+        """Whether the job cannot make progress or finish until the next commit."""
         needs_inputs = self.unsaved is not None and not self.ready
         is_full = self.progress_count >= MAX_BACKLOG or self.progress_bytes >= MAX_BACKLOG_BYTES
         return needs_inputs or is_full or self.flushed > self.committed or not self.threads["sender"]

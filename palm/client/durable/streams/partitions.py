@@ -1,4 +1,5 @@
-"""Sends a batch of events to a stateful server, in parallel but in order for each key.
+"""Sends a batch of events to a stateful server. Events with different keys may be processed in parallel, while events
+with the same key are processed in order.
 
 The events are partitioned by key, and each partition has at most one request in flight. A request carries the next
 events of one partition and the current states of their keys. The client accepts only one reply per request, so the
@@ -20,9 +21,10 @@ from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WAIT_PER_PARTITION_S = 0.004
-"""Determines how many parallel partitions a batch of events is split into: the time that the previous batch waited for
-the server, divided by this value. Events for a fast function then travel in a few large requests, while those for a
-slow function are spread over many workers.
+"""The target amount of server time for each partition. A batch of events is split into partitions that are sent in
+parallel. The number of partitions is the time that the previous batch waited for the server, divided by this value.
+Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
+workers.
 """
 
 MAX_REQUEST_EVENTS = 2048
@@ -40,8 +42,9 @@ Send = Callable[[list[str], list[bytes]], Sequence[Ending]]
 class Event(msgspec.Struct, gc=False):
     """An event that is passing through the route of a stream.
 
-    `sequence` is the sequence number of the source message that produced the event, or None if a window produced it.
-    The fields after `payload` are set by the stage that is currently processing the event.
+    `sequence` is the sequence number of the source message that produced the event. `sequence` is None if the event is
+    the result of a closed window. The fields after `payload` are set by the stage that is currently processing the
+    event.
     """
 
     sequence: int | None
@@ -63,10 +66,12 @@ class PartitionedSender:
     def __init__(self, send: Send) -> None:
         self._send = send
         self._partition_counts = {"classify": MAX_PARTITIONS, "apply": MAX_PARTITIONS}
-        """The number of partitions to use for the next batch of each operation."""
+        """For each kind of request, the number of partitions into which the next batch of events is split."""
 
     def classify(self, events: list[Event]) -> None:
-        """Ask the server for the `key` and `time_us` of each event. If that fails, set the event's `error`."""
+        """Ask the server for the `key` and `time_us` of each event. If the server cannot compute them for an event, set
+        that event's `error`.
+        """
         count = self._partition_counts["classify"]
         self._run("classify", [events[first::count] for first in range(count)], {})
 
@@ -103,9 +108,11 @@ class _Partition:
         self._states = states
         self._next = 0
         self._isolate_until = 0
-        """Events below this index are sent one at a time, to find out which of them made a request fail."""
+        """After a request with several events has failed, the events below this index are sent one at a time to find
+        the event that caused the failure.
+        """
         self._state_keys: list[StateKey] = []
-        """The keys of the states that were sent with the request in flight."""
+        """The keys whose states are included in the request that is currently in flight."""
 
     def prepare(self) -> bool:
         """Encode the next request and store it in `self.payload`. Returns False if no events are left."""

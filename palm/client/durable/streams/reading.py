@@ -26,10 +26,12 @@ class FailedEvent:
 
     Attributes:
         id: The event's id.
-        sequence: The index of the source message that it came from, or None if it came from a window.
-        stage: The stage that received it. For consecutive stages without state, this is the first of them.
+        sequence: The index of the source message that produced the event, or None if the event is the result of a
+            window.
+        stage: The stage that received the event. If the event failed in a series of consecutive stateless stages,
+            `stage` is the first stage of the series.
         payload: The event as that stage received it.
-        error: The reason, which is a `LateEvent` if it was late.
+        error: The reason for the failure. For a late event, the error is a `LateEvent`.
     """
 
     id: str
@@ -62,7 +64,8 @@ class StreamState:
         Args:
             key: The key, as the server's `key` method returns it.
             returns: The type to decode the state as. By default it is bytes.
-            stage: The `"server.function"` or its index in the route. Needed only if there are several keyed stages.
+            stage: The keyed stage to read, given as `"server.function"` or as an index in the route. Needed only if
+                there are several keyed stages.
 
         Returns:
             The state, or None if the key has none.
@@ -81,7 +84,8 @@ class StreamState:
 
         Args:
             returns: The type to decode the states as. By default they are bytes.
-            stage: The `"server.function"` or its index in the route. Needed only if there are several keyed stages.
+            stage: The keyed stage to read, given as `"server.function"` or as an index in the route. Needed only if
+                there are several keyed stages.
 
         Returns:
             An iterator of `(key, state)` pairs. Keys are decoded from JSON, with arrays as tuples.

@@ -1,8 +1,8 @@
 """Sends the messages of a named job whose route has stateful stages.
 
-Messages are processed in micro-batches. Each batch passes through the whole route, and its states, results and outcomes
-are committed in one transaction, while the next batch is already running. After a restart, the uncommitted batches run
-again from the same states as the first time.
+Messages are processed in micro-batches. Each batch passes through the whole route. The batch's state changes, results
+and outcomes are then committed in one transaction. The next batch starts without waiting for that commit. After a
+restart, the uncommitted batches run again, starting from the same stored states as in their first run.
 """
 
 from __future__ import annotations
@@ -30,7 +30,9 @@ MAX_BATCH_BYTES = 32 << 20
 """The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 
 TARGET_BATCH_S = 1.0
-"""The target duration of a batch. A crash of the client loses roughly this much work at most."""
+"""The target duration of a batch. If the client crashes, at most about this much processing time is lost and has to be
+repeated.
+"""
 
 IDLE_CHECK_INTERVAL_S = 0.1
 
@@ -118,7 +120,8 @@ class StreamSender:
         errors: dict[int, PalmError],
         changes: Changes,
     ) -> list[tuple[Event, str]]:
-        """Restart each retried message at the stage where it failed, so that no earlier stage applies it twice.
+        """Restart each retried message at the stage where the message failed, so that earlier stages do not apply the
+        message to their state a second time.
 
         Returns the events of the batch that must start at the first stage.
         """
@@ -176,8 +179,8 @@ class StreamSender:
         """Pass events through the route, and queue their outcomes for the next commit.
 
         `events_by_stage` maps the index of a stage to the events that start there. `forms` has the string encodings of
-        the events that start at stage 0. `sequences` lists the messages that finish with this batch, and `errors`
-        contains those that have already failed.
+        the events that start at stage 0. `sequences` lists the sequence numbers of the messages that are finished once
+        this batch is done. `errors` holds the errors of the messages that have already failed.
         """
         events: list[Event] = []
         failures: list[tuple[int, Event, PalmError]] = []
@@ -257,7 +260,9 @@ class StreamSender:
 
 
 def _stages_of(job: SenderContext) -> list[Stage]:
-    """Split the route at its stateful stages. Raises BadRequest for a reduction, or a stateful stage in a branch."""
+    """Split the route at its stateful stages. Raises BadRequest if the route contains a reduction, or if a stateful
+    stage is inside a branch of the route.
+    """
     route, stages, start = job.route, list[Stage](), 0
     for index, instance in enumerate(job.instances()):
         kind = kind_named(instance.kind)

@@ -27,16 +27,18 @@ Value = TypeVar("Value")
 
 NO_WATERMARK = -(2**63)
 STATE_OVERHEAD_BYTES = 100
-"""The approximate memory overhead of one state, not counting its value."""
+"""The approximate memory overhead of holding one key's state, in addition to the size of the state's value."""
 
 NO_WINDOW = "no window"
-"""The window description that is stored in the journal for a keyed stage, which has no windows."""
+"""The journal stores a description of each stateful stage's windows. A keyed stage has no windows, so this placeholder
+is stored for it.
+"""
 
 
 @dataclass(slots=True)
 class Changes:
-    """The pending database writes of one batch, and the size of the states and results that the batch held in
-    memory.
+    """The database writes that one batch of events still has to commit. This object also records how much memory the
+    batch's states and results used.
     """
 
     writes: list[Callable[[Transaction], None]] = field(default_factory=list)
@@ -86,8 +88,8 @@ class WindowedStage:
     """A stage of a stream that calls a function of a `WindowedServer`.
 
     The *watermark* is the latest event time seen, minus the allowed lateness. A window closes when the watermark
-    reaches the window's end. The states of a closed window no longer change, and stay in the journal until
-    `closed_results` removes them in batches.
+    reaches the window's end. Once a window is closed, its per-key states no longer change. These states stay in the
+    journal until `closed_results` removes them in batches.
     """
 
     gives = StringForm.OTHER
@@ -99,9 +101,11 @@ class WindowedStage:
         self.has_closed_windows = True
         """Whether the journal may hold closed windows whose results have not been emitted yet."""
         self.has_open_windows = True
-        """Whether open windows may exist."""
+        """Whether the stage may still have time windows that have not been closed."""
         self.last_event_at = job.source_wait_s()
-        """The total seconds that the job had spent waiting for its source when this stage last received an event."""
+        """The job's cumulative time spent waiting for its source, in seconds. The value is sampled each time this stage
+        receives an event.
+        """
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self._value_encoding = description.value_encoding
@@ -136,7 +140,9 @@ class WindowedStage:
         self.has_open_windows = False
 
     def closed_results(self, limit: int, changes: Changes) -> list[Event]:
-        """Return up to `limit` results of closed windows, ordered by window and key, and schedule their deletion."""
+        """Return up to `limit` results of closed windows, ordered by window and key. The stored states behind the
+        returned results are scheduled for deletion.
+        """
         table = self._server.table
         rows = self._server.read(partial(table.page, limit=limit, until=self._watermark_us))
         self.has_closed_windows = len(rows) == limit
@@ -167,7 +173,9 @@ class WindowedStage:
 
 
 class _StatefulServer:
-    """The requests and the stored data that keyed and windowed stages have in common."""
+    """The code that keyed and windowed stages share for sending requests to the server and for accessing stored
+    state.
+    """
 
     def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         self.table = StateTable(job.id, index)
@@ -179,7 +187,9 @@ class _StatefulServer:
         """The states that the previous batch changed. The commit of that batch may still be in progress."""
 
     def classify(self, events: list[Event], forms: str) -> list[Event]:
-        """Ask the server for the key and time of each event, and return the events for which that succeeded."""
+        """Ask the server for the key and time of each event. Returns the events whose key and time the server could
+        determine.
+        """
         if forms:
             converted = Inputs((), (), [event.payload for event in events], forms).payloads_as(self._takes)
             for event, payload in zip(events, converted, strict=True):

@@ -1,4 +1,6 @@
-"""The SQL that reads and writes the state of streams in the journal. `stage` is always an index into the route."""
+"""The SQL that reads and writes the state of streams in the journal. Throughout this module, `stage` is the index of a
+stage in the job's route.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,9 @@ from palm.client.durable.streams.partitions import StateKey
 from palm.ports.journal import Transaction
 
 ROWS_PER_STATEMENT = 2048
-"""Rows are read and written in groups, because each statement costs a round trip and gives up the GIL."""
+"""Each SQL statement reads or writes a group of rows, because every statement costs a database round trip and makes the
+thread release and reacquire the GIL.
+"""
 
 BEFORE_ALL: StateKey = (-(2**63), b"")
 
@@ -38,7 +42,7 @@ class StateTable:
         return states
 
     def save(self, tx: Transaction, states: Mapping[StateKey, bytes | None]) -> None:
-        """Store the states, and delete those that are None."""
+        """Store the given states. If a key's state is None, delete that key's row instead."""
         changed = [(*state_key, value) for state_key in _in_order(states) if (value := states[state_key]) is not None]
         for rows, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
             tx.execute(
@@ -56,7 +60,8 @@ class StateTable:
     ) -> list[tuple[int, bytes, bytes]]:
         """Return up to `limit` rows of `(window_end, key, value)`, in sorted order.
 
-        Only rows that sort after `after`, and whose window ends no later than `until`, are returned.
+        A row is returned only if it sorts after the position given in `after`, and its window ends at or before the
+        time `until`.
         """
         return tx.execute(
             f"SELECT window_end, key, value FROM palm_stream_states WHERE {self._stage_filter} "
