@@ -1,7 +1,7 @@
-"""A simulated disk for the key-value store, which keeps its data when its process crashes.
+"""A simulated disk for the key-value store. The disk keeps its data when the process that uses the disk crashes.
 
-When a process crashes with commits in progress, a random number of the oldest ones reach the disk and the rest are
-lost. Each commit is atomic.
+When a process crashes with commits in progress, the first n of those commits reach the disk and the rest are lost. The
+number n is random. Each commit is atomic.
 """
 
 from __future__ import annotations

@@ -277,8 +277,9 @@ class SimTransport:
     def on_frames(self, peer: Peer, frames: list[Frame], pipe: Pipe[Frame], incoming: Connection | None) -> None:
         """Accept frames that have arrived from `peer`.
 
-        `incoming` is the connection that carried the frames if the peer opened it, and otherwise None. This method may
-        process the frames synchronously, so the caller must do nothing else after calling it.
+        If the frames arrived on a connection that the peer opened, `incoming` is that connection. Otherwise `incoming`
+        is None. This method may process the frames synchronously, so calling this method must be the caller's last
+        action.
         """
         if self._closed:
             return

@@ -58,9 +58,10 @@ class World:
     ) -> Host:
         """Start a simulated process.
 
-        `machine` is the machine that the process runs on, which defaults to a machine with the same name as the
-        process. Reusing a name restarts the process with that name, which must no longer be running. `service` is the
-        distribution of the time that user code takes per message, and `costs` gives the process's CPU usage.
+        `machine` is the machine that the process runs on. By default, the machine has the same name as the process.
+        Passing the name of an earlier process restarts that process. The earlier process must no longer be running.
+        `service` is the distribution of the time that user code takes per message, and `costs` gives the process's CPU
+        usage.
         """
         machine = name if machine is None else machine
         if not self.network.has_host(machine):

@@ -1,7 +1,7 @@
 """Tools for testing your servers in a simulated cluster. Most tests need only the `explore` decorator.
 
-`PalmMachine`, `check_reduction` and the data-generating strategies need Hypothesis. To get it, install PALM with its
-optional `testing` extra.
+`PalmMachine`, `check_reduction` and the data-generating strategies need Hypothesis. To get Hypothesis, install PALM
+with its optional `testing` extra.
 """
 
 from importlib import import_module

@@ -37,7 +37,7 @@ SETTLE_POLL_S = 0.05
 
 
 class ClientProcess(SimWorld):
-    """The simulated process in which a test's client runs, and which the test can kill or freeze."""
+    """The simulated process in which a test's client runs. The test can kill or freeze this process."""
 
     def __init__(self, sim: FaultControls, name: str, machine: str) -> None:
         super().__init__(sim.cluster, name, machine)
@@ -144,8 +144,8 @@ class _SettlingSignal:
 def _restartable(source: Any) -> Iterator[Any]:
     """Yield the input `source` again for each simulated restart of a client program.
 
-    A real program would create its generator again after a restart, so an iterator is copied to let it be read from the
-    beginning.
+    A real program would create its generator again after a restart. If `source` is an iterator, this function therefore
+    yields copies of it, each of which starts at the beginning.
     """
     while True:
         if isinstance(source, Iterator) and not hasattr(source, "ack"):

@@ -94,7 +94,8 @@ class FaultControls:
         """Internal: run the simulation until the faults that `explore` injected have ended.
 
         Every blocking call in a test calls this method before returning. Without this wait, the test's assertions could
-        run before a paused server resumes, and would miss what that server does next.
+        run before a paused server resumes, and would not see the effects of the code that the server runs after
+        resuming.
         """
         if not self._kernel.running:
             self._kernel.run_until(self.is_settled)
@@ -160,9 +161,9 @@ class FaultControls:
     def crash(self, name: str | ClientConnection) -> None:
         """Kill a server instance or a client, as SIGKILL does. Nothing happens if the process is already down.
 
-        A killed client gets a new simulated process the next time that it is used. If the client was executing
-        `client.run`, that call is made again in the new process, as if a supervisor had restarted the program. The
-        killed client's other calls and jobs raise `palm.errors.ClientKilled`.
+        When the test next uses a killed client object, the client restarts in a new simulated process. If the client
+        was executing `client.run`, that call is made again in the new process, as if a supervisor had restarted the
+        program. The killed client's other calls and jobs raise `palm.errors.ClientKilled`.
 
         Args:
             name: The name of a server instance, a client object, or the `name` given to `sim.client()`, which is
@@ -261,7 +262,7 @@ class FaultControls:
         Args:
             name: The name of the server.
             server: The new server class, or a factory function that creates the server.
-            interval_s: The pause before each further instance is replaced.
+            interval_s: The pause between replacing one instance and replacing the next.
 
         Returns:
             An object that represents the deploy. Call its `wait()` method to run the simulation until all instances

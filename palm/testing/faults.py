@@ -6,9 +6,10 @@ target and a duration.
 
 The `repr` of a fault is the code that creates it, so a list of faults that Hypothesis prints can be pasted into a test.
 
-If a fault sets `after_message`, its start time is measured from the handling of that message instead of from the start
-of the simulation. A fault that sets `after_message` is also limited to what PALM promises to survive: it never kills
-the last replica of an in-memory store, and never prevents a new client from reaching the registry.
+If a fault sets `after_message` to n, the fault's start time is measured from the handling of the nth message, and not
+from the start of the simulation. A fault that sets `after_message` also stays within the failures that PALM promises to
+survive. Such a fault never kills the last replica of an in-memory store, and never prevents a new client from reaching
+the registry.
 """
 
 from __future__ import annotations
@@ -148,8 +149,9 @@ def _schedule(sim: Simulation, fault: Fault, instance_name: str | None, begin: C
 
 
 def has_last_replica(sim: Simulation, instance_name: str) -> bool:
-    """Return whether the server instance `instance_name` holds the only replica of an in-memory store that its
-    functions use."""
+    """Return whether the server instance `instance_name` holds the only replica of an in-memory key-value store. Only a
+    store that the server's functions use counts.
+    """
     instance = sim.instance(instance_name)
     others = [other for other in sim.cluster.instances[instance.server] if other is not instance]
     if instance_name in sim.cluster.disks or any(map(sim.cluster.is_serving, others)):

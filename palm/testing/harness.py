@@ -21,7 +21,9 @@ _Kind = TypeVar("_Kind")
 
 
 class Step(NamedTuple):
-    """One event that the state machine handled, its time, and the I/O requests (effects) that it returned."""
+    """A record of one event that the state machine handled. The record holds the event, the time of the event, and the
+    I/O requests (effects) that the state machine returned.
+    """
 
     now: int
     event: Event
@@ -95,7 +97,8 @@ class Harness:
         return effects
 
     def oversleep(self, seconds: float) -> list[Effect]:
-        """Move the clock forward and only then deliver one timer event (`Tick`), as if the process had been frozen.
+        """Simulate a frozen process: move the clock forward without delivering any events, and then deliver a single
+        timer event (`Tick`).
 
         Args:
             seconds: The time to add.
@@ -109,8 +112,8 @@ class Harness:
     # -- the effects since the last `forget` --------------------------------------------------------------------------
 
     def forget(self) -> None:
-        """Clear the I/O requests (effects) collected so far, so that `effects`, `sent` and the like list only later
-        ones.
+        """Clear the I/O requests (effects) collected so far. Afterwards, query methods such as `effects` and `sent`
+        report only the requests made after this call.
         """
         self._first_step = len(self.steps)
 
@@ -213,7 +216,8 @@ def items(batch: Batch) -> list[Item]:
 
 
 def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[int] | None = None) -> Finished:
-    """Simulate a call of user code that a state machine requested, and return the event that reports its completion.
+    """Simulate a state machine's request to run user code, and return the event that reports that the code has
+    finished.
 
     `function` is applied to each message of the request, or only to those whose sequence numbers are in `only`.
     """

@@ -14,8 +14,8 @@ from palm.testing import rules
 from palm.testing.simulate import Simulation, simulate
 
 SETTLE_S = 10.0
-"""The time allowed after the last result for every process to be notified that the job has ended, even if connections
-must first be re-established.
+"""The time that the test waits after a job's last result, so that every process learns that the job has ended. The wait
+is long enough for broken connections to be re-established first.
 """
 
 SETTINGS = settings(

@@ -1,7 +1,7 @@
 """Records a test's servers, messages and faults, and writes them as a YAML scenario file that `palm simulate` can run.
 
-The generated scenario performs the same actions as the test, but its random delays are sampled again, so the exact
-order of events can differ.
+The generated scenario performs the same actions as the test, but the random delays are sampled again when the scenario
+runs. The exact order of events can therefore differ from the order in the test.
 """
 
 from __future__ import annotations
@@ -45,7 +45,8 @@ _INSTANCE = re.compile(r"([\w-]+)\[(\d+)\]")
 class RecordedFault:
     """A recorded fault, to be written as a step of a scenario's script.
 
-    `keys` holds the action's YAML keys, except `for`. `server` is the new server class if the action is an upgrade.
+    `keys` holds the fault's settings as they appear in the YAML file, except for the duration, whose YAML key is `for`.
+    `server` is the new server class if the action is an upgrade.
     """
 
     at: int
@@ -57,7 +58,9 @@ class RecordedFault:
 
 @dataclass(slots=True)
 class RecordedJob:
-    """A job or call that the test made, with the payloads sent so far. `at` is the time of the first payload."""
+    """A job or call that the test made, with the payloads sent so far. `at` is the time at which the first payload was
+    sent.
+    """
 
     route: RouteText
     options: dict[str, Any]
@@ -207,7 +210,7 @@ _DESCRIPTIONS = {
 
 def _bytes_of(payload: Any) -> list[bytes]:
     """Encode a payload, and return it in a one-item list. If the payload cannot be encoded, the list is empty and
-    nothing is raised, because the client reports that error itself.
+    nothing is raised, because the client that sends the payload reports the encoding error.
     """
     try:
         return [encode_value(payload)]
@@ -218,9 +221,9 @@ def _bytes_of(payload: Any) -> list[bytes]:
 def write_scenario(recording: Recording, name: str, about: str, folder: Path, test: Sequence[str] = ()) -> Path:
     """Write a recorded test as the scenario file `name`.yaml, and its payloads as a Python file in the same directory.
 
-    If `test` is given, it holds the pytest arguments that select the original test, and the scenario gets a check that
-    reruns that test. If the test's actions cannot be expressed as a scenario, this function raises ValueError or
-    ScenarioError and leaves no file behind.
+    `test` optionally holds the pytest arguments that select the original test. If `test` is given, the scenario file
+    includes a check that reruns the original test. If the test's actions cannot be expressed as a scenario, this
+    function raises ValueError or ScenarioError and leaves no file behind.
     """
     file, messages = folder / f"{name}.yaml", folder / f"messages_of_{name.replace('-', '_')}.py"
     jobs = [job for job in recording.jobs if job.payloads]

@@ -58,7 +58,9 @@ def scripted_failure(recording: Recording, item: pytest.Item, seed: int | None, 
 
 
 def weak_test_reasons(recording: Recording) -> list[str]:
-    """Return the reasons why a passing test that injects faults explicitly may have proved little."""
+    """Return the reasons why a test that passed may be too weak to reveal bugs. This function is for tests that inject
+    their own faults.
+    """
     if not recording.timeline.executions:
         return []
     reasons = [f"{name} got no work" for name in sorted(idle_instances(recording.timeline, recording.workers))]

@@ -1,4 +1,4 @@
-"""Reruns a failed test when the scenario file that was generated from it is replayed.
+"""A failed test can be saved as a scenario file. When that file is replayed, this module reruns the original test.
 
 A scenario file cannot contain the test's assertions, so without this rerun the replay would pass every check.
 """

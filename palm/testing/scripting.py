@@ -57,7 +57,8 @@ _CHECKED_IN_PYTHON = {
 def as_tree(keys: Mapping[str, Any]) -> Tree:
     """Convert Python keyword arguments to the text values that a scenario file would contain.
 
-    Depending on its key, a plain number is interpreted as seconds, a probability or bytes per second.
+    Depending on the name of the keyword argument, a number without a unit is interpreted as seconds, a probability or
+    bytes per second.
     """
     return {key: _as_yaml_value(key, value) for key, value in keys.items() if value is not None}
 

@@ -89,7 +89,7 @@ class ExternalServices(FaultControls):
         self.inject("service.slow", service=url, by=by, seconds=seconds)
 
     def lose_replies(self, url: str, seconds: float) -> None:
-        """Have a service execute its requests for a while, but lose the replies.
+        """Drop a service's replies for a while. The service still executes the requests that it receives.
 
         Args:
             url: The URL of the service.

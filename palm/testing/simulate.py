@@ -44,8 +44,8 @@ Value = TypeVar("Value")
 
 CLIENT_HOST = "client"
 _QUOTED_CHARACTERS = 100
-"""How many leading characters of an "unsupported call" error from the simulator are searched for in the errors of
-failed messages. A match shows that the unsupported call made a message fail.
+"""The length of the prefix by which the simulator's "unsupported call" error is recognized. If the error of a failed
+message contains that prefix, the unsupported call caused the failure.
 """
 
 
@@ -111,8 +111,8 @@ class Simulation(ExternalServices):
             raise HarnessError(f"user code ignored errors that only the simulator raises:{lines}")
 
     def _ignored_errors(self) -> list[RefusedCall]:
-        """Return the calls that the simulator rejected as unsupported and whose errors the user's code silently
-        ignored.
+        """Return the unsupported calls whose errors went unnoticed. The simulator raised an error for each of these
+        calls, but the user's code silently ignored the error.
         """
         failures = "\n".join(entry.detail for entry in self.cluster.recorder.entries if entry.kind is EntryKind.FAILED)
         return [call for call in refused_in(self._kernel) if call.reason[:_QUOTED_CHARACTERS] not in failures]
@@ -200,7 +200,7 @@ class Simulation(ExternalServices):
         name: str = "client",
         middleware: Iterable[ClientMiddleware] = (),
     ) -> Client:
-        """Start a client process, which is closed at the end of the simulation.
+        """Start a simulated client process. The client is closed at the end of the simulation.
 
         Args:
             timeout: The default timeout of calls, in seconds.
@@ -344,7 +344,7 @@ class Simulation(ExternalServices):
         """List the state that simulated processes have failed to release after their jobs finished.
 
         Returns:
-            A description of everything that processes still hold for finished jobs. Normally empty.
+            A description of each piece of state that a process still keeps for a finished job. Normally empty.
         """
         return self.cluster.left_open()
 

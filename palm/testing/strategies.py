@@ -53,7 +53,9 @@ def payloads(
 
 
 def _new_or_old(new: int | None, old: int) -> int:
-    """Return the value of an argument that has two names, preferring the newer name."""
+    """Return the value of an argument that can be passed under either a new name or an old name. If both were passed,
+    the value under the new name is used.
+    """
     return old if new is None else new
 
 
@@ -101,8 +103,8 @@ def fault_scripts(
 
     Each fault begins while some message is being handled, or up to `within_s` seconds later, and lasts at most 30
     seconds. A generated list contains only combinations of faults that PALM promises to survive. In particular, at most
-    two faults in a list take a server instance out of the cluster, because PALM stops retrying a message after three
-    instances have been lost while holding it.
+    two faults in a list take a server instance out of the cluster. The reason is that PALM stops retrying a message
+    once three instances have failed while processing that message.
 
     Args:
         instances: The names of the instances that faults may affect, such as `["words[0]", "words[1]"]`.
@@ -131,8 +133,8 @@ def fault_scripts(
 
 
 _MESSAGE_NUMBERS = st.sampled_from([1, 1, 1, 2, 2, 2, 3, 3, 4, 5, 6, 8, 10, 20, 50, 200])
-"""A strategy for the number of messages that are handled before a fault begins. Small numbers are favoured, so that
-faults also affect very short jobs.
+"""A Hypothesis strategy that generates the number of messages to be handled before a fault begins. Small numbers are
+favoured, so that faults also affect very short jobs.
 """
 
 

@@ -38,8 +38,8 @@ class JobRecord(NamedTuple):
     number: int
     route: str
     still_s: int
-    """The number of seconds since a message of the job last finished, or 0 if one finished within the last five
-    seconds.
+    """The number of seconds since the job's most recent message finished. The value is 0 if that was less than five
+    seconds ago.
     """
     waits: str
     """A description of what the job is waiting for."""
@@ -58,12 +58,12 @@ class JobRecord(NamedTuple):
     """The number of messages that finished per second, averaged over the last 30 seconds."""
     backlog: int = 0
     needs_servers: bool = True
-    """Whether the job is waiting for servers. `needs_servers` is False while the job is only waiting for more input, or
-    for the application to read its results.
+    """Whether the job is waiting for server instances to process its messages. The value is False while the job is only
+    waiting for more input, or for the application to read the job's results.
     """
     is_calls: bool = False
-    """Whether this record summarizes the individual calls that are pending on one route, instead of describing a
-    job.
+    """Whether this record is a summary of the single calls (requests outside any job) that are pending on one route. If
+    False, the record describes a job.
     """
 
 
@@ -76,8 +76,8 @@ class RouteCounts(NamedTuple):
     dead_lettered: int = 0
     cancelled: int = 0
     redelivered: int = 0
-    """The number of times that messages were resent. Unlike the other fields, this field counts retries and not final
-    outcomes.
+    """The number of times that messages were resent. This field counts retries. The other fields count how messages
+    finally ended.
     """
     rejected: int = 0
     """How many of the `expired` messages were rejected because a server was overloaded."""
@@ -91,7 +91,9 @@ class ClientRecord(NamedTuple):
     host: str
     jobs: Sequence[JobRecord] = ()
     server: str = ""
-    """If this client is used by a server's functions to call other servers, the name of that server."""
+    """The name of the server whose functions use this client to call other servers, if the client belongs to a
+    server.
+    """
     serial: int = 0
     """A counter that increases with every report, so that a reader can tell which of a client's reports is the
     newest.
@@ -101,12 +103,12 @@ class ClientRecord(NamedTuple):
     counting_s: int = 0
     """The number of seconds over which the per-route message counts have been accumulated."""
     backlog: Mapping[str, int] = {}
-    """The number of messages that are waiting in the client, by server."""
+    """For each server name, the number of messages that are waiting in the client to be sent to that server."""
     routes: Mapping[str, RouteCounts] = {}
     """The message counts since the client started, by route."""
     waiting: int = 0
-    """The total number of messages waiting in the client. This total differs from the sum of `backlog`, which counts a
-    message once for every server on its route.
+    """The total number of messages waiting in the client. This total counts each message once. In contrast, `backlog`
+    counts a message once for every server on the message's route.
     """
 
 

@@ -44,7 +44,7 @@ _MAX_CREDIT = 4_096
 _MAX_REACHABLE_MS = 60_000
 _MAX_FUNCTIONS = 4_096
 """The maximum number of functions that one control message may list. A server cannot have more functions than this,
-because their names would not fit in its registry record.
+because the function names would not fit in the server's registry record.
 """
 
 MAX_ERROR_CHARS = 500

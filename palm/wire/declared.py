@@ -1,10 +1,11 @@
-"""A summary of each function's type hints, which an instance publishes in the registry so that clients know how to
-encode strings.
+"""Summarizes the type hints of each server function. A server instance publishes the summary in the registry, so that
+clients know how to encode strings for each function.
 
-Strings are ambiguous in a payload: the plain text `123` has the same bytes as the JSON number `123`, while the JSON
-string `"red"` differs from the plain text `red`. Payloads carry no type tag, because older releases and workers in
-other languages would treat the tag as part of the data. To resolve the ambiguity between text and JSON, the client
-looks up whether a function's argument and result are plain text or JSON, and adds or removes the JSON quotes itself.
+The bytes of a payload do not show whether the payload is plain text or JSON. For example, `123` can be a plain-text
+string or a JSON number. The same string also has two encodings: `red` as plain text, and `"red"` with quotes as JSON.
+Payloads carry no type tag, because older releases and workers in other languages would treat the tag as part of the
+data. To resolve the ambiguity between text and JSON, the client looks up whether a function's argument and result are
+plain text or JSON, and adds or removes the JSON quotes itself.
 """
 
 from __future__ import annotations
@@ -28,7 +29,8 @@ class StringForm(StrEnum):
 
 
 class DeclaredTypes(NamedTuple):
-    """The way in which strings are encoded in one function's argument (`argument`) and in its result (`result`).
+    """Says whether one function's strings are encoded as plain text or as JSON. The field `argument` applies to the
+    function's argument, and the field `result` to its result.
 
     `is_optional` is true if the function's return type hint allows None.
     """

@@ -144,7 +144,9 @@ A = TypeVar("A", bound=Message)
 
 @dataclass(frozen=True, slots=True)
 class Method(Generic[Q, A]):
-    """One method of etcd's API, with its request and response types and whether it streams in both directions."""
+    """Describes one method of etcd's API: its request type, its response type, and whether the method uses
+    bidirectional streaming.
+    """
 
     service: str
     name: str

@@ -1,4 +1,4 @@
-"""Serializes the partial results of a reduction, each of which is a table with one value per key.
+"""Serializes the partial results of a reduction. Each partial result is a table with one value per key.
 
 Concatenating several encoded tables gives a valid encoded table that has all their entries, in order. Several partial
 results can be joined into one payload without being decoded.

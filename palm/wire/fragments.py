@@ -1,8 +1,8 @@
 """Splits large payloads into fragments for sending.
 
 libzmq closes a connection if no complete message part arrives for 1.5 s, so each fragment must be small enough to cross
-the network in less time than that. However, each fragment costs about 60 microseconds of CPU time at both ends, so
-larger fragments are used on fast connections.
+the network within 1.5 s. However, each fragment costs about 60 microseconds of CPU time at both ends, so larger
+fragments are used on fast connections.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ MIN_PART_BYTES: Final = 64 * 1024
 
 FAST_BYTES: Final = 16 << 20
 """A connection counts as fast if this much data leaves the machine within `FAST_NS` nanoseconds. `FAST_BYTES` is
-several times the size of the kernel's socket buffers, because those buffers fill instantly even on a slow network.
+several times the size of the kernel's socket buffers, because the kernel accepts one buffer's worth of data instantly
+even on a slow network. A smaller amount would make every connection look fast.
 """
 FAST_NS: Final = 1_000_000_000
 
@@ -30,8 +31,8 @@ _REASSEMBLY_SUFFIX: Final = "-j"
 def with_reassembly_flag(peer_id: str) -> Peer:
     """Add a suffix to a peer ID to show that the peer can reassemble payloads from fragments.
 
-    The capability is encoded in the peer ID because the ID already appears in every handshake and registry record, and
-    older releases accept an ID with the suffix.
+    The capability is encoded in the peer ID because the ID already appears in every handshake and registry record.
+    Older releases also accept an ID that has the suffix.
     """
     return Peer(peer_id + _REASSEMBLY_SUFFIX)
 
@@ -56,8 +57,8 @@ class Fragmenter:
         self._sent_bytes = 0
         """The number of payload bytes sent since the current speed measurement began."""
         self._has_left_host: Callable[[], bool] | None = None
-        """A function that reports whether the first `FAST_BYTES` bytes of the current speed measurement have left the
-        machine, or None until that many bytes have been sent.
+        """A function that reports whether the first `FAST_BYTES` bytes sent during the current measurement of the
+        connection's speed have left the machine. This attribute is None until `FAST_BYTES` bytes have been sent.
         """
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:
@@ -74,8 +75,8 @@ class Fragmenter:
 
     @property
     def needs_probe(self) -> bool:
-        """Whether the next call to `sent()` must be given a real `has_left_host` callback, which is needed to measure
-        the speed of the connection.
+        """Whether the next call to `sent()` must be given a working `has_left_host` callback. The fragmenter uses that
+        callback to measure the speed of the connection.
         """
         return self._has_left_host is None and self._sent_bytes >= FAST_BYTES
 

@@ -40,7 +40,7 @@ and the body's CRC-32.
 
 
 def pack(kind: Body, body: bytes, suffix: bytes = b"") -> bytes:
-    """Build a frame whose body is `body + suffix`."""
+    """Build a frame whose body is the concatenation of the arguments `body` and `suffix`."""
     return b"".join(
         (_PREFIX.pack(_MAGIC, VERSION, kind, len(body) + len(suffix), crc32(suffix, crc32(body))), body, suffix)
     )

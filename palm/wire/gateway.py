@@ -16,7 +16,7 @@ SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name
 
 _STATUS_TEXT_BYTES = 1_500
 _TRAILER_ERROR_BYTES = 4_200
-"""The size limit for an encoded error in gRPC trailers. gRPC clients reject trailers above 8 KiB, and that space must
+"""The size limit for an encoded error in gRPC trailers. gRPC clients reject trailers above 8 KiB, and those 8 KiB must
 hold both the base64-encoded error and the percent-encoded status text.
 """
 
@@ -123,7 +123,7 @@ def encode_demand(job: int, count: int, until_bytes: int, *, reduces: bool) -> b
 
 
 def encode_outcomes(job: int, indexes: Sequence[int], values: Sequence[bytes | PalmError]) -> bytes:
-    """Encode the results or errors of the messages with these indexes."""
+    """Encode the result or error of each message, together with the message's index."""
     down = pb.Down(job=job)
     consecutive, indexes = b"", as_range(indexes)
     if isinstance(indexes, range):
@@ -157,8 +157,8 @@ def encode_streamed_result(job: int, result: bytes) -> bytes:
 
 
 def encode_end(job: int, error: PalmError | None) -> bytes:
-    """Encode a message that tells a WebSocket client that its job has finished, or that its job or call has failed with
-    `error`.
+    """Encode the message that tells a WebSocket client that a job has finished. If `error` is given, the message says
+    instead that the job or call has failed.
     """
     return pb.Down(job=job, over=True, error=None if error is None else _error_message(error)).SerializeToString()
 
@@ -187,8 +187,8 @@ def encode_error(error: PalmError) -> bytes:
 def error_name(kind: type[PalmError]) -> str:
     """Return the name under which an exception class is reported to gateway clients.
 
-    Subclasses of the timeout errors, such as the errors for overload, are reported under the name of their base class,
-    so that clients of earlier releases still recognize them.
+    Subclasses of the timeout errors, such as the errors for overload, are reported under the name of their base class.
+    Clients of earlier releases know only the names of the base classes.
     """
     return next((base for base in (DeadlineExpired, WaitTimeout) if issubclass(kind, base)), kind).__name__
 

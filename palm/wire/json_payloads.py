@@ -106,8 +106,8 @@ def _read_date(kind: Any, value: Any) -> Any:
 
 
 def _unsupported_type(info: Any) -> Any:
-    """Return a type that JSON cannot represent if one is nested anywhere in the type described by `info`, and otherwise
-    None.
+    """Search the type described by `info` for a nested type that JSON cannot represent. Return that nested type, or
+    None if there is none.
     """
     pending, seen = [info], set[int]()
     while pending:

@@ -48,7 +48,9 @@ class Metadata(NamedTuple):
     id_offset: int | None
 
     def id_of(self, sequence: int) -> str:
-        """Return the id that the sender gave the message with this sequence number, or "" if it gave none."""
+        """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
+        no ID.
+        """
         return self.id if self.id_offset is None else f"{self.id}{sequence + self.id_offset}"
 
 
@@ -61,8 +63,8 @@ def encode_metadata(
     """Encode message metadata, or return `b""` if there is none. Raises `BadRequest` if the headers are invalid or the
     ID is too long.
 
-    If `id_offset` is given, the same encoded metadata assigns consecutive IDs to any number of messages. The ID of each
-    message is then the string `id`, followed by the sum of `id_offset` and the message's sequence number.
+    If `id_offset` is given, many messages can share the encoded metadata and still have distinct, consecutive IDs. The
+    ID of each message is then the string `id`, followed by the sum of `id_offset` and the message's sequence number.
     """
     if headers is None and not trace and not id and id_offset is None:
         return b""
@@ -73,7 +75,9 @@ def encode_metadata(
 
 
 def encode_call_metadata(headers: Mapping[str, str] | None, trace: bytes) -> bytes:
-    """Like `encode_metadata`, but faster when calls repeat their headers. `trace` must have 16 bytes or none."""
+    """Encode the metadata of a call. This function is faster than `encode_metadata` when many calls have the same
+    headers. `trace` must be either empty or 16 bytes long.
+    """
     encoded = b""
     if headers is not None:
         try:
@@ -142,7 +146,7 @@ def trace_in(headers: Mapping[str, str]) -> bytes:
 
 
 def metadata_of(batch: Batch, index: int) -> Metadata:
-    """Return the metadata of one message of a batch, combined with that of its job."""
+    """Return the metadata of one message of a batch, merged with the metadata of the message's job."""
     header = batch.header
     raw = b"" if batch.metadata is None else batch.metadata.get(int(batch.sequences[index]), b"")
     metadata = decode_metadata(header.metadata) if header.metadata else _EMPTY

@@ -2,9 +2,9 @@
 clients already have.
 
 Clients do not accept incoming connections, so a monitoring tool such as the gateway or `palm why` cannot query them
-directly. Each client sends a `ClientReport` to one server instance that it is connected to, and monitoring tools
-collect the reports from all instances. A request to cancel a job (`CancelJob`) travels from the monitoring tool to a
-server instance, and from there to the client.
+directly. Instead, each client sends a `ClientReport` to one of the server instances that the client is connected to.
+Monitoring tools then collect the reports from all instances. A request to cancel a job (`CancelJob`) travels from the
+monitoring tool to a server instance, and from there to the client.
 
 Each monitoring message is encoded as MessagePack and wrapped in a `Monitoring` control message. Unknown fields and
 unknown message types are ignored, so that later releases can add new ones.
@@ -45,8 +45,8 @@ class StatusQuery(Struct, tag="query"):
 
 
 class FunctionDetails(Struct, omit_defaults=True):
-    """Retry and error details for one function since its instance started, which supplement the statistics in
-    `palm.core.message.FunctionCounts`.
+    """Details of one function's retries and errors since the server instance started. These details supplement the
+    statistics in `palm.core.message.FunctionCounts`.
     """
 
     retried: int = 0
@@ -61,7 +61,7 @@ class FunctionDetails(Struct, omit_defaults=True):
 
 
 class RelayedReport(Struct):
-    """A client's latest report, and how long ago it reached the instance."""
+    """A client's latest status report, and the time since the server instance received that report."""
 
     client: str
     age_ms: int
@@ -89,8 +89,8 @@ class InstanceReport(Struct, tag="status", omit_defaults=True):
     clients: list[RelayedReport] = []
     logs: list[LogEntry] = []
     backlog: dict[str, int] = {}
-    """The number of messages waiting at this instance to be sent to the next pipeline stage or to a worker, by
-    destination server.
+    """For each destination server, the number of messages that this instance has yet to send there. The count includes
+    messages for the next pipeline stage and messages for workers.
     """
     unhealthy: str = ""
     """The reason why the instance is not accepting messages, if any: either a health check is failing, or a function is

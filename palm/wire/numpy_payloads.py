@@ -22,7 +22,8 @@ def is_array(hint: Any) -> bool:
 def holds_array(value: Any) -> bool:
     """Whether the value is a numpy array or a tensor from torch, JAX or a similar library.
 
-    Arrays and tensors are recognized by the DLPack protocol, which numpy scalars and data frames do not implement.
+    Arrays and tensors are recognized by their support for the DLPack protocol. Data frames and numpy scalars do not
+    implement that protocol, so they do not count as arrays.
     """
     return hasattr(type(value), "__dlpack__")
 

@@ -2,9 +2,9 @@
 
 If the type hint is `bytes` or is missing, the payload is passed as raw bytes. A `str` is encoded as UTF-8 text.
 Protobuf messages use their own wire format. Every other type that msgspec supports (dataclasses, Structs, dict, list,
-int, float, ...) is encoded as JSON. Pickle is never chosen on the basis of a type hint. This module does not handle
-functions that return None or are generators, because those affect the number of results and not how a result is
-encoded.
+int, float, ...) is encoded as JSON. Pickle is never chosen on the basis of a type hint. Returning None or being a
+generator changes how many results a function produces, but not how each result is encoded. Those two cases are
+therefore handled outside this module.
 """
 
 from __future__ import annotations
@@ -132,8 +132,8 @@ def _has_pydantic_dataclass(value: Any) -> bool | None:
     """Whether `value` is or contains a dataclass that the receiver will decode with pydantic. Returns None if that
     cannot be determined, because the value consists only of None and empty containers.
 
-    To avoid a slow walk over plain data, this function checks only the first list item for which the answer can be
-    determined, and the first few items of a dict or tuple.
+    For speed, this function does not check every item. In a list, it stops at the first item that gives a definite True
+    or False. In a dict or tuple, it checks only the first few items.
     """
     kind: Any = type(value)
     if kind is list:
@@ -145,9 +145,11 @@ def _has_pydantic_dataclass(value: Any) -> bool | None:
 
 
 def _encode_pydantic_dataclasses(value: Any) -> Any:
-    """Replace each dataclass in `value` that the receiver will decode with pydantic by pydantic's JSON for it.
+    """Find the dataclasses in `value` that the receiver will decode with pydantic. Replace each of those dataclasses
+    with its JSON encoding, as produced by pydantic.
 
-    msgspec cannot encode these dataclasses, because it writes bytes fields and field aliases differently from pydantic.
+    msgspec cannot encode these dataclasses, because msgspec writes bytes fields and field aliases differently from
+    pydantic.
     """
     kind: Any = type(value)
     if kind is list or kind is tuple:
@@ -181,7 +183,7 @@ def allows_none(hint: Any) -> bool:
 
 
 def form_of(hint: Any, codec_name: CodecName | None = None) -> StringForm:
-    """Return the way in which strings are encoded (as plain text or as JSON) for this type hint."""
+    """Return whether a string value with this type hint is encoded as plain text or as JSON."""
     if codec_name is not None:
         return (
             StringForm.TEXT
@@ -201,7 +203,7 @@ def form_of(hint: Any, codec_name: CodecName | None = None) -> StringForm:
 
 
 def form_of_value(value: object, payload: bytes) -> StringForm:
-    """Return the way in which strings are encoded (as plain text or as JSON) in `payload`, which is the result of
+    """Return whether `payload` holds a string as plain text or as JSON. `payload` must be the result of
     `encode_value(value)`.
     """
     if isinstance(value, str) and not isinstance(value, Enum):
@@ -297,8 +299,8 @@ def unwrap_hint(hint: Any) -> Any:
 def _mentions_bytes(hint: Any) -> bool:
     """Whether `bytes` is a direct argument of the type hint, as in `bytes | None` or `tuple[str, bytes]`.
 
-    The hints `dict[str, bytes]` and `WindowResult[str, bytes]` do not count as containing raw bytes, because their
-    values are encoded as JSON.
+    The hints `dict[str, bytes]` and `WindowResult[str, bytes]` do not count as containing raw bytes, because values of
+    those two types are encoded entirely as JSON.
     """
     return bytes in map(unwrap_hint, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
 

@@ -1,8 +1,9 @@
 """JSON payloads for pydantic models and for values with pydantic constraints.
 
-pydantic does not always read back what it writes: it masks secrets, aliases can be one-way, and a union takes the first
-member that fits. To catch values that would change in transit, each value is decoded again and compared with the
-original before it is sent. pydantic is imported only if a type hint uses it.
+A value does not always survive a round trip through pydantic's JSON. Secrets are masked, a field can have different
+aliases for encoding and decoding, and a union is decoded as the first member type that fits. To catch values that would
+change in transit, each value is decoded again and compared with the original before it is sent. pydantic is imported
+only if a type hint uses it.
 """
 
 from __future__ import annotations
@@ -21,12 +22,14 @@ _LIBRARIES = ("pydantic", "annotated_types")
 
 
 class _UnreadableError(Exception):
-    """A model rejects the JSON that pydantic has written for it."""
+    """Raised when a pydantic model fails to validate the JSON that was produced by serializing an instance of that
+    model.
+    """
 
 
 def wants_pydantic(hint: Any) -> bool:
-    """Whether the type hint contains a pydantic model, or a pydantic constraint such as `Field(ge=1)` that the other
-    codecs would ignore.
+    """Whether the type hint contains a pydantic model or a pydantic constraint such as `Field(ge=1)`. Only pydantic's
+    codec checks such constraints, and the other codecs would ignore them.
     """
     return any(map(_belongs_to_pydantic, nested_hints(hint)))
 
@@ -101,8 +104,8 @@ def _fields_of(value: object) -> dict[str, Any]:
 
 
 def _add_aliases(value: Any, data: Any) -> bool:
-    """Make sure that the JSON `data` has each field of `value` under the name (validation alias) that pydantic expects
-    when decoding.
+    """Make sure that `data`, the JSON form of `value`, stores each field under its validation alias. The validation
+    alias is the name that pydantic looks for when decoding.
 
     `data` is modified in place. Returns True if any field had to be added.
     """

@@ -16,7 +16,9 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 
 class _FallbackPool:
-    """A stand-in for protobuf's default descriptor pool that diverts conflicting `.proto` files to a second pool."""
+    """A replacement for protobuf's default descriptor pool. If a `.proto` file conflicts with a definition that is
+    already in the default pool, this class adds the file to a second pool instead.
+    """
 
     def __init__(self, default_pool: Any, second_pool: Any) -> None:
         self._default_pool = default_pool
@@ -40,7 +42,9 @@ class _FallbackPool:
         return any(_has_file(self._second_pool, name) for name in file.dependency)
 
     def _copy_from_default_pool(self, name: str) -> None:
-        """Copy a `.proto` file and its imports from the default descriptor pool to the second pool."""
+        """Copy a `.proto` file and its imports from the default descriptor pool to the fallback pool, which holds the
+        files that conflict with the default pool.
+        """
         if _has_file(self._second_pool, name):
             return
         file = FileDescriptorProto()

@@ -17,8 +17,8 @@ connections. A namespace that has no security record in the registry is in the s
 """
 
 ROLE_PREFIXES: Final = ("operators", "instances", "callers", "clients")
-"""The registry key prefixes under which members of a secure cluster register, one for each role. etcd's access control
-decides who may write under each prefix.
+"""The registry key prefixes under which members of a secure cluster register. Each role has its own prefix. etcd's
+access control decides who may write under each prefix.
 """
 
 
@@ -26,8 +26,8 @@ class MemberRecord(NamedTuple):
     """The role of a member of a secure cluster. The field `role` holds the prefix of the member's registry key, which
     determines the role.
 
-    A member is an operator, an instance of the server called `name`, a client that makes calls under the identity
-    `name`, or an ordinary client.
+    The four roles are operator, server instance, client with a named identity, and ordinary client. The field `name`
+    holds the server's name for a server instance, and the identity for a client with a named identity.
     """
 
     role: str
@@ -69,8 +69,8 @@ def operator_key(cluster: str, peer: Peer) -> str:
 
 
 def caller_key(cluster: str, name: str, peer: Peer) -> str:
-    """Return the registry key of a client that makes calls under the identity `name`, which is either a server's name
-    or the client's own.
+    """Return the registry key of a client that makes calls under the identity `name`. The identity is either the name
+    of a server or the client's own name.
     """
     return f"{cluster_prefix(cluster)}callers/{name}/{peer}"
 

@@ -1,7 +1,8 @@
-"""Serializes the payloads that a leader and its workers exchange when a message is split into parts, or when the
-results of its parts are joined.
+"""Serializes the payloads that a leader and its workers exchange in order to split a message into parts and to join the
+results of those parts.
 
-All counts, indexes and stage numbers are validated on decoding, so they are safe to use as indexes.
+All counts, indexes and stage numbers are validated on decoding, so callers can index lists with the decoded values
+without further checks.
 """
 
 from __future__ import annotations

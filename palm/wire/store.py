@@ -39,14 +39,15 @@ _NUMBER_LIMIT = 1 << 63
 MAX_RECORD_BYTES = 64 * 1024
 
 MESSAGE_BYTES = 1024 * 1024
-"""The number of bytes after which a protobuf message object that is reused for encoding is replaced with a new one. A
-reused message object never frees the memory of its earlier content.
+"""The number of bytes that may be encoded with one reused protobuf message object before a new object replaces it. The
+object must be replaced because it never frees the memory of its earlier content.
 """
 
 _NO_CALLER = pb.StoreRow.Caller(job=pb.StoreJob(client="this-row-is-an-expiry"), gone=True)
-"""A dummy job deletion that is included in every row that records a key's expiry time. Releases up to 0.2.0 do not know
-about expiry rows, and would reject a whole snapshot or database that contained one. Because each expiry row includes a
-dummy deletion, an older release reads the row as the harmless deletion of a job that does not exist.
+"""A dummy instruction to delete a job that does not exist. This instruction is included in every expiry row, which is a
+row that records when a key expires. Releases up to 0.2.0 do not know about expiry rows, and would reject a whole
+snapshot or database that contained one. Because each expiry row includes a dummy deletion, an older release reads the
+row as the harmless deletion of a job that does not exist.
 """
 
 _Message = TypeVar("_Message", bound=Message)
@@ -380,8 +381,9 @@ def disk_changes(rows: Iterable[Row]) -> Iterator[tuple[bytes, bytes | None]]:
 
 
 def _block_changes(row: KeyRow) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the disk changes for a large appended value, which is (or previously was) stored as a series of blocks.
-    Blocks that were already full on disk are not written again.
+    """Yield the disk changes for a large value that has been built by appending. Such a value is stored on disk as a
+    series of blocks. This function also handles a value that used to be stored as blocks and no longer is. Blocks that
+    were already full on disk are not written again.
     """
     key, item, previous_bytes = row
     new_blocks = 0

@@ -21,19 +21,19 @@ both UTF-8 and MessagePack.
 """
 
 MAX_KEY_BYTES = 1024
-"""The maximum size of an event's key, encoded as JSON. Keys are limited because PostgreSQL cannot index values that are
-much longer.
+"""The maximum size of an event's key, encoded as JSON. The limit exists because PostgreSQL cannot index keys that are
+much longer than this size.
 """
 
 
 class Request(msgspec.Struct, gc=False):
-    """A request to a keyed or windowed server: describe itself, find the keys and timestamps of events, or apply events
-    to their states.
+    """A request to a keyed or windowed stream server. The request asks the server to describe itself, to find the keys
+    and timestamps of events, or to update the state of each key with that key's events.
 
-    In an "apply" request, `slots` is a flat list of indexes into `states`: first the states that the first event
-    updates, then those of the second event, and so on. `slot_counts` gives the number of states for each event, which
-    is one for a keyed server, and one per open window for a windowed server. A state that does not exist yet is sent as
-    None.
+    In an "apply" request, `slots` says which entries of `states` each event updates. `slots` is a flat list of indexes,
+    with the indexes for the first event followed by those for the second event, and so on. `slot_counts` gives the
+    number of states that each event updates. An event updates one state on a keyed server, and one state per open
+    window on a windowed server. A state that does not exist yet is sent as None.
     """
 
     operation: Literal["describe", "classify", "apply"]
@@ -45,22 +45,22 @@ class Request(msgspec.Struct, gc=False):
 
 
 class Description(msgspec.Struct):
-    """A stream server's answer to a "describe" request. `takes` and `gives` say whether strings are plain text or JSON
-    in the server's events and in its results, respectively.
+    """A stream server's answer to a "describe" request. The field `takes` says whether strings in the server's input
+    events are encoded as plain text or as JSON. The field `gives` says the same about the server's results.
     """
 
     takes: StringForm
     gives: StringForm
     window: WindowSpec | None = None
     value_encoding: Literal["json", "text", "bytes"] = "bytes"
-    """The encoding of the events in a window, which determines how the window's combined value is embedded in the JSON
-    result.
+    """The format in which a window's events are encoded. This format determines how the window's aggregated value is
+    embedded in the JSON result.
     """
 
 
 class Reply(msgspec.Struct, gc=False):
-    """A stream server's answer to a "classify" or "apply" request. The answer may cover only some of the request's
-    events, counting from the first.
+    """A stream server's answer to a "classify" or "apply" request. The answer may cover only the first few events of
+    the request.
 
     In the answer to "classify", `keys` holds each event's key as JSON and, for a windowed server, `times_us` holds each
     event's timestamp. In the answer to "apply", `results` holds the results that each event produced. `next_raises` is

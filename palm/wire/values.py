@@ -1,4 +1,6 @@
-"""The interface of payload codecs, and checks for values that JSON would change."""
+"""Defines the interface of payload codecs. Also provides checks that detect values that would not survive a round trip
+through JSON.
+"""
 
 from __future__ import annotations
 
@@ -49,8 +51,9 @@ def nested_hints(hint: Any) -> Iterator[Any]:
 
 
 def check_subclasses(sent: Any, received: Any, path: str = "$") -> None:
-    """Raise TypeError if an instance of a subclass, anywhere in `sent`, has lost fields in the decoded copy
-    `received`."""
+    """Raise TypeError if encoding a value has dropped the extra fields of a subclass instance. `sent` is the original
+    value, and `received` is its decoded copy. Objects nested in the value are checked too.
+    """
     kind: Any = type(sent)
     base: Any = type(received)
     if isinstance(sent, list | tuple | deque) and isinstance(received, list | tuple | deque):
@@ -78,7 +81,8 @@ def check_subclasses(sent: Any, received: Any, path: str = "$") -> None:
 def _field_names(kind: Any) -> list[str]:
     """Return the field names of a dataclass, Struct or pydantic model, or an empty list for any other class.
 
-    Fields that a model excludes, or deliberately writes in full with `SerializeAsAny`, are left out.
+    The list omits the fields that a pydantic model excludes from serialization, and the fields that are marked with
+    `SerializeAsAny`.
     """
     if declared := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None):
         return [
@@ -95,7 +99,8 @@ def _field_names(kind: Any) -> list[str]:
 def check_finite(value: Any, to_encodable: Callable[[Any], Any] | None = None) -> None:
     """Raise ValueError if the value contains NaN or infinity, which JSON encoders would silently write as null.
 
-    `to_encodable` is a callback that converts objects that msgspec does not support into ones that it does.
+    `to_encodable` is a callback that converts an object that msgspec cannot encode into an object that msgspec can
+    encode.
     """
     try:
         # Fast path: MessagePack preserves these floats, and encoding it is ten times as fast as a walk in Python.

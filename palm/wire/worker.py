@@ -39,16 +39,16 @@ from palm.wire.worker_messages import (
 
 VERSION = 1
 REVISION = 1
-"""The revision of the worker protocol, which tells a worker process which optional additions to the protocol it may
-use.
+"""The revision number of the worker protocol. A worker process uses this number to determine which optional protocol
+features it may use.
 """
 PREFIX_BYTES = 4
 """The size in bytes of a frame's length prefix."""
 
 GO = b"\1"
 NO_MORE = b"\0"
-"""The single bytes that a worker process reads between function calls: `GO` permits the next call, and `NO_MORE` ends
-the current batch of calls.
+"""The one-byte commands that a worker process reads between function calls. `GO` permits the next call, and `NO_MORE`
+ends the current batch of calls.
 """
 
 
@@ -177,8 +177,8 @@ def decode_outcomes(buffer: bytearray, shared: bytes = b"") -> list[Outcome]:
     """Remove the complete result frames (`Ended` messages) from the start of the buffer `buffer`, and return the
     outcomes that they contain.
 
-    `shared` holds any earlier results that the worker wrote to shared memory, as concatenated `Ended` messages without
-    length prefixes.
+    `shared` holds any results that the worker wrote to shared memory before it sent these frames. The results in
+    `shared` are concatenated `Ended` messages without length prefixes.
     """
     try:
         # When protobuf parses concatenated messages, it concatenates their repeated fields.

@@ -32,8 +32,8 @@ class ServerDescription(NamedTuple):
     name: str
     functions: tuple[FunctionDescription, ...]
     attributes: Mapping[str, object] = {}
-    """The settings of the worker's server, as the class attributes that an equivalent Python server would have.
-    Settings that the worker did not specify are omitted.
+    """The settings of the server that the worker implements. Each setting is named after the corresponding class
+    attribute of a Python server. Settings that the worker did not specify are omitted.
     """
 
 
@@ -47,8 +47,8 @@ class WorkerReady(NamedTuple):
 
 
 class OutcomesReady(NamedTuple):
-    """A worker process's notification that it has written results, which the instance can now read and decode with
-    `decode_outcomes()`.
+    """A notification that a worker process has written results. The parent server instance can now read the results and
+    decode them with `decode_outcomes()`.
 
     `is_done` is true if the worker has finished all the work that it was given. `took_ns` is the time that the worker
     has spent in function calls since its last notification. `keep_reading` is true if the instance must keep reading
@@ -109,8 +109,8 @@ class FunctionRequest(NamedTuple):
     after: tuple[int, int]
     """A version of the store, as a pair of the store's epoch and a version number within that epoch."""
     message: MessageRef | None = None
-    """The message that the function was processing when it made the request, or None if the worker did not report the
-    message.
+    """The message that the user's function was processing when the function made this request. None if the worker
+    process did not say which message that was.
     """
     expected: bytes | None = None
     ttl_s: float | None = None
@@ -137,7 +137,7 @@ class Finished(NamedTuple):
 
 
 class StoreChange(Protocol):
-    """The interface of `palm.client.store.Change`."""
+    """The interface of a change to the key-value store, which `palm.client.store.Change` implements."""
 
     @property
     def kind(self) -> str: ...
@@ -161,8 +161,8 @@ class RequestResult(NamedTuple):
 class Logged(NamedTuple):
     """A log record from a function in a worker process, with the ID of the message that the function was processing.
 
-    `job` is empty if the function was not processing a message. If `mark` is not empty, the record is not a log line,
-    but reports that the worker has reached the fault injection point with that name.
+    `job` is empty if the function was not processing a message. If `mark` is not empty, the record is not a log line.
+    Such a record reports that the worker has reached the fault injection point whose name is in `mark`.
     """
 
     level: int
@@ -174,7 +174,9 @@ class Logged(NamedTuple):
 
 
 AdapterMessage = Native | FunctionRequest | Logged | Yielded
-"""The types of message that only some worker implementations send, depending on their programming language."""
+"""The message types that not every worker implementation sends. Whether a worker sends them depends on the worker's
+programming language.
+"""
 
 WorkerMessage = ServerDescription | WorkerReady | OutcomesReady | StartFailure | Finished | AdapterMessage
 
@@ -205,8 +207,8 @@ class Expired(NamedTuple):
 
 
 class Cancelled(NamedTuple):
-    """The outcome of a function call that failed after it had been cancelled. Such a failure is not blamed on the
-    function.
+    """The outcome of a function call that failed after it had been cancelled. Such a failure is treated as a result of
+    the cancellation, and not as an error in the function.
     """
 
 

@@ -58,7 +58,8 @@ class Connection:
     # -- the client's end ---------------------------------------------------------------------------------------------
 
     def send(self, data: bytes, *, blocks: bool) -> None:
-        """Send data to the service. Set `blocks` if the caller uses a blocking socket and not asyncio.
+        """Send data to the service. `blocks` is True if the caller uses a blocking socket, and False if the caller uses
+        asyncio.
 
         Raises:
             ConnectionError: The connection was reset, or an injected fault refuses the request.
@@ -120,8 +121,8 @@ class Connection:
     def reply(self, data: bytes, outcome: str | None = None) -> None:
         """Send data to the client.
 
-        If the data completes the reply to the oldest pending request, pass a short summary of the reply as `outcome`,
-        for display in the test's timeline.
+        `outcome` is a short summary of the reply, which is shown in the test's timeline. The caller should pass
+        `outcome` only with the last part of the reply to the oldest pending request.
         """
         self._to_client(partial(self._deliver, data, outcome))
 
@@ -180,9 +181,10 @@ def _error(number: int) -> OSError:
 def _refusal() -> Exception:
     """Return the exception to raise for a request that an injected fault refuses.
 
-    The simulator only knows which request a connection carries once the client sends it, so it raises the refusal from
-    `send`. httpcore ignores socket errors while sending, and would report a failed read instead of a refused
-    connection. If the caller is httpcore, this function therefore returns httpcore's own `ConnectError`.
+    The simulator cannot identify a request until the client sends the request. The "connection refused" error is
+    therefore raised from `send`, and not while connecting. httpcore ignores socket errors while sending, and would
+    report a failed read instead of a refused connection. If the caller is httpcore, this function therefore returns
+    httpcore's own `ConnectError`.
     """
     error = _error(errno.ECONNREFUSED)
     frame: FrameType | None = sys._getframe()

@@ -38,8 +38,8 @@ class Client(Protocol):
     def reply(self, data: bytes, outcome: str | None = None) -> None:
         """Send data to the client.
 
-        If the data completes the reply to the oldest pending request, pass a short summary of the reply as `outcome`,
-        for display in the test's timeline.
+        `outcome` is a short summary of the reply, which is shown in the test's timeline. The caller should pass
+        `outcome` only with the last part of the reply to the oldest pending request.
         """
         ...
 
@@ -162,8 +162,8 @@ _open: list[Directory] = []
 def directory_of(world: object) -> Directory | None:
     """Return the directory of simulated services for the simulation `world`.
 
-    Code that runs before its simulated process exists passes None, and gets the directory of the most recent
-    simulation.
+    If `world` is None, return the directory of the most recent simulation. `world` is None for user code that runs
+    before its simulated process exists.
     """
     return next((entry for entry in reversed(_open) if world is None or entry.kernel is world), None)
 

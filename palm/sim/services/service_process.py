@@ -1,5 +1,5 @@
-"""Runs the code of a simulated HTTP or Redis service in its own simulated process, where it can block and sees
-simulated time.
+"""Runs the code of a simulated HTTP or Redis service in a separate simulated process. In that process, the service's
+code may block, and its clocks show simulated time.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from palm.sim.user_code.threads import thread_identity
 
 class _ServiceEnvironment(UserEnvironment):
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Block the caller until a function in `waiting` is called or `limit` ns have passed.
+        """Block the caller until it is woken or `limit` ns have passed. Other code wakes the caller through a callback
+        that this method adds to the list `waiting`.
 
         If the caller is the test itself, for example in a blocking Redis command, the simulation runs during the wait.
         """

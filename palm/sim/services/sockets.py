@@ -269,7 +269,9 @@ def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
 
 
 def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
-    """Pair each simulated socket or file descriptor with its connection, and raise an error for any real file."""
+    """Look up the connection of each simulated socket or file descriptor, and return the pairs. Raises an error if one
+    of the given files is a real one.
+    """
     found = [(file, _by_number.get(file if isinstance(file, int) else file.fileno())) for file in files]
     if not found or any(sock is None for _, sock in found):
         raise _refused(SOCKET)

@@ -40,7 +40,8 @@ def _wrap_bio(real: Callable[..., Any]) -> Callable[..., Any]:
 def _skipped_in_user_code(real: Callable[..., None]) -> Callable[..., None]:
     """Wrap a method that loads certificate authorities, so that it does nothing in simulated user code.
 
-    Every HTTP client loads the system's CA certificates, and loading them takes longer than a whole short simulation.
+    Loading is skipped for speed. Every HTTP client loads the system's CA certificates, which takes longer than running
+    a short simulation.
     """
 
     def load(self: ssl.SSLContext, *args: Any, **kwargs: Any) -> None:

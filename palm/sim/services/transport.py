@@ -36,7 +36,9 @@ class _Transport(asyncio.Transport):
         self._connection.send(bytes(data), blocks=False)
 
     def write_eof(self) -> None:
-        """Do nothing, because the simulated services find the end of a request by parsing it."""
+        """Do nothing. The simulated services do not need an end-of-file signal, because they find the end of a request
+        by parsing the request.
+        """
 
     def can_write_eof(self) -> bool:
         return True

@@ -21,8 +21,8 @@ MAX_LISTED_FAULTS = 6
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
-"""The maximum number of function calls that are searched for race conditions, starting with the calls closest to the
-injected fault. The number of calls is limited because the search for races takes quadratic time.
+"""The maximum number of function calls that are searched for race conditions. The calls closest to the injected fault
+are searched first. The number of calls is limited because the search for races takes quadratic time.
 """
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
@@ -105,8 +105,8 @@ def describe(step: Step) -> str:
 
 
 def reference_execution(execution: Execution, reference_calls: Iterable[Execution]) -> Execution | None:
-    """Find the call with the same function and payload as `execution` among `reference_calls`, the calls of a run
-    without faults.
+    """Search `reference_calls` for the function call that has the same function and payload as `execution`.
+    `reference_calls` holds the function calls of a run without faults.
     """
     same = [
         call for call in reference_calls if (call.function, call.payload) == (execution.function, execution.payload)
@@ -141,8 +141,8 @@ def _repeats(executions: list[Execution], reference_calls: list[Execution]) -> I
 def _races(executions: list[Execution]) -> Iterator[Fact]:
     """Find possible race conditions between two calls of the user's functions.
 
-    One kind of race is a write by one call between another call's read and write of the same data. The second kind of
-    race is a call that starts while another call on the same instance is suspended in an `await`.
+    In the first kind of race, call A reads some data and later writes it, and call B writes the same data in between.
+    The second kind of race is a call that starts while another call on the same instance is suspended in an `await`.
     """
     for call in executions:
         for read, write in combinations(call.effects[:20], 2):
@@ -206,8 +206,8 @@ def _changed_results(faulted: list[Execution], reference_calls: list[Execution])
 
 
 def _disagreements(executions: list[Execution]) -> Iterator[Fact]:
-    """Find pairs of server instances whose most recent calls of a function with the same input returned different
-    results. Only calls that wrote no data are compared.
+    """Find pairs of server instances that returned different results for the same function and the same input. For each
+    instance, the most recent such call is used. Only calls that wrote no data are compared.
     """
     answers = [call for call in executions if call.outcome == "returned" and not _writes(call)]
     for runs in _groups(answers, lambda call: (call.function, call.payload)):
@@ -267,8 +267,8 @@ def _writes(execution: Execution) -> list[Step]:
 
 
 def _overwrites(call: Execution, other: Execution) -> bool:
-    """Return whether the call `call` overwrites a key without reading it first, and the call `other` writes that key
-    too.
+    """Return whether two function calls write the same key, and the first of them does not read the key beforehand. The
+    first function call is `call`, and the second is `other`.
     """
     blind = [step for step in call.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
     return any(_has_same_target(step, rival) for step in blind for rival in _writes(other))

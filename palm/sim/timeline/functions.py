@@ -191,8 +191,9 @@ async def _report(kind: str, description: str) -> None:
 def _report_awaits(execution: Execution, awaitable: Any, owner: object) -> Generator[Any, None, Any]:
     """Await `awaitable`, and record a timeline entry each time that it resumes.
 
-    `owner` is the user's coroutine or async generator, whose frame gives the current source line. A wait inside an I/O
-    operation that already has a timeline entry, such as an HTTP request, does not get a second entry.
+    `owner` is the user's coroutine or async generator, whose frame gives the current source line. An I/O operation,
+    such as an HTTP request, already has its own timeline entry. No further entry is recorded for an `await` inside such
+    an operation.
     """
     error: BaseException | None = None
     while True:
@@ -224,7 +225,9 @@ def _suspended_at(awaited: Any) -> SourceLine | None:
 
 
 def causes(error: BaseException) -> list[BaseException]:
-    """Return the exception, its causes and contexts, and the members of exception groups among them."""
+    """Return the exception and all exceptions related to it. The related exceptions are its chain of `__cause__` and
+    `__context__` exceptions, and the members of any exception group in that chain.
+    """
     found = [error]
     for cause in found:
         linked = (

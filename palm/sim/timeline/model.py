@@ -27,7 +27,9 @@ SEND, START, RETURN, AWAIT, STORE, CALL = "send", "start", "return", "await", "s
 STORE_NOT_READY = "not ready"
 """The outcome recorded for a key-value store operation that PALM will retry automatically."""
 EVENT = "event"
-"""The kind of timeline entry that records a cluster event, such as a crash, and not an action of user code."""
+"""The kind of timeline entry that records a cluster event, such as a crash. Entries of the other kinds record actions
+of user code.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -43,8 +45,9 @@ class Execution:
         payload: The payload, as shown to the user.
         outcome: `returned`, `raised` or `killed`, or an empty string while the function runs.
         result: The result or the exception, as shown to the user.
-        error_types: The names of the classes and base classes of the exception and its causes. The exception itself is
-            not kept, because its traceback would keep the function's connections and locks alive.
+        error_types: The class names of the exception and of the exceptions that caused it, including the names of all
+            their base classes. The exception itself is not kept, because its traceback would keep the function's
+            connections and locks alive.
         open_effects: The number of I/O operations that the call has started and not yet finished.
         line: The source line at which the call was last suspended in an `await`, or else the function's first line.
     """
@@ -151,8 +154,8 @@ class Timeline:
         return step
 
     def stop(self) -> None:
-        """Stop recording. Call this method before closing the simulation, so that the shutdown of its processes is not
-        recorded as crashes.
+        """Stop recording. Call this method before closing the simulation, so that the shutdown of the simulated
+        processes is not recorded as crashes.
         """
         end_ns = self._now()
         self._now = lambda: end_ns  # the timeline outlives the simulation, and must not keep it in memory

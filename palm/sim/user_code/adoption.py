@@ -1,4 +1,5 @@
-"""Makes modules that were imported before the sandbox was installed use its simulated clocks, random numbers and locks.
+"""Patches the modules that were imported before the sandbox was installed, so that they too use simulated clocks,
+random numbers and locks.
 
 Patching the `time` module is not enough, because a module that has already run `from time import monotonic` keeps a
 reference to the real clock. Each module is searched for references to real functions only once, and later simulations
@@ -28,13 +29,18 @@ from palm.sim.user_code.user_files import is_library
 
 _NativeLocal = threading.local
 _TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
-"""Large packages that are not searched for references to real clocks, because user code does not call them."""
+"""Large packages that the sandbox skips when it searches for references to real clocks. User code does not call these
+packages, so their references need no replacing.
+"""
 _NEED_LOCALS = frozenset({"anyio", "filelock"})
-"""Libraries that fail if simulated threads share their module-level `threading.local`."""
+"""Libraries whose module-level `threading.local` objects must be separate for each simulated thread. These libraries
+fail if simulated threads share such an object.
+"""
 _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})
-"""The standard modules whose functions are replaced in third-party libraries that imported them by name. The simulated
-`datetime` and `date` classes are only given to libraries that read the current date, because other libraries may
-compare types by identity.
+"""The standard library modules that have simulated functions. If a third-party library has imported such a function
+with `from module import name`, the library's reference is replaced too. The simulated `datetime` and `date` classes are
+only given to libraries that read the current date. Other libraries keep the real classes, because a check such as
+`type(x) is datetime` would fail with the simulated class.
 """
 _READS_CURRENT_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 

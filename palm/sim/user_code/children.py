@@ -29,7 +29,8 @@ class SimChild:
     def __init__(
         self, host: Host, parent_host: Host, make: Callable[[], tuple[object, ChildServer]], parent: Parent
     ) -> None:
-        """Start a child in the simulated process `host`, whose parent is the server instance's process `parent_host`.
+        """Start a child process. `host` is the simulated process of the child, and `parent_host` is the simulated
+        process of the parent server instance.
 
         The `make` callable returns the user's server object and the `ChildServer` that runs its functions, or raises
         StartFailed.

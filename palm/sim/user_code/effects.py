@@ -1,7 +1,7 @@
-"""Side effects of user code, and the points before and after them at which faults are injected.
+"""Reports the side effects of user code, so that a fault can be injected before or after each side effect.
 
-An effect is an operation of user code on something outside its own memory: a commit, a file write, a request.
-Observers in `World.observers` are called before and after each effect, and may return a fault to inject:
+An effect is an operation of user code on something outside its own memory: a commit, a file write, a request. Observers
+in `World.observers` are called before and after each effect, and may return a fault to inject:
 
     def kill_after_commit(effect: Effect, phase: Phase) -> Fault | None:
         return Kill() if phase == "after" and effect.description == "COMMIT" else None
@@ -69,9 +69,9 @@ class Pause:
 class Delay:
     """A fault that delays only the thread or task that performs the side effect.
 
-    When this fault is injected before a request, the request is delayed in transit and the caller is not paused. The
-    client's timeout keeps running during the delay, and the service executes the request even if the client has given
-    up by then.
+    Requests are an exception: if this fault is injected before a request, the request is delayed in transit and the
+    caller keeps running. The client's timeout keeps running during the delay, and the service executes the request even
+    if the client has given up by then.
     """
 
     duration_ns: int
@@ -102,7 +102,9 @@ blocking side effect is further delayed by a fraction of the function's configur
 """
 
 REQUEST_KINDS = frozenset({"http", "redis", "journal"})
-"""The kinds of side effect that are requests to a server, and can therefore be refused or lose their reply."""
+"""The kinds of side effect that are requests to a server. Only for these kinds can the simulator refuse the connection
+or drop the reply.
+"""
 
 
 @dataclass(eq=False, slots=True)
@@ -136,7 +138,7 @@ Observer = Callable[[Effect, Phase], Fault | None]
 """A callback that is called before and after each side effect of user code, and may return a fault to inject. The
 callback is called synchronously from the user code, but sees the real clocks and files. Instead of returning a fault,
 the callback may also crash or freeze the process directly. If the process dies during a side effect, the callback is
-not called a second time for that side effect.
+only called before that side effect, and not after it.
 """
 
 
@@ -188,8 +190,8 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     The result is the `Effect` to pass to `end`, or None if nothing is observing side effects. If the simulated process
     is dead or a fault kills it, this function never returns.
 
-    If `takes_time` is true, part of the user function's simulated processing time passes before the side effect.
-    Letting time pass between two side effects allows other threads to run, or a scheduled crash to occur, between them.
+    If `takes_time` is true, part of the user function's simulated processing time passes before the side effect. The
+    delay lets other threads run, or a scheduled crash occur, between two consecutive side effects.
     """
     if takes_time:
         _spend_time()
@@ -244,7 +246,7 @@ def _describe(kind: str, description: str, writes: bool) -> Effect | None:
 
 
 def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | None:
-    """Notify the observers of a side effect, and kill or pause the process if one of them asks for that.
+    """Notify the observers of a side effect, and kill or pause the process if an observer requests a kill or a pause.
 
     Any other fault that an observer requests is returned, for the caller to apply.
     """

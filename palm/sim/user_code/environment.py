@@ -1,5 +1,5 @@
-"""Tracks whether the running code belongs to a simulated process, and gives it that process's clocks, random numbers
-and threads.
+"""Tracks whether the running code belongs to a simulated process, and gives the code that process's clocks, random
+numbers and threads.
 """
 
 from __future__ import annotations
@@ -70,8 +70,8 @@ class Environment(Protocol):
         ...
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
-        """Block the calling code until it is woken or `limit` ns have passed. This method adds a function to the list
-        `waiting`, which other code calls to wake the blocked code.
+        """Block the calling code until it is woken or `limit` ns have passed. This method appends a wake-up callback to
+        the list `waiting`. Calling that callback ends the wait.
         """
         ...
 

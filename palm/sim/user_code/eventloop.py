@@ -53,7 +53,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self._tasks: dict[asyncio.Task[Any], None] = {}
         self._numbers = count(1)
         self._ready: deque[asyncio.Handle] = deque()
-        """The callback that is running, followed by any callbacks that became due while the running one was blocked."""
+        """A queue whose first entry is the callback that is running. The other entries are the callbacks that became
+        due while the running callback was blocked.
+        """
         self._outer: tuple[asyncio.AbstractEventLoop | None, asyncio.Task[Any] | None] = (None, None)
         self._blocked_task: asyncio.Task[Any] | None = None
         self._stack: greenlet | None = None
@@ -102,7 +104,9 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             tasks._enter_task(self, self._blocked_task)
 
     def leave(self) -> None:
-        """Restore the thread's previous running event loop, when one of this loop's callbacks ends or blocks."""
+        """Restore the event loop that the thread was running before `enter` was called. This method is called whenever
+        a callback of this loop ends or blocks.
+        """
         self._blocked_task = asyncio.current_task(self)
         if self._blocked_task is not None:
             tasks._leave_task(self, self._blocked_task)
@@ -259,8 +263,8 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def _run_callbacks(self) -> None:
         """Run callbacks in a greenlet, so that a blocking operation such as a commit blocks only this event loop.
 
-        The event loop always uses the same greenlet, because SQLAlchemy's own greenlets switch back to the greenlet
-        that created them.
+        The event loop always uses the same greenlet, because SQLAlchemy creates greenlets of its own, and each of those
+        expects to switch back to the greenlet that created it.
         """
         self._stack = self._scheduler.stacks.current()
         previous = sandbox.enter(self._environment)

@@ -1,11 +1,11 @@
 """Runs user code in the simulator's sandbox, and makes each call take a modelled amount of simulated time.
 
-An executor runs batches of calls one after another, each batch in its own greenlet, so a function can sleep or call the
-cluster while the simulation continues. Each call in a batch gets a random processing time (its service time), and
-starts when the previous call has ended. If the process crashes between two calls, the rest of the batch is lost. The
-results of consecutive calls that take no simulated time are reported together. Calls of `async def` functions run
-concurrently. Time that user code spends waiting counts towards its processing time, as it would when measuring a real
-call.
+An executor runs batches of calls one after another. Each batch runs in its own greenlet, so a function can sleep or
+call the cluster while the simulation continues. Each call in a batch gets a random processing time (its service time),
+and starts when the previous call has ended. If the process crashes between two calls, the rest of the batch is lost.
+The results of consecutive calls that take no simulated time are reported together. Calls of `async def` functions run
+concurrently. The processing time of a call includes any time that the call spends waiting, just as the measured
+duration of a real call does.
 """
 
 from __future__ import annotations
@@ -68,8 +68,8 @@ class UserCodeHost(Process, Protocol):
 class UserEnvironment:
     """The clocks, random numbers and threads that the user code of one executor or thread sees.
 
-    Each invocation of user code has its own random generator, so losing one message does not change the random numbers
-    that the next message gets.
+    Each invocation of user code has its own random generator, so the random numbers drawn while processing a message do
+    not depend on whether an earlier message was lost.
     """
 
     __slots__ = ("_key", "_name", "_random", "invocation", "_pid", "process", "service_ends", "thread")
@@ -267,7 +267,7 @@ class SimExecutor:
         self._host.stacks.start(body)
 
     def mark_blocking(self, label: str) -> None:
-        """Do nothing. A real executor needs to know which functions may block, but in the simulator any function can
+        """Do nothing. Only a real executor needs to know which functions may block. In the simulator, any function can
         block safely.
         """
 
@@ -420,8 +420,8 @@ class SimExecutor:
         return costs.handover + self._key.sample(costs.handling, self._ordinal | _COST_DRAW)
 
     def _sample_service_ns(self, waited_ns: int) -> int:
-        """Pick a random processing time for a call, and return how much of it remains after the `waited_ns` ns that the
-        call has already spent waiting.
+        """Pick a random processing time for a call, and return the part of that time that remains. `waited_ns` is the
+        time that the call has already spent waiting, which counts towards the processing time.
         """
         self._ordinal += 1
         service = self._key.sample(self._service, self._ordinal)

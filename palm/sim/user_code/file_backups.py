@@ -22,8 +22,9 @@ _open: list[_UndoLog] = []
 def files_restored(lock: Path | None = None) -> Iterator[None]:
     """Undo, at the end of the block, the changes that simulated processes made to files and SQLite databases.
 
-    `lock` is the path of an existing file, which is locked from the first change until the end of the block. If
-    simulations in other OS processes use the same lock file, they wait for the lock before they change any files.
+    `lock` is the path of an existing file that serves as a lock. The lock is held from the first change to any file
+    until the end of the block. If simulations in other OS processes use the same lock file, they wait for the lock
+    before they change any files.
     """
     with ExitStack() as cleanup:
         undo_log = _UndoLog(cleanup, lock)

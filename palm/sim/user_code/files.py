@@ -1,11 +1,11 @@
 """File access in the simulator.
 
-User code works with real files, but each change is reported as a side effect, before or after which a fault can be
-injected. Killing a simulated process loses the data that the process has not flushed.
+User code works with real files, but each change to a file is reported to the simulator as a side effect. A fault can be
+injected before or after each side effect. Killing a simulated process loses the data that the process has not flushed.
 
-A write is only reported when the data leaves Python's buffer, because only then would the data survive a killed
-process. When a simulated process dies, its file descriptors are redirected to the null device. Redirecting the
-descriptors discards buffered data and releases the process's file locks.
+A write is only reported when the data leaves Python's buffer, because data that is still in the buffer is lost if the
+process is killed. When a simulated process dies, its file descriptors are redirected to the null device. Redirecting
+the descriptors discards buffered data and releases the process's file locks.
 """
 
 from __future__ import annotations
@@ -36,7 +36,9 @@ _PATH_OPERATIONS = {
     "remove": (0,), "unlink": (0,), "rmdir": (0,), "mkdir": (0,), "truncate": (0,),
     "rename": (0, 1), "replace": (0, 1), "link": (1,), "symlink": (1,),
 }  # fmt: skip
-"""The functions of `os` that change files, each with the positions of the arguments that name the changed paths."""
+"""The functions of the `os` module that change files. For each function, the table gives the positions of the arguments
+that are paths of changed files.
+"""
 
 
 class _Descriptor(NamedTuple):
@@ -47,8 +49,8 @@ class _Descriptor(NamedTuple):
     inode: tuple[int, int]
     file: weakref.ref[Any] | None
     is_owned: bool
-    """Whether the descriptor must be closed when the process ends. The value is False for a read-only file that is
-    tracked only because it is locked.
+    """Whether the descriptor must be closed when the process ends. The value is False for a read-only file. The
+    simulator tracks such a file only if the process has locked the file.
     """
 
 
@@ -327,7 +329,8 @@ def _close(descriptor: int, known: _Descriptor) -> None:
 def _retire(descriptor: int) -> None:
     """Close the file behind a raw descriptor, but keep the descriptor's number reserved.
 
-    A library's finalizer may close that number later, and must not close an unrelated file that has reused it.
+    A library's finalizer may close the same descriptor again later. If the number had been reused by then, the
+    finalizer would close an unrelated file.
     """
     placeholder, other_end = os.pipe()
     os.dup2(placeholder, descriptor, inheritable=False)

@@ -1,9 +1,9 @@
-"""The clocks and random numbers for user code that runs outside any simulated process: a module being imported, or a
-server object being inspected.
+"""The clocks and random numbers for user code that runs outside any simulated process. Such code runs while a module is
+imported, or while the simulator inspects a server object.
 
-In this environment, time does not advance, and random numbers are determined by the simulation's seed and a name.
-Modules may use the real network and subprocesses, because libraries probe their environment when they are imported. A
-server's constructor may not use the real network or subprocesses.
+In this environment, time does not advance, and random numbers are determined by the simulation's seed and the name that
+was given to the environment. Modules may use the real network and subprocesses, because libraries probe their
+environment when they are imported. A server's constructor may not use the real network or subprocesses.
 """
 
 from __future__ import annotations

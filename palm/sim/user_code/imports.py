@@ -1,5 +1,5 @@
-"""An import hook for packages that must be patched, because user code may import them after the sandbox is
-installed.
+"""An import hook that patches certain packages when they are imported. The hook is needed because user code may import
+those packages after the sandbox has been installed.
 """
 
 from __future__ import annotations
@@ -47,8 +47,8 @@ class Imports(MetaPathFinder):
 def _needs_real_dates(spec: ModuleSpec) -> bool:
     """Return whether a module defines a subclass of `date` or `datetime` with a metaclass or a second base class.
 
-    A date subclass with another metaclass, as in pydantic, would conflict with the metaclass of the simulated date
-    classes.
+    Such a subclass must inherit from the real date classes. Pydantic, for example, defines one. The simulated date
+    classes have their own metaclass, so inheriting from them would cause a metaclass conflict.
     """
     if not is_library(spec.origin or ""):
         return False

@@ -149,8 +149,8 @@ SIMULATED: dict[type, type[Lock] | type[RLock]] = {type(threading.Lock()): Lock,
 
 
 class _LockClass(type):
-    """The metaclass that lets the replacement for `threading.Lock` support `|` and `isinstance`, as the real class does
-    from Python 3.13 on.
+    """The metaclass of the replacement for `threading.Lock`. From Python 3.13 on, the real `threading.Lock` can be used
+    in `isinstance` and in type unions such as `Lock | None`. This metaclass gives the replacement the same abilities.
     """
 
     make: Callable[..., Any]

@@ -43,7 +43,7 @@ class Origin(NamedTuple):
 
 _NOWHERE = Origin(None, None)
 INHERITED: ContextVar[Origin] = ContextVar("palm.sim.origin", default=_NOWHERE)
-"""In a worker thread, the message and source line of the code that submitted the thread's current work."""
+"""The message and source line from which a worker thread's current task was submitted."""
 
 
 def current_origin() -> Origin:
@@ -69,8 +69,8 @@ def _users_line() -> SourceLine | None:
 def is_importing() -> bool:
     """Return whether the current code is running inside an import.
 
-    Code that runs during an import needs special treatment, because it only runs in the first simulation and holds
-    Python's real import lock.
+    Code that runs during an import needs special treatment for two reasons. Python caches modules, so the code runs
+    only in the first simulation. The code also holds Python's real import lock.
     """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:

@@ -26,13 +26,16 @@ _silenced: set[type] = set()
 
 
 class OwnedByProcess:
-    """A mixin for objects that belong to the simulated process in their `process` attribute, which may be None."""
+    """A mixin for objects that belong to a simulated process. The attribute `process` holds the owning process, and may
+    be None.
+    """
 
     process: Any
 
 
 def silence_finalizers() -> None:
-    """Wrap the `__del__` methods of the loaded async client classes, so that they do nothing if their process has died.
+    """Wrap the `__del__` methods of the loaded async client classes, so that a client object's finalizer does nothing
+    if the simulated process that owned the object has died.
 
     This patch is never undone, because finalizers can run at any later time.
     """

@@ -37,7 +37,9 @@ class Patches:
             self.replace(holder, name, wrapper(getattr(holder, name)))
 
     def set(self, holder: Any, name: str, replacement: object) -> None:
-        """Set an attribute on this object only, leaving copies made by `from module import name` unchanged."""
+        """Replace an attribute of the given object only. References that other modules obtained with `from module
+        import name` keep the old value.
+        """
         if name in vars(holder):
             self.undo.append(partial(setattr, holder, name, vars(holder)[name]))
         else:

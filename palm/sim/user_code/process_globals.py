@@ -1,8 +1,9 @@
-"""Gives each simulated process its own module and class variables, which are lost in a crash as in production.
+"""Gives each simulated process its own copy of module and class variables. As in production, a process loses the values
+of those variables when it crashes.
 
-All simulated processes run in one interpreter, and would otherwise share the variables of the user's modules. Before
-the user code of a different process runs, each mutable variable is set to that process's own value. Mutable default
-arguments of functions remain shared between simulated processes.
+All simulated processes run in one interpreter, and would otherwise share the variables of the user's modules. Whenever
+the simulator switches to another process's user code, it first sets each mutable variable to that process's own value.
+Mutable default arguments of functions remain shared between simulated processes.
 """
 
 from __future__ import annotations
@@ -27,8 +28,9 @@ class ProcessGlobals:
 
     def __init__(self) -> None:
         self.variables: list[tuple[ModuleType | type, Mapping[str, Any], str]] = []
-        """The mutable variables of which each process has its own copy, as (module or class, namespace, name) tuples.
-        In most simulations, the user's modules have no mutable variables and the list is empty.
+        """The mutable variables that are copied for each simulated process. Each entry is a tuple of the module or
+        class that defines the variable, the namespace that holds it, and its name. In most simulations, the user's
+        modules have no mutable variables and the list is empty.
         """
         self._initial: list[Any] = []
         """The value that each variable had just after its module was imported."""
@@ -73,8 +75,9 @@ def _rebound_names(source: bytes) -> frozenset[str]:
 
 
 def _mutable_variables(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
-    """Yield the module and each of its classes, together with the names of its variables that can change. A variable
-    can change if its value is mutable or if a function assigns to it.
+    """Yield one pair for the module, and one pair for each class in the module. Each pair holds the module or class,
+    and the names of those of its variables that can change. A variable can change if its value is mutable or if a
+    function assigns to it.
     """
     try:
         rebound = _rebound_names(Path(module.__file__ or "").read_bytes())

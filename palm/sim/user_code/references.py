@@ -21,8 +21,8 @@ are enough to find the timer inside `cachetools.func.ttl_cache`.
 """
 
 Wanted = Callable[[object, bool], bool]
-"""A predicate that selects the values to replace with simulated ones. The predicate's arguments are a value, and a flag
-that is true if the user's own code (and not a library object) refers to that value.
+"""A predicate that selects the values to replace with simulated ones. The predicate takes a value and a flag. The flag
+is true if the reference to the value is in the user's own code, and false if the reference is in a library object.
 """
 
 
@@ -32,7 +32,8 @@ class Reference(NamedTuple):
 
 
 def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool) -> list[Reference]:
-    """Find the values that satisfy `wanted` in a module or class, and in the classes and functions that it defines.
+    """Search a module or class for values that satisfy the predicate `wanted`. The search includes the classes and
+    functions that are defined in that module or class.
 
     If `in_objects` is true, the search also descends into the attributes of objects that the module or class refers to.
     """
@@ -128,8 +129,8 @@ def _put_default(function: FunctionType, index: int, value: Any) -> None:
 
 
 class ModuleScan:
-    """Finds the modules that have been imported since the last scan. Each simulation would otherwise have to examine
-    thousands of modules.
+    """Finds the modules that have been imported since the last scan. Looking only at new modules saves each simulation
+    from examining thousands of modules again.
     """
 
     def __init__(self) -> None:
@@ -139,8 +140,9 @@ class ModuleScan:
         """
         self._names: set[str] = set()
         self._fingerprint: tuple[int, object] = (0, None)
-        """The number of loaded modules and the most recently loaded module, which together show whether anything has
-        been imported since the last scan. Every import changes at least one of these two values.
+        """Two values from the last scan: the number of loaded modules, and the most recently loaded module. The next
+        scan compares these values to detect whether anything has been imported in between. Every import changes at
+        least one of these two values.
         """
 
     def new_names(self) -> set[str]:
@@ -153,8 +155,8 @@ class ModuleScan:
 
 
 _scan = ModuleScan()
-"""Tracks the loaded modules for `related_modules`. Once a module has been found not to be the user's own code, later
-scans skip it.
+"""Tracks the loaded modules for `related_modules`. Later scans skip the modules that an earlier scan classified as
+library code.
 """
 
 

@@ -1,7 +1,7 @@
 """The functions that user code may not call in the simulator, each with advice on what to do instead.
 
-These functions would reach outside the simulation (sockets, subprocesses, signals), block it forever, or replace the
-process (`exec`).
+These functions would reach outside the simulation (sockets, subprocesses, signals), block the simulation forever, or
+replace the process (`exec`).
 """
 
 from __future__ import annotations

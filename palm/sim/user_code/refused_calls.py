@@ -32,8 +32,9 @@ _recorded: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionar
 def refusal(reason: str, world: object) -> HarnessError:
     """Record that user code made a call that the simulator does not support, and return the error to raise.
 
-    `world` identifies the simulation, and is None for code that runs before any simulated process exists. If `world` is
-    None, the call is not recorded, because each simulated process later runs the same code again.
+    `world` identifies the simulation. It is None if the call was made before any simulated process existed. If `world`
+    is None, the call is not recorded, because each simulated process later runs the same code again and the call is
+    recorded then.
     """
     if world is not None:
         _recorded.setdefault(world, {})[RefusedCall(_location(), reason)] = None
@@ -46,7 +47,9 @@ def refused_in(world: object) -> tuple[RefusedCall, ...]:
 
 
 def _location() -> str:
-    """Return the innermost line of the user's code, or of a library if a task runs only library code."""
+    """Return the source location of the innermost stack frame that belongs to the user's code. If the task runs only
+    library code, return a location in the library instead.
+    """
     frame: FrameType | None = sys._getframe(1)
     while frame is not None and is_palm_file(frame.f_code.co_filename):
         frame = frame.f_back

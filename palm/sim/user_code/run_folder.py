@@ -20,8 +20,8 @@ def create_run_folder(owner: object) -> Path:
 
 
 def name_in_run_folder(path: str) -> str | None:
-    """Return `path` relative to the simulation's temporary directory that contains it, or None if no such directory
-    does.
+    """If `path` is inside a simulation's temporary directory, return `path` relative to that directory. Otherwise
+    return None.
     """
     start = path.find("palm-run-")
     end = path.find(os.sep, start)

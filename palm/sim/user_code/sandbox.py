@@ -60,8 +60,8 @@ _before_collection: list[Environment | None] = []
 def enter(environment: Environment | None) -> Environment | None:
     """Switch user code to the clocks, random numbers and threads of `environment`.
 
-    If the standard library is not patched yet, this function patches it, and the patches stay until the next `with
-    installed()` block ends.
+    If the standard library is not patched yet, this function patches it. Those patches stay in place until the next
+    time that a `with installed()` block ends.
 
     Returns:
         The previous `Environment`, which the caller must restore afterwards by calling `enter` again.
@@ -83,8 +83,8 @@ def running_process() -> object:
 
 @contextmanager
 def installed(modules: Iterable[ModuleType] = ()) -> Iterator[None]:
-    """Patch the standard library for the duration of a `with` block, including the names that `modules` imported from
-    it.
+    """Patch the standard library for the duration of a `with` block. Standard library functions that the given
+    `modules` have imported by name are patched too.
 
     The `with` blocks can be nested, and the patches are removed when the outermost block ends.
     """
@@ -113,8 +113,8 @@ def at_end(undo: Callable[[], object]) -> None:
 
 
 def adopt(holder: ModuleType | type) -> None:
-    """Replace the locks of a user's module or class, and the functions that it imported by name (`from time import
-    sleep`), with simulated ones.
+    """Replace real objects in a user's module or class with simulated ones. The replaced objects are locks, and
+    functions that were imported by name, as in `from time import sleep`.
 
     This function also patches the standard library, if that has not been done yet.
     """
@@ -199,8 +199,8 @@ def _install() -> None:
 
 
 def _on_collection(phase: str, info: dict[str, int]) -> None:
-    """Disable the sandbox during garbage collection, because finalizers run at times that the seed does not
-    determine.
+    """Disable the sandbox during garbage collection. Finalizers run at unpredictable times, so a finalizer that ran
+    inside the sandbox could make runs with the same seed differ.
     """
     if phase == "start":
         _before_collection.append(running.thread.current)
@@ -212,8 +212,8 @@ def _on_collection(phase: str, info: dict[str, int]) -> None:
 def _load_outside(load: Callable[[], None]) -> None:
     """Import a module with the sandbox disabled.
 
-    A module is only imported during the first simulation, so consuming seeded random numbers would make that simulation
-    differ from later ones.
+    Python caches modules, so a module's top-level code runs only in the first simulation. If that code drew numbers
+    from the simulation's seeded generator, the first simulation would differ from later ones.
     """
     before = enter(None)
     try:
@@ -226,8 +226,8 @@ def _load_outside(load: Callable[[], None]) -> None:
 def _load_in_c(load: Callable[[], None]) -> None:
     """Import a C extension with the real `date` and `datetime` classes temporarily restored.
 
-    Extensions such as pandas check the size of the `datetime` class and subclass it, which does not work with the
-    simulated class.
+    Extensions such as pandas check the memory size of `datetime` objects, and subclass `datetime` in C. The simulated
+    class supports neither.
     """
     before = datetime_module.datetime, datetime_module.date
     datetime_module.datetime, datetime_module.date = _RealDatetime, _RealDate  # type: ignore[misc]  # back for a moment

@@ -1,4 +1,4 @@
-"""Loads the server classes, applications and custom checks that a scenario names in Python files."""
+"""Loads server classes, applications and custom checks from the Python files that a scenario refers to."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from palm.wire.schemas import allow_schema_conflicts
 
 importlib.import_module("palm.public")
 """Import `palm.public` now, before the sandbox patches the standard library. If a server file were the first to import
-it, `palm.public` would keep references to the patched functions.
+`palm.public`, then `palm.public` would keep references to the patched functions.
 """
 
 
@@ -99,12 +99,15 @@ def as_script(path: Path) -> Iterator[None]:
 
 
 _loaded_siblings: dict[str, ModuleType] = {}
-"""The modules that the most recent server file imported from its own directory, by name."""
+"""The modules that the most recently loaded server file imported from the directory that contains the file. The keys
+are module names.
+"""
 
 
 @contextmanager
 def _importable_siblings(folder: Path, root: str, package: str) -> Iterator[None]:
-    """Let a server file import modules from its own directory and from its package in `root`, as it can in production.
+    """Let a server's source file import neighbouring modules, as it can in production. The modules may be in the file's
+    own directory, or in the file's package under the directory `root`.
 
     The neighbouring modules are imported again for each simulation, and are not confused with modules of the same name
     in other directories.

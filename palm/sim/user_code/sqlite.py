@@ -228,8 +228,8 @@ def _retrying(run: Callable[[], T], process: Process, timeout_ns: int) -> T:
 
 
 def _pragma(connection: _Connection, run: Callable[[], T]) -> T:
-    """Run `PRAGMA busy_timeout`, but keep SQLite's real timeout at zero, so that waits for a lock use simulated
-    time.
+    """Handle a `PRAGMA busy_timeout` statement. SQLite's real timeout stays at zero, so that the simulator can wait for
+    a locked database in simulated time instead.
     """
     state, cursor = connection._palm, sqlite3.Cursor(connection)
     cursor.execute(f"PRAGMA busy_timeout = {state.timeout_ns // 1_000_000}")

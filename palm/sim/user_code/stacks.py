@@ -1,9 +1,10 @@
 """The greenlets ("stacks") in which user code runs, so that it can block while the simulation continues.
 
-The simulator uses greenlets because switching between pooled greenlets costs 0.6 us, compared with 55 us between
-threads. This module does not know about simulated processes: the code that suspends ("parks") a greenlet must also
-resume it. The greenlet of a killed process is never resumed. A killed process's greenlet and all its objects stay in
-memory until the simulation is closed, so that none of its `finally` blocks or finalizers run during the simulation.
+The simulator uses greenlets because a switch between pooled greenlets costs 0.6 microseconds, whereas a switch between
+threads costs 55 microseconds. This module does not know about simulated processes: the code that suspends ("parks") a
+greenlet must also resume it. The greenlet of a killed process is never resumed. A killed process's greenlet and all its
+objects stay in memory until the simulation is closed. Keeping them ensures that none of the process's `finally` blocks
+or finalizers run during the simulation.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
-"""The maximum number of idle greenlets kept for reuse. Reusing a greenlet saves 10 us, and an idle one holds about 10
-KB.
+"""The maximum number of idle greenlets kept for reuse. Reusing a greenlet saves 10 microseconds, and each idle greenlet
+occupies about 10 KB of memory.
 """
 MAX_EXITS = 100
 """The number of times that a greenlet may catch GreenletExit and block again while the simulation is closing. A
@@ -63,7 +64,9 @@ class Stacks:
 
     @property
     def is_in_thread(self) -> bool:
-        """Whether the caller is running in a greenlet that simulates a thread, where blocking is normal."""
+        """Whether the caller is running in a greenlet that simulates a thread. Code in such a greenlet is expected to
+        block.
+        """
         return self._busy.get(getcurrent()) is False
 
     @property
@@ -109,8 +112,8 @@ class Stacks:
         self._switch(stack, None)
 
     def at_close(self, finalize: Callable[[], object]) -> None:
-        """Register `finalize` to be called when the simulation closes, and keep the objects that it refers to alive
-        until then.
+        """Register `finalize` to be called when the simulation closes, and keep the objects that `finalize` refers to
+        alive until then.
 
         If `finalize` calls any of the user's code, that code is aborted.
         """

@@ -98,8 +98,9 @@ def per_process(real: Callable[[], Any], read: Callable[[Environment], Any]) -> 
 
 
 _running: set[tuple[object, int]] = set()
-"""The simulation and simulated pid of each running process that has called `os.getpid`. A process that never called
-`os.getpid` need not be tracked, because user code cannot know its pid.
+"""The running simulated processes that have called `os.getpid`. For each such process, the table records its simulated
+pid and the simulation that it belongs to. A process that never called `os.getpid` need not be tracked, because user
+code cannot know its pid.
 """
 
 

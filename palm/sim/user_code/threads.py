@@ -170,9 +170,11 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
 
 
 class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the C one would block
-    """A `queue.SimpleQueue` that remembers which message and source line queued each item.
+    """A `queue.SimpleQueue` that remembers, for each item, which message was being handled and which source line called
+    `put`.
 
-    The I/O that a worker thread performs for an item is attributed to the message and source line that queued the item.
+    When a worker thread takes an item from the queue and performs I/O, the I/O is attributed to the item's remembered
+    message and source line.
     """
 
     def __init__(self) -> None:

@@ -74,8 +74,8 @@ def _instrument(code: CodeType) -> None:
 def disable_finalizers(server: object) -> None:
     """Mark the user's objects in a killed server as finalized, so that their `__del__` methods never run later.
 
-    Marking an object calls its `__del__` method, so use this function inside `user_code_skipped`, which aborts the
-    call.
+    Python calls an object's `__del__` method when it marks the object as finalized. Call this function inside a
+    `user_code_skipped` block, which aborts each `__del__` method before the user's code runs.
     """
     pending, seen = [server], {id(server)}
     for value in pending:
@@ -99,7 +99,7 @@ class _Abort:
     """A trace function that keeps one frame of user code from executing, by raising GreenletExit in it.
 
     When a trace function raises an exception, Python switches tracing off and drops its reference to the trace
-    function. When Python drops an `_Abort` object, its `__del__` method switches tracing on again, so that the frame's
+    function. Dropping that reference calls `_Abort.__del__`, which switches tracing on again. As a result, the frame's
     next `except` or `finally` block is aborted too.
     """
 

@@ -55,23 +55,24 @@ def explore(
     The test gets a new `Simulation` as its argument `sim` in every run. The first run has no faults, and records the
     commits, requests, file writes, store operations, calls and awaits of the servers. For durable (named) jobs, the
     first run also records each commit to the job journal, each read of input and each write of output. Each later run
-    injects one fault at one of the recorded operations, or changes the random timing. If time remains after that, the
-    test is run with two faults at a time. The first failure is raised with an explanation and a command that replays
-    it.
+    injects one fault at one of the recorded operations, or changes the random timing. If time remains after every
+    single fault has been tried, the test is run with two faults at a time. The first failure is raised with an
+    explanation and a command that replays it.
 
     Each run starts with fresh function-scoped fixtures and the original `os.environ`. A run does not count as a failure
     if the injected fault simply reached the caller as an error, such as `HandlerFailed` for a refused connection.
 
     Args:
-        test: The test function, which may be `async`. Omit it to pass options: `@explore(budget_s=60)`.
+        test: The test function, which may be `async`. When you call the decorator with options, as in
+            `@explore(budget_s=60)`, do not pass `test`.
         budget_s: The total CPU time to spend on the test, in seconds. With Hypothesis's `@given`, this time is divided
             among the generated examples.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
             `slow`, `refuse` and `lose-reply`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been
             tried.
-        pause_s: How many seconds a `pause` or `slow` fault lasts. The default is longer than the 5 s after which PALM
-            considers an unresponsive process dead.
+        pause_s: How many seconds a `pause` or `slow` fault lasts. PALM considers a process dead once it has been
+            unresponsive for 5 s, and the default is longer than that.
         seed: The random seed of the first run.
         registry: Settings of the simulated registry (etcd), passed to `Simulation`.
         can_be_secure: Whether the test may switch the cluster to secure mode, passed to `Simulation`.

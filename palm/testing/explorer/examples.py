@@ -23,8 +23,8 @@ def is_given_test(test: object) -> bool:
 
 
 def adjust_settings(test: Any) -> None:
-    """Switch off the Hypothesis deadline and health checks that would reject a test that is rerun many times for each
-    example.
+    """Switch off Hypothesis's deadline and some of its health checks. They would reject a test under `explore`, which
+    reruns the test many times for each example.
     """
     hypothesis = sys.modules.get("hypothesis")
     if hypothesis is None:

@@ -1,4 +1,5 @@
-"""Decides whether a test ended with an error that a correct server may also produce under the injected faults.
+"""Decides whether the error that ended a test is acceptable. An error is acceptable if even a correct server could
+produce it under the injected faults.
 
 For example, if an external service refuses a connection, a correct server may fail the message that needed that
 service. The caller then gets a `HandlerFailed` exception and can retry. A test run that ends with an acceptable error
@@ -90,8 +91,9 @@ def _fault_end_ns(fault: InjectedFault) -> int:
 
 
 def _recovers(sim: Simulation, faults: list[InjectedFault]) -> bool:
-    """Return whether a timeout is explained by the injected faults. To qualify, the server functions that were still
-    running at the timeout must go on to finish normally, or with an error that the faults explain.
+    """Return whether a timeout is explained by the injected faults. The answer depends on the server functions that
+    were still running at the timeout. Each of those functions must later return normally, or raise an error that the
+    faults explain.
     """
     kernel, running = sim.cluster.world.kernel, list(sim.timeline.running)
     is_still_affected = any(fault.point.fault in LONG_FAULTS and fault.step.execution in running for fault in faults)

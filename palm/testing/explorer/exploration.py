@@ -24,8 +24,8 @@ MAX_RUNS_WHILE_SHRINKING = 6
 MIN_HANG_CPU_S = 10.0
 GC_THRESHOLDS = (200_000, 20, 20)
 RUNS_PER_COLLECTION = 10
-"""The number of test runs between garbage collections. Only the young generations are collected, because full
-collections took an eighth of the total running time.
+"""The number of test runs between garbage collections. Only the young generations are collected, because collecting all
+generations was measured to take an eighth of the total running time.
 """
 
 
@@ -60,8 +60,8 @@ class Exploration:
     options: Options
     coverage: Coverage = field(default_factory=Coverage)
     failed_group: Hashable | None = None
-    """The kind of fault and the source line at which it made the test fail. While Hypothesis shrinks the failing
-    example, faults of other kinds or at other lines are not tried.
+    """The kind of the fault that made the test fail, and the source line at which that fault was injected. While
+    Hypothesis shrinks the failing example, faults of other kinds or at other lines are not tried.
     """
     _idle_instances: set[str] | None = None
     _has_untested_upgrade: bool | None = None
@@ -116,7 +116,9 @@ class Exploration:
         return self._failure(run, reference) if run.has_failed else None, len(run.injected) == len(plan.points)
 
     def warnings(self) -> list[str]:
-        """Return the reasons why a passing test may have proved little."""
+        """Return warnings about a test that passed but may be too weak to reveal bugs, for example because no fault
+        affected a message.
+        """
         coverage = self.coverage
         if not self._has_executions:
             return ["no server function ran, so there was nothing to explore"]

@@ -24,19 +24,19 @@ MILLISECONDS = 1_000_000
 RESTART_AFTER_NS = NANOSECONDS
 LOST_REPLY_NS = 35 * NANOSECONDS
 """How long a caller waits for the reply to an HTTP request or a remote call when the simulator drops that reply. The
-wait is longer than common client timeouts (up to 30 s), so that those timeouts expire first.
+wait is longer than common client timeouts (up to 30 s), so that a client's own timeout expires before the wait ends.
 """
 BACKGROUND_RECOVERY_NS = 10 * NANOSECONDS
 """How long the test is paused after a fault is injected into a background task. The test does not wait for background
-tasks itself, so the pause gives them time to recover.
+tasks itself, so the pause gives those tasks time to recover from the fault.
 """
 MAX_SETTLE_NS = 5 * NANOSECONDS
-"""The longest extra time that the test is paused to let server functions finish after a fault has delayed them. An
-allowance for the functions' normal duration is added to this limit.
+"""When a fault has delayed server functions, the test is paused so that those functions can finish. The pause lasts at
+most this long, plus an allowance for the functions' normal duration.
 """
 SEND_GAP_NS = 20 * MILLISECONDS
-"""The delay inserted before and after a message that is to be reordered, so that the message is not batched with its
-neighbours.
+"""The delay that is inserted before and after a message when the simulator reorders that message. The delay keeps the
+message from being batched with the previous or next message.
 """
 WATCHDOG_INTERVAL_NS = 20 * NANOSECONDS
 HANG_AFTER_NS = 120 * NANOSECONDS
@@ -88,8 +88,8 @@ class Injector:
     """Injects the faults that were chosen for one run of a test.
 
     The simulator notifies the injector before and after each operation of user code, such as a database write. If a
-    fault is planned for that operation, the injector applies it. Otherwise it records the operation as a candidate for
-    faults in later runs. The injector also aborts the run if a server function hangs.
+    fault is planned for that operation, the injector applies it. If no fault is planned, the injector records the
+    operation as a candidate for faults in later runs. The injector also aborts the run if a server function hangs.
     """
 
     def __init__(self, sim: Simulation, plan: Plan, limits: Limits, on_fault: Callable[[Step], None] | None) -> None:
@@ -233,7 +233,8 @@ class Injector:
 def _is_in_background(step: Step, execution: Execution | None) -> bool:
     """Return whether an operation was performed in the background, outside the handling of any message.
 
-    Background code is a server's lifecycle hook, or a task or thread that outlived the call that started it.
+    Operations in a server's lifecycle hooks count as background operations. So do operations in a task or thread that
+    keeps running after the function that started it has returned.
     """
     if execution is None:
         return True

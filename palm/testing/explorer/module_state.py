@@ -34,8 +34,8 @@ class ModuleState:
         self._watched_in_run: set[ModuleType] = set()
 
     def watch(self, module: ModuleType) -> None:
-        """Give each simulated process its own copy of the module's global variables, except for those that the test
-        uses.
+        """Give each simulated process its own copy of the module's global variables, except for the variables that the
+        test's own code refers to.
         """
         if module not in self._per_process:
             self._per_process[module] = self._find_per_process_names(module)
@@ -102,8 +102,8 @@ def _parse(module: ModuleType) -> ast.Module:
 
 
 def _mentioned_names(node: ast.AST) -> set[str]:
-    """Return the identifiers and string literals in the code. Strings count because `monkeypatch.setattr` takes names
-    as strings.
+    """Return the identifiers and string literals in the code. String literals are included because
+    `monkeypatch.setattr` takes names as strings.
     """
     names = set()
     for child in ast.walk(node):
@@ -116,8 +116,9 @@ def _mentioned_names(node: ast.AST) -> set[str]:
 def _reachable(tree: ast.Module, names: set[str], servers: set[str]) -> set[str]:
     """Return the names in a module's syntax tree that test code may use, directly or indirectly.
 
-    The search starts from `names` and from the module's own tests, fixtures and top-level statements, and follows the
-    names that each definition mentions. The search does not look inside the server classes listed in `servers`.
+    The search starts from the argument `names` and from the module's own tests, fixtures and top-level statements. For
+    each name found, the search continues with the names used in that name's definition. The search does not look inside
+    the server classes listed in `servers`.
     """
     for node in tree.body:
         is_named_test = isinstance(node, (*_FUNCTIONS, ast.ClassDef)) and node.name.lower().startswith("test")

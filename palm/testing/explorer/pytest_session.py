@@ -26,8 +26,8 @@ from palm.testing.simulate import Simulation
 
 
 class PytestSession(Session):
-    """Adapts `explore` to one pytest test: recreates its fixtures for each run, and applies the command-line
-    options.
+    """Connects the `explore` decorator to one pytest test. This class recreates the test's fixtures for each run, and
+    applies the command-line options.
     """
 
     def __init__(self, item: pytest.Function) -> None:

@@ -103,8 +103,8 @@ class Runner:
 
 @contextmanager
 def _restored_environment(seed: int) -> Iterator[None]:
-    """Seed `random` for the block, so that a test with random load can be replayed, and restore `os.environ` on
-    exit.
+    """Seed the `random` module for the `with` block, and restore `os.environ` when the block ends. Seeding makes a test
+    that generates random input reproducible.
     """
     variables, state = dict(os.environ), random.getstate()
     random.seed(seed)

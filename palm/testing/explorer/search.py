@@ -2,8 +2,8 @@
 
 An *injection point* is one kind of fault at one operation of a test run. Many injection points are the same fault at
 the same source line, and differ only in which message the server is handling. The search groups injection points by
-kind of fault and source line, and tries one from every group before it tries a second from any group. Trying every
-source line in turn finds a bug on any source line early, however many messages the test sends.
+kind of fault and source line. It tries one injection point from every group before it tries a second point from any
+group. In this order, the search reaches every source line early, even if the test sends many messages.
 """
 
 from __future__ import annotations
@@ -23,16 +23,18 @@ from palm.testing.explorer.runner import Run
 OTHER_SEEDS = 20
 SEED_WEIGHT = 0.2
 SINGLES_SHARE = 0.8
-"""The fraction of the time budget after which the search starts injecting two faults per run, if the budget is too
-small to try every single fault anyway.
+"""The fraction of the time budget after which the search starts injecting two faults per run. This threshold applies
+only if the budget is too small to try every fault individually.
 """
 MIN_ROUNDS_BEFORE_PAIRS = 3
 MIN_DELAY_MS, MAX_DELAY_MS = 250, 2_000
-"""The range of injected delays. A delay must be long enough for other messages to overtake the delayed one, but too
-short for the process to be considered dead.
+"""The range of injected delays. A delay must be long enough for other messages to overtake the delayed message. The
+delay must also be short enough that the delayed process is not considered dead.
 """
 MAX_SECOND_FAULTS = 300
-"""The maximum number of moments at which a second fault is tried after any one first fault."""
+"""A limit for test runs that inject two faults. For each choice of the first fault, the search tries the second fault
+at no more than this many moments.
+"""
 
 
 class Candidate(NamedTuple):
@@ -57,7 +59,7 @@ class Coverage:
     cpu_s: float = 0.0
     tried: Counter[Hashable] = field(default_factory=Counter)
     """The number of runs for each combination of fault kind and source line. All Hypothesis examples share this
-    counter, so that each tries different combinations.
+    counter, so that different examples try different combinations.
     """
 
     def __str__(self) -> str:
@@ -76,8 +78,8 @@ class Coverage:
 class Search:
     """A priority queue that chooses the random seed and the faults for each run of a test.
 
-    Call `pop` to get the seed and faults for the next run of the test. Pass each finished test run to `record_run`,
-    which may schedule further runs.
+    Call `pop` to get the seed and faults for the next run of the test. After each run of the test, the caller must pass
+    the finished run to `record_run`. That method may add further runs to the queue.
     """
 
     def __init__(self, baseline: Run, coverage: Coverage, faults: Collection[str], pause_ms: int, pairs: bool) -> None:
@@ -111,7 +113,9 @@ class Search:
         return heappop(queue) if queue else None
 
     def keep_only(self, group: Hashable) -> None:
-        """Try only the given combination of fault kind and source line, which is known to cause a failure."""
+        """Restrict the search to the given kind of fault at the given source line. This combination is already known to
+        make the test fail.
+        """
         wanted = group[0] if isinstance(group, PairGroup) else group
         self._singles = sorted(candidate for candidate in self._singles if candidate.group == wanted)
         self._tries_pairs = isinstance(group, PairGroup)
@@ -131,8 +135,8 @@ class Search:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
-        """Schedule test runs that inject one fault each. The faults are placed at the code locations that the
-        fault-free run `run` reached and that no earlier run had reached.
+        """Schedule test runs that inject one fault each. `run` is a test run without faults. A fault is placed at each
+        code location that `run` was the first run to reach.
         """
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
         for opportunity in run.opportunities:
@@ -149,10 +153,11 @@ class Search:
                 )
 
     def _add_pairs(self, first: Candidate, run: Run) -> None:
-        """Schedule test runs that inject a second fault after the fault of the run `first`.
+        """Schedule test runs with two faults. Each new run repeats the fault of the earlier run `first`, and then
+        injects a second fault.
 
-        Second faults in code that only runs during recovery have the highest priority. Next come second faults that
-        affect the same message as the first fault.
+        A run has the highest priority if its second fault is in code that only executes during recovery from the first
+        fault. A run has the next highest priority if both faults affect the same message.
         """
         [injected] = run.injected
         affected = injected.step.execution
@@ -199,7 +204,9 @@ def longest_function_ns(run: Run) -> int:
 
 
 def _evenly_spread(size: int) -> list[int]:
-    """Return `range(size)` reordered so that every prefix covers the range evenly: first, last, middle, and so on."""
+    """Return the numbers in `range(size)` in the order first, last, middle, and so on. For any n, the first n returned
+    numbers are spread evenly over the range.
+    """
     order, gaps = [0, size - 1][:size], [(0, size - 1)]
     for low, high in gaps:
         if high - low > 1:
