@@ -31,12 +31,15 @@ __all__ = ["configure", "instrument", "uninstrument"]
 
 
 def instrument(tracer_provider: trace.TracerProvider | None = None) -> None:
-    """Trace the calls of all clients in this process, and the functions of the servers that start after this.
+    """Enable tracing for the calls of all clients in this process, and for the functions of servers that start after
+    this function is called.
 
-    In a server, call it when the module is imported or in `__init__`. Calling it again replaces the tracer provider.
+    In a server program, call this function at the top level of the module or in the server's `__init__`. Calling this
+    function again replaces the tracer provider.
 
     Args:
-        tracer_provider: The provider that creates the spans. Defaults to the global one, which may be set later.
+        tracer_provider: The provider that creates the spans. Defaults to OpenTelemetry's global tracer provider, which
+            may be configured after this call.
 
     Raises:
         palm.errors.BadRequest: The server has already started, so its functions would not be traced.
@@ -65,7 +68,7 @@ def configure(service: str) -> TracerProvider:
         service: The name of this process in traces, unless `OTEL_SERVICE_NAME` is set.
 
     Returns:
-        The provider. It exports the remaining spans at a normal exit, or when you call its `shutdown`.
+        The tracer provider, which exports the remaining spans at a normal exit, or when you call its `shutdown`.
 
     Raises:
         palm.errors.BadRequest: The exporter that `OTEL_TRACES_EXPORTER` names is not installed.
@@ -134,8 +137,8 @@ class _Tracing:
             yield
 
     def around_batch(self, contexts: Sequence[Context]) -> AbstractContextManager[object]:
-        """Make the span of a batch's first sampled message the current span, and link the other messages' spans to
-        it.
+        """Find the first message of a batch whose trace is sampled, and make that message's span the current span. Each
+        other sampled message's span gets a link to the current span.
         """
         spans = [message_context.run(trace.get_current_span) for message_context in contexts]
         leading = next((span for span in spans if span.is_recording()), spans[0])

@@ -1,12 +1,12 @@
 """The pytest plugin that is installed with PALM.
 
 The plugin connects `palm.testing.explore` to pytest, provides the fixtures `sim` and `palm_sim`, and explains failed
-tests that used the simulator. It also collects the scenario files in the folders that the ini option `palm_scenarios`
-lists, and creates one test for each seed that a file pins. Failure reports and minimized scenarios are written to
-`scenarios/found` below pytest's root directory.
+tests that used the simulator. The plugin also collects scenario files from the folders listed in the ini option
+`palm_scenarios`. It creates one test for each seed that a scenario file specifies. Failure reports and minimized
+scenarios are written to `scenarios/found` below pytest's root directory.
 
-pytest loads this file for every project in the environment, so the file imports the rest of PALM only when a test needs
-it.
+Once PALM is installed, pytest loads this plugin even for projects that do not use PALM. The plugin therefore imports
+the rest of PALM only when a test needs it.
 """
 
 from __future__ import annotations
@@ -91,7 +91,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
 def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     """Provide an empty simulated cluster.
 
-    A test with `@explore` runs many times. Fixtures that depend on this one then get the simulation of the current run.
+    A test with `@explore` runs many times. In each run of such a test, fixtures that depend on `sim` receive the
+    simulated cluster of that run.
     """
     from palm.testing.simulate import Simulation
 
@@ -178,7 +179,7 @@ def pytest_runtest_makereport(
 
 
 def _pop_latest() -> Recording | None:
-    """Return the record of this test's last simulation, and forget it."""
+    """Remove and return the stored record of this test's last simulation."""
     module = sys.modules.get("palm.testing.recorder")
     if module is None:
         return None
@@ -188,8 +189,8 @@ def _pop_latest() -> Recording | None:
 
 
 def pytest_terminal_summary(terminalreporter: Any) -> None:
-    """Print the fault coverage of each `@explore` test. For other tests, print the warnings that occurred with every
-    seed.
+    """Print the fault coverage of each `@explore` test. For a test without `@explore`, print each warning that occurred
+    in all of the test's runs, whatever the seed.
     """
     lines, warnings = [], dict[str, list[str]]()
     for report in [*terminalreporter.stats.get("passed", []), *terminalreporter.stats.get("failed", [])]:

@@ -1,4 +1,6 @@
-"""A job's message counts. Each message is counted in exactly one state, so the counts add up to the number sent."""
+"""A job's message counts. Each message is counted in exactly one state, so the counts of all states add up to the
+number of messages sent.
+"""
 
 from __future__ import annotations
 
@@ -27,14 +29,17 @@ class Ledger(Columns):
         expired: Messages whose deadline passed.
         dead_lettered: Messages that PALM gave up on.
         in_flight: Messages that have not finished, or whose results you have not read.
-        cancelled: How many of the failed messages were cancelled. They may still have run.
+        cancelled: How many of the failed messages were cancelled. The function may have run for a message even though
+            the message was cancelled.
     """
 
     cancelled: int = 0
 
     @property
     def adds_up(self) -> bool:
-        """Whether the other counts add up to `sent`. PALM checks this at the end of every job."""
+        """Whether every sent message is accounted for: the ledger's other message counts must add up to `sent`. PALM
+        checks this at the end of every job.
+        """
         return self.sent == self.delivered + self.failed + self.expired + self.dead_lettered + self.in_flight
 
     def with_cancelled(self, count: int) -> Self:

@@ -43,8 +43,8 @@ class LogRing:
         self._lines.append(line._replace(text=line.text[:MAX_TEXT_LENGTH]))
 
     def query(self, last: int = MAX_LINES, level: int = 0, text: str = "", trace: str = "") -> list[LogLine]:
-        """Return the latest records that have at least this level, contain this text and belong to this trace, oldest
-        first.
+        """Return the latest log records that match the given minimum level, text and trace ID. The records are returned
+        oldest first.
         """
         matching = [
             line
@@ -88,7 +88,9 @@ class _RingHandler(logging.Handler):
 _HANDLER = _RingHandler()
 _SERVER_LOGGERS = {"palm.server"}
 _TO_PARENT: list[logging.Handler] = []
-"""In a child process, the handler that sends log records to the parent process, which prints and stores them."""
+"""The log handler that a child process uses to send its log records to the parent process. The parent prints and stores
+the records.
+"""
 
 
 def server_logger(name: str) -> logging.Logger:
@@ -99,8 +101,8 @@ def server_logger(name: str) -> logging.Logger:
 
 
 def restore_logging() -> None:
-    """Undo the side effects of `dictConfig` and `fileConfig`, which remove all root handlers and by default disable
-    all existing loggers. Does nothing outside of an instance's user code.
+    """Undo the side effects of `dictConfig` and `fileConfig`, which remove all root handlers and by default disable all
+    existing loggers. This function does nothing unless it is called while a server instance is running user code.
     """
     handlers = logging.root.handlers
     if _TO_PARENT and _TO_PARENT[0] not in handlers:
@@ -114,7 +116,7 @@ def restore_logging() -> None:
 
 
 def log_to_parent(handler: logging.Handler | None) -> None:
-    """Make `handler` the only handler of this child process, or log to stderr if it is None."""
+    """Make `handler` the only log handler of this child process. If `handler` is None, log to stderr instead."""
     _TO_PARENT[:] = [handler] if handler else []
     logging.root.handlers = [] if handler else [logging.StreamHandler()]
     restore_logging()

@@ -1,4 +1,6 @@
-"""The number of CPU cores and the boot id, which each operating system reports differently."""
+"""Portable functions that return the number of CPU cores and an ID for the machine's current boot. Each operating
+system reports these values differently.
+"""
 
 from __future__ import annotations
 

@@ -43,8 +43,8 @@ class Quantiles:
 
 
 def _bucket(value: int) -> int:
-    """Return the index of a value's bucket. Each power of two has eight buckets, selected by the three bits after the
-    value's leading one.
+    """Return the index of a value's bucket. The range between two consecutive powers of two is divided into eight
+    buckets. The three bits after the value's highest set bit select the bucket.
     """
     if value < 8:
         return max(0, value)

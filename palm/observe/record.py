@@ -1,8 +1,8 @@
 """The file format of recordings, which are JSON lines that describe the timing of a real run.
 
-`palm calibrate` uses a recording to fit the simulator's parameters. Each process first appends a line that identifies
-it, and then lines with the events since its previous line. Times are nanoseconds of the monotonic clock that all
-processes on a machine share. Payloads are never recorded.
+`palm calibrate` uses a recording to fit the simulator's parameters. The first line that a process appends identifies
+the process. Each later line holds the events that occurred since the process's previous line. Times are nanoseconds of
+the monotonic clock that all processes on a machine share. Payloads are never recorded.
 """
 
 from __future__ import annotations
@@ -53,7 +53,9 @@ class UsageSample(NamedTuple):
 
 
 class SourceRead(NamedTuple):
-    """A range of messages, starting at `first`, that a client read from a job's payload iterable."""
+    """A record that a client read a range of messages from a job's iterable of payloads. The range starts at message
+    number `first`.
+    """
 
     at_ns: int
     job: str
@@ -70,8 +72,8 @@ class Delivered(NamedTuple):
 
 
 class RecordLine(msgspec.Struct, omit_defaults=True):
-    """One line of a recording. The fields from `palm` to `cores` appear only in the first line that each process
-    writes.
+    """One line of a recording. The fields that describe the process (`palm`, `cores` and the fields declared between
+    them) appear only in the first line that each process writes.
     """
 
     process: str
@@ -174,7 +176,9 @@ def _parse_line(name: str, number: int, line: bytes) -> RecordLine:
 
 
 def _file_type_hint(line: bytes) -> str:
-    """Return a suffix for the error message that says what kind of file was found in place of a recording."""
+    """Return a hint that names the type of a file that is not a recording. The hint is appended to the error
+    message.
+    """
     if b'"fate"' in line:
         return (
             ", found the trace of a simulated run: it cannot be used for calibration; "
@@ -196,8 +200,8 @@ def _new_process(name: str, number: int, entry: RecordLine) -> ProcessRecord:
 
 
 def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:
-    """For each frame that both sender and receiver recorded, yield whether they are on the same machine, and the
-    frame's delay (ns).
+    """Yield a pair for each frame that both its sender and its receiver recorded. The pair says whether the two
+    processes are on the same machine, and gives the frame's delay (ns).
 
     The clocks of different machines are not synchronized. As in NTP, the offset between two clocks is estimated by
     assuming that the fastest frame in each direction took equally long.

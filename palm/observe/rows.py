@@ -1,4 +1,6 @@
-"""A compact table of integers and repeated strings, with eight bytes per field. A recording has millions of rows."""
+"""A compact table of integers and repeated strings, with eight bytes per field. The table must be compact because a
+recording of a run can have millions of rows.
+"""
 
 from __future__ import annotations
 

@@ -14,7 +14,8 @@ from palm.core.message import Batch, Header, Peer, select_messages
 
 
 class ChildMessages(NamedTuple):
-    """A batch of messages for a child process to run, with the ID of the `Invoke` effect that the messages came from.
+    """A batch of messages for a child process to run. It includes the ID of the `Invoke` request in which the server's
+    state machine asked for the messages to be run.
 
     The child computes the messages' deadline from `batch.remaining`, which is negative if the deadline has passed.
     """
@@ -111,16 +112,17 @@ class Child(Protocol):
     ) -> CancelCall:
         """Start one function call that runs in the child process concurrently with other calls.
 
-        This method is for functions with `Options.shares_process`. The child must have finished all calls that were
-        submitted with `submit`. The `ended` callback is not called if the child dies first.
+        This method is for functions with `Options.shares_process`. Call this method only after the child has finished
+        all calls that were passed to `submit`. The `ended` callback is not called if the child dies first.
         """
         ...
 
     def withdraw_unstarted(self) -> int:
-        """Withdraw the calls that have not started, and return how many of the calls last submitted with `submit` will
-        not run.
+        """Take back the calls that the child process has not started. Return how many calls were taken back, counted
+        from the end of the calls that were passed to `submit`.
 
-        Outcomes of finished calls are reported first. This method also works after the child has died.
+        The outcomes of finished calls are reported to the parent before this method returns. This method also works
+        after the child has died.
         """
         ...
 

@@ -34,13 +34,15 @@ class Task(Protocol):
 
 
 class Signal(Protocol):
-    """An auto-reset event on which another thread can wait for the event loop.
+    """An auto-reset event that lets a thread wait for a notification from the event loop's thread.
 
     Only one thread may wait at a time, but any number of threads may set the event.
     """
 
     def set(self) -> None:
-        """Wake the current waiter, or the next one if there is none. Thread-safe."""
+        """Wake the task that is waiting for this signal. If no task is waiting, the next wait returns immediately.
+        Thread-safe.
+        """
         ...
 
     def wait(self, timeout_s: float | None) -> bool:
@@ -68,15 +70,16 @@ class Executor(Protocol):
     ) -> None:
         """Call `run(item)` for each item, one at a time and in order, after all previously submitted work.
 
-        `run_all(items)` must be equivalent to calling `run` for each item. The executor may call `run_all` instead if
-        the work is fast.
+        `run_all(items)` must be equivalent to calling `run` for each item. If the items run quickly, the executor may
+        call `run_all` once instead of calling `run` for each item.
 
         `label` identifies the kind of work. The executor may choose a thread based on how long earlier work with this
         label took.
 
-        `done` receives the return values of `run` in item order. `done` may be called several times, so that finished
-        items do not wait long for the rest, and may be called before this method returns. In the simulator, the
-        simulated clock advances separately for each item.
+        `done` receives the return values of `run` in item order. `done` may be called several times, each time with
+        some of the results, so that finished items do not wait long for the rest. `done` may also be called before this
+        method returns. In the simulator, the clock advances for each item by that item's run time, rather than once for
+        all items.
         """
         ...
 
@@ -89,9 +92,9 @@ class Executor(Protocol):
     ) -> Callable[[], None]:
         """Run a coroutine function for all items concurrently, calling `done(index, outcome)` as each one finishes.
 
-        If an item is still running after `within` nanoseconds, its coroutine is cancelled, and `run` must still return
-        an outcome. This method returns a function that cancels all items. Items that are cancelled before they start
-        get None as their outcome.
+        If an item is still running after `within` nanoseconds, its coroutine is cancelled. `run` must catch the
+        cancellation and return an outcome anyway. This method returns a function that cancels all items. Items that are
+        cancelled before they start get None as their outcome.
         """
         ...
 
@@ -136,7 +139,9 @@ class Host(Protocol):
     def registry(self) -> Registry: ...
 
     def now(self) -> int:
-        """Return this process's monotonic time (ns). It is not comparable with the time of other processes."""
+        """Return this process's monotonic time (ns). The value cannot be compared with monotonic times from other
+        processes.
+        """
         ...
 
     def wall(self) -> int:
@@ -144,8 +149,8 @@ class Host(Protocol):
         ...
 
     def rng(self, name: str, ordinal: int = 0) -> Random:
-        """Return a random number generator for this name and ordinal. In the simulator, its output depends on the run's
-        seed.
+        """Return the random number generator that is identified by the given name and ordinal number. In the simulator,
+        its output depends on the run's seed.
         """
         ...
 

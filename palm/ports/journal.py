@@ -30,7 +30,9 @@ class Transaction(Protocol):
         ...
 
     def notify(self, channel: str, text: str = "") -> None:
-        """Send one short line of text to the channel's subscribers in all processes, if the transaction commits."""
+        """Publish one short line of text on a notification channel. Subscribers in all processes receive the text, but
+        only if the transaction commits.
+        """
         ...
 
 
@@ -54,14 +56,14 @@ class Journal(Protocol):
     def transaction(self, *, read_only: bool = False) -> ContextManager[Transaction]:
         """Open a transaction that commits when the `with` block ends, and rolls back if the block raises.
 
-        A commit is on disk when the block has ended. SQLite runs one writing transaction at a time. PostgreSQL runs
-        them concurrently at the level READ COMMITTED, so lock a row by updating it before you rely on its value. A
-        read-only transaction sees one snapshot and does not wait for writers. Keep transactions short, and do not nest
-        them.
+        Once the `with` block has ended normally, the committed changes are on disk. SQLite runs one writing transaction
+        at a time. PostgreSQL runs writing transactions concurrently, at the isolation level READ COMMITTED. Before you
+        rely on a row's value, lock the row by updating it. A read-only transaction sees one snapshot and does not wait
+        for writers. Keep transactions short, and do not nest them.
 
         Raises:
-            JournalError: The database failed or refused a statement. If its `reason` is "unavailable" and it came from
-                the commit, the transaction may have been committed.
+            JournalError: The database failed or refused a statement. If the commit raised the error and the error's
+                `reason` is "unavailable", the transaction may have been committed anyway.
         """
         ...
 
@@ -69,9 +71,9 @@ class Journal(Protocol):
         """Call `callback` with the text of each notification on the channel. Returns a function that unsubscribes.
 
         This method does not block. The callback runs on another thread, and must not block or raise. The callback
-        receives "" if notifications may have been missed while connecting. Notifications can also be lost without
-        notice, for example if the sender dies right after its commit, so a subscriber must also poll the journal
-        periodically.
+        receives an empty string if notifications may have been missed while the subscription was connecting to the
+        database. Notifications can also be lost silently, for example if the sender dies right after its commit. A
+        subscriber must therefore also poll the journal periodically.
         """
         ...
 

@@ -1,9 +1,9 @@
 """The interface to the service registry, which is the subset of etcd's API that PALM uses.
 
 `palm.runtime.etcd.client` implements the interface, for a real etcd and for the simulated one. The test suite
-`tests.conformance.ports.registry` checks both against this specification. The interface deals only in keys, leases and
-watches, and not in servers or jobs. Every call has a deadline (`timeout_s` in the implementation's settings) and raises
-only subclasses of `palm.errors.RegistryError`.
+`tests.conformance.ports.registry` checks that the client follows this specification with both the real and the
+simulated etcd. The interface deals only in keys, leases and watches, and not in servers or jobs. Every call has a
+deadline (`timeout_s` in the implementation's settings) and raises only subclasses of `palm.errors.RegistryError`.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class StorageUsage:
 def age_ms(lease: LeaseId, now_ms: int) -> int:
     """Estimate the registry's uptime at wall-clock time `now_ms` from the ID of a lease that it granted.
 
-    etcd 3.4 to 3.6 puts its start time (ms) in bits 8 to 47 of each lease ID. The estimate is only as accurate as the
-    agreement between this machine's clock and etcd's.
+    etcd 3.4 to 3.6 puts its start time (ms) in bits 8 to 47 of each lease ID. Any difference between this machine's
+    clock and etcd's clock causes an error of the same size in the estimate.
     """
     age = (now_ms - (lease >> 8)) % 2**40
     return min(age, 2**40 - age)  # the registry's clock may be ahead of ours
@@ -130,7 +130,8 @@ Operation = Put | Delete | Get
 class Committed:
     """The result of a transaction: which branch ran, at which revision, and one response per operation.
 
-    A response is the records read (`Get`), the number of deleted keys (`Delete`), or None (`Put`).
+    The response to a `Get` holds the records that were read, the response to a `Delete` is the number of deleted keys,
+    and the response to a `Put` is None.
     """
 
     succeeded: bool
@@ -195,7 +196,8 @@ class Registry(Protocol):
     async def transact(
         self, compare: Sequence[Compare], then: Sequence[Operation], otherwise: Sequence[Operation] = ()
     ) -> Committed:
-        """Atomically run the operations in `then` if all conditions in `compare` hold, and those in `otherwise` if not.
+        """Run an atomic transaction. If all conditions in `compare` hold, the operations in `then` run. If any
+        condition fails, the operations in `otherwise` run.
 
         If the transaction may have reached the registry but no response arrives, this method raises `Indefinite` and
         does not retry.

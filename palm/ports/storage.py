@@ -1,8 +1,8 @@
 """The interface to disk storage: an ordered map from bytes to bytes, written in atomic batches.
 
 `palm.net.storage` implements the interface with LMDB, and `palm.sim.storage` with a simulated disk that loses
-unconfirmed writes in a crash. The suite in `tests.conformance.ports.storage` checks both against this specification.
-Keys are 1 to 511 bytes long. Only one process can have a directory open at a time.
+unconfirmed writes in a crash. The suite in `tests.conformance.ports.storage` checks both implementations against this
+specification. Keys are 1 to 511 bytes long. Only one process can have a directory open at a time.
 """
 
 from __future__ import annotations

@@ -50,8 +50,8 @@ class Failed(msgspec.Struct, tag=True):
 class Replace(msgspec.Struct, tag=True):
     """Sent by a worker to ask the supervisor to start a new worker in its place. `reason` is written to the log.
 
-    `is_strict` means that the old worker can still serve, so it is replaced only if the new worker passes its health
-    checks and has the same server name. The supervisor answers with `Replaced`.
+    `is_strict` is true if the old worker can still serve. In that case, the old worker is replaced only if the new
+    worker passes its health checks and has the same server name. The supervisor answers with `Replaced`.
     """
 
     reason: str

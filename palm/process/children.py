@@ -65,7 +65,9 @@ def max_children(function: Callable[..., object]) -> int:
 def start_child(
     options: ServerOptions, server: object, max_children_count: int, config: ChildConfig, parent: Parent
 ) -> Child:
-    """Start a child process. `max_children_count` is the maximum number of children, which share the CPU cores."""
+    """Start a child process. `max_children_count` is the maximum number of child processes. The CPU cores are divided
+    among that many processes.
+    """
     # PARENT is cleared, because the child detects that its parent has exited through a pipe.
     variables = {**thread_limit_env(max_children_count), **environment(), PARENT: ""}
     if options.program.command:
@@ -81,8 +83,8 @@ def start_child(
 
 
 def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]], int]) -> int:
-    """The entry point of a Python child process. The `run` callback executes the user's program again and serves its
-    server class.
+    """The entry point of a Python child process. The `run` callback executes the user's program again in the child
+    process, and runs the functions of the server class that the program defines.
     """
     for number in SIGNALS:
         signal.signal(number, _ignore_stop_signals)

@@ -1,12 +1,13 @@
-"""Runs the development registry, an in-memory etcd substitute that the `palm run` processes on a machine share if no
-etcd is configured.
+"""Runs the development registry, which is an in-memory substitute for etcd. If no etcd is configured, all `palm run`
+processes on a machine share one development registry.
 
 The first process serves the registry, and the others wait to take over. If the serving process exits, whichever process
-binds the port first serves a new, empty registry, and all servers register again automatically. A standalone registry
-(`palm registry` or etcd) is never replaced, because its port must stay free so that it can be restarted.
+binds the port first serves a new, empty registry, and all servers register again automatically. These processes never
+take over from a standalone registry (`palm registry` or etcd) that has exited. They leave its port free, so that the
+standalone registry can be restarted.
 
-The registry runs in a child process that starts before the user's program is loaded, so it stays available while a
-model loads or a function holds the GIL.
+The registry runs in a child process, which starts before the user's program is loaded. The registry therefore stays
+available while the user's program loads a machine learning model or holds the GIL.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ POLL_INTERVAL_S = 0.2
 
 
 class DevRegistry:
-    """Runs the development registry for one `palm run`, or waits to take it over from another process. Does nothing if
-    `etcd` endpoints are given.
+    """Runs the development registry inside a `palm run` process. If another process already runs the registry, this
+    object waits to take over when that process exits. Does nothing if `etcd` endpoints are given.
 
     Enter this context manager before user code runs. If nothing is listening on the registry's port, a registry is
     served until the `with` block exits. The context manager is reentrant.
@@ -57,8 +58,8 @@ class DevRegistry:
             )
 
     def start_standby(self) -> None:
-        """Start monitoring the development registry, and serve a new one if the current one exits. Call this method on
-        the event loop.
+        """Start monitoring the development registry that another process serves. If that process exits, serve a new
+        registry from this process. Call this method on the event loop.
         """
         if self._is_enabled:
             self._serve_if_absent()  # the registry's process may have exited while the program was loading

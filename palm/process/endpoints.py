@@ -30,8 +30,8 @@ def is_listening(endpoint: str) -> bool:
 
 
 async def wait_for_disconnect(endpoint: str) -> None:
-    """Connect to the endpoint, and wait until the other side closes the connection, either by exiting or because the
-    connection was idle.
+    """Connect to the endpoint, and wait until the connection is closed. The connection closes when the remote process
+    exits or drops the connection for being idle.
     """
     host, port = split(endpoint)
     try:
@@ -51,9 +51,9 @@ async def reachable_ip(settings: EtcdSettings) -> str:
     """Return the address at which the rest of the cluster can reach this machine.
 
     If the registry is on loopback, the result is normally a loopback address too, so that a laptop is not exposed to
-    the network. However, if etcd advertises a non-loopback client URL, other hosts probably use it, so the result is
-    the local address that routes to that URL. Raises `RegistryUnavailable` if no etcd endpoint can be resolved and
-    routed to.
+    the network. However, if etcd advertises a non-loopback client URL, other hosts probably connect to that URL. The
+    result is then the local address that this machine would use to reach the URL. Raises `RegistryUnavailable` if no
+    etcd endpoint can be resolved and routed to.
     """
     for position, target in enumerate(settings.targets, 1):
         try:

@@ -1,8 +1,8 @@
 """The health probes behind `palm health`. Each server instance on this machine answers probes on a Unix socket, from
 its event loop.
 
-Probes do not contact the registry. Instances keep serving during a registry outage, so an outage must not fail a probe
-and get them restarted.
+Probes do not contact the registry. Instances keep serving during a registry outage. A probe must therefore not fail
+during an outage, because a failed probe would get a working instance restarted.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ if TYPE_CHECKING:
     import asyncio
 
 NAME_CHARACTERS = 32
-"""The number of characters of the server's name used in its socket's file name."""
+"""How many characters of the server's name are included in the file name of the health probe socket."""
 
 ID_CHARACTERS = 8
-"""The number of characters of the instance's id used in its socket's file name."""
+"""How many characters of the instance's id are included in the file name of the health probe socket."""
 
 
 class Health(NamedTuple):

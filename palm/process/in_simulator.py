@@ -44,7 +44,7 @@ from palm.wire.worker_messages import (
 )
 
 STALL_BACKOFF = Backoff(first_ns=1_000_000, max_ns=100_000_000)
-"""How much simulated time passes before the simulator checks again on a call that is blocked by another call."""
+"""The polling interval, in simulated time, for a call that is blocked by another call."""
 
 
 def simulated(command: Sequence[str]) -> type[RegisteredServer]:
@@ -53,7 +53,7 @@ def simulated(command: Sequence[str]) -> type[RegisteredServer]:
     """
     waiting = [BlockingWorker(command, environment())]
     """The worker process that was started to list the program's functions. The first simulated server instance reuses
-    the already running worker process.
+    this worker process instead of starting a new one.
     """
     plain = server_class(waiting[0].offers)
 
@@ -76,8 +76,8 @@ _on_stop.__module__ = "program"  # hooks defined in PALM's modules are treated a
 
 
 def _function(plain: Callable[..., Any], start: Callable[[], BlockingWorker]) -> Callable[..., Any]:
-    """Return a server method that forwards its calls to the real worker process. The method has the same name and
-    options as the function `plain`.
+    """Return a server method that forwards its calls to the real worker process. The returned method has the same name
+    and options as the function that is passed as the `plain` argument.
     """
     name = plain.__name__
     concurrent = options_of(plain).shares_process
@@ -154,8 +154,8 @@ def _messages(payloads: tuple[Any, ...]) -> list[ChildMessages]:
 def _run_until_finished(
     server: RegisteredServer, host: Host, process: BlockingWorker, call: int, *, is_batch: bool
 ) -> Generator[bytes, None, Any]:
-    """Handle the worker process's requests and log lines until a call ends. The call's results are yielded if the
-    function streams them, and returned otherwise.
+    """Handle the worker process's requests and log lines until a call ends. If the user's function streams its results,
+    this generator yields each result. Otherwise, this generator returns the results when the call ends.
     """
     streamed, stalls, is_closed = 0, 0, False
     while True:

@@ -1,7 +1,7 @@
 """Records how this `palm run` was started, so that a supervisor can start it again with the latest code.
 
-Deployments often switch a `current` symlink to a new release. So that a restart picks up a symlink's new target, this
-module keeps every path as the user wrote it, without resolving symlinks.
+Deployments often switch a `current` symlink to a new release. This module keeps every path as the user wrote it,
+without resolving symlinks, so that a restart follows each symlink to its new target.
 """
 
 from __future__ import annotations
@@ -30,16 +30,18 @@ class Launch:
         return replace(self, command=tuple(command))
 
     def with_defaults(self, variables: Mapping[str, str]) -> Launch:
-        """Return a copy of this command whose environment also has those of `variables` that were not already set."""
+        """Return a copy of this command with `variables` added to its environment. Variables that are already set keep
+        their values.
+        """
         return replace(self, environment={**variables, **self.environment})
 
 
 def own_launch(folder: str) -> Launch:
     """Return the command line, directory and environment of this process, which started in `folder`.
 
-    If possible, call this function before the user's program runs. If this function is called later, settings that the
-    program has loaded into `os.environ` would be passed to restarted workers, and would override the settings of a
-    newly deployed version.
+    If possible, call this function before the user's program runs. The user's program may load settings into
+    `os.environ`. If this function is called after that, restarted workers inherit those old settings, which then
+    override the settings of a newly deployed version.
     """
     return Launch(_own_command(), _unresolved(folder), dict(os.environ))
 

@@ -16,8 +16,8 @@ from palm.wire.record import decode_instance, instances_prefix
 
 
 async def warn_of_name_clash(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
-    """Warn about the first running instance that has the same server name but different functions. Does nothing if the
-    registry is unavailable.
+    """Log a warning if a running instance has the same server name as this one but different functions. Only the first
+    such instance is reported. Does nothing if the registry is unavailable.
     """
     try:
         listing = await registry.get(instances_prefix(cluster, server))

@@ -1,7 +1,7 @@
 """Starts `palm` commands as child processes that do not outlive the current process.
 
-Each child has its own session, so Ctrl-C reaches only the parent, which stops its children in the right order. If the
-parent is killed, the children exit automatically.
+Each child runs in its own Unix session, so Ctrl-C reaches only the parent. The parent then stops its children in the
+right order. If the parent is killed, the children exit automatically.
 """
 
 from __future__ import annotations
@@ -27,7 +27,9 @@ def command(*arguments: str) -> list[str]:
 
 
 def environment() -> dict[str, str]:
-    """Return the environment for a child process, which passes on this process's PALM import path and its PID."""
+    """Return the environment variables for a child process. They give the child this process's PID and the path from
+    which to import PALM.
+    """
     return {**environment_with_palm(), PARENT: str(os.getpid())}
 
 

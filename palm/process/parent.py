@@ -1,4 +1,4 @@
-"""Makes a `palm` command exit when the `palm` command that started it exits."""
+"""Makes a `palm` child process exit when its parent `palm` process exits."""
 
 from __future__ import annotations
 
@@ -13,8 +13,9 @@ def end_with_parent() -> None:
     """If another `palm` command started this process, arrange for this process to receive SIGTERM when that parent
     exits.
 
-    The child calls this function at startup, instead of the parent using `preexec_fn`. Running Python code between fork
-    and exec would also run gRPC's fork handlers, which crash.
+    The child process calls this function itself at startup. The parent does not run it through the `preexec_fn`
+    argument of `subprocess.Popen`. Using `preexec_fn` would run gRPC's fork handlers between fork and exec, and those
+    handlers crash.
     """
     parent = os.environ.pop(PARENT, "")  # not meant for this process's own children
     if parent:

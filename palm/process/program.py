@@ -1,7 +1,8 @@
-"""Runs the user's program as Python itself would, both in the server process and again in each of its child processes.
+"""Runs the user's program in the same way as the `python` command would. The program runs once in the server process,
+and again in each child process of the server.
 
-The program becomes the `__main__` module, which is where pickle, type hints, `inspect` and `multiprocessing` look for
-its definitions.
+The program becomes the `__main__` module, because pickle, type hints, `inspect` and `multiprocessing` look for the
+program's classes and functions in that module.
 """
 
 from __future__ import annotations
@@ -37,8 +38,8 @@ class Program:
 
     file: str = ""
     module: str = ""
-    """The name of the module that was passed to `python -m`. If `is_imported` is true, this is instead the name of a
-    module to import, which defines the server class.
+    """The name of the module that was passed to `python -m`. If `is_imported` is true, this field instead names the
+    module that must be imported to get the server class.
     """
     is_imported: bool = False
     arguments: tuple[str, ...] = ()
@@ -63,9 +64,9 @@ class Program:
     def pinned_to_release(self) -> Program:
         """Return the program that a child process must run in order to use the same code as its parent.
 
-        If a symlink in the program's path has changed since startup, the result points to the symlink's earlier target.
-        If the earlier target has been deleted, as happens when Kubernetes updates a ConfigMap, the child runs the new
-        code.
+        If a symlink in the program's path has changed since startup, the returned program uses the target that the
+        symlink had at startup. If the earlier target has been deleted, as happens when Kubernetes updates a ConfigMap,
+        the child runs the new code.
         """
         is_switched = self.real_file and os.path.realpath(os.path.join(self.folder, self.file)) != self.real_file
         return replace(self, file=self.real_file) if is_switched and os.path.isfile(self.real_file) else self
@@ -114,10 +115,12 @@ def running_program(folder: str) -> Program:
 
 
 def _add_symlink_folder(file: str) -> None:
-    """Keep late imports working after Kubernetes has updated the ConfigMap that holds the program.
+    """Ensure that the program can still import its own modules after Kubernetes has updated the ConfigMap that holds
+    the program.
 
-    The files of a ConfigMap are symlinks into a directory that is deleted by the next update. Python resolves the
-    program's symlink, and would otherwise look for modules only in the deleted directory.
+    The files of a ConfigMap are symlinks into a directory that is deleted by the next update. Python looks for modules
+    in the directory that the program's symlink pointed to at startup. Without this function, imports would fail once
+    that directory has been deleted.
     """
     folder = os.path.dirname(os.path.abspath(file))
     if os.path.islink(os.path.join(folder, "..data")) and folder not in sys.path:

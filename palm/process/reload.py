@@ -34,8 +34,8 @@ class WatchedFiles(NamedTuple):
 
 
 def watched_files(folder: str, names: Sequence[str]) -> WatchedFiles:
-    """Choose the paths to watch for a server that was started in the directory `folder`. Entries of `names` that are
-    not files are ignored.
+    """Choose the paths to watch for a server that was started in the directory `folder`. Paths in the `names` argument
+    that do not refer to a file are ignored.
 
     The watched directory is `folder` if the server's file is inside it, and otherwise the directory that holds the
     server's file.

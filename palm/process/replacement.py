@@ -1,5 +1,5 @@
-"""The old server process's side of a restart: it asks for a replacement, and shuts down gracefully once the replacement
-is serving.
+"""Restart logic for the server process that is being replaced. The process asks for a replacement process, and shuts
+down gracefully once the replacement is serving.
 
 A restart is triggered by `palm restart`, by `--max-messages` or `--max-memory`, by a function that hangs, or by running
 `palm drain` on a server's last instance. The request for a replacement goes to the supervisor, or to
@@ -29,8 +29,8 @@ start.
 """
 
 SUCCESSOR_JOIN_S = 10.0
-"""How many seconds a replaced server instance waits for the new instance to appear and request a copy of the key-value
-store.
+"""How many seconds a server instance that is being replaced waits for its replacement to appear and to request a copy
+of the key-value store.
 """
 
 
@@ -90,8 +90,8 @@ class Replacement:
 
     def replace_when(self, reason: Callable[[], Awaitable[str]], *, is_strict: bool = True) -> None:
         """Request a replacement for this process when the coroutine `reason()` returns. The coroutine must wait until
-        the process needs to be replaced, and return the reason. The request is repeated for as long as the new process
-        fails to start.
+        the process needs to be replaced, and return the reason. If the replacement process fails to start, the request
+        is repeated until a replacement starts.
         """
 
         async def replace() -> None:
@@ -109,8 +109,8 @@ class Replacement:
         self.spawn(replace())
 
     def on_drain_request(self) -> None:
-        """Handle the `palm drain` command. If this process has a supervisor and is the server's last instance, it waits
-        for a replacement before it shuts down.
+        """Handle the `palm drain` command. If this process has a supervisor and is the server's last instance, the
+        process keeps serving until a replacement has started, and only then shuts down.
         """
         if self._supervisor is None or self._options.has_fixed_port:
             self.stop()

@@ -23,9 +23,9 @@ def stop_signals() -> tuple[signal.Signals, ...]:
 def exit_on_sigterm_as_init() -> None:
     """Make SIGTERM end this process during startup if it is a container's init process (PID 1).
 
-    The kernel drops signals for which PID 1 has no handler, so the container would otherwise keep running until it is
-    killed. A separate thread handles the signal, because the main thread may spend minutes in native code. The server
-    installs its own signal handlers later.
+    The kernel ignores a signal to PID 1 unless the process has a handler for the signal. Without this handler, the
+    container would keep running until it is killed. A separate thread handles the signal, because the main thread may
+    spend minutes in native code. The server installs its own signal handlers later.
     """
     if os.getpid() != 1 or signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL:
         return
@@ -54,9 +54,9 @@ def stop_signal_handler(drain: Callable[[], bool], stop_at_once: Callable[[], No
     """Return a handler for stop signals. The first signal starts a graceful shutdown, and a second Ctrl-C exits
     immediately.
 
-    A second SIGTERM does not force an exit, because a process may receive the same SIGTERM twice: once from systemd or
-    `timeout`, which signal every process, and once from its supervisor. The `drain` callback starts the shutdown, and
-    returns False if it had already started.
+    A second SIGTERM does not force an exit, because one stop request can deliver SIGTERM twice. Systemd or `timeout`
+    sends it to every process, and the supervisor also forwards it to its workers. The `drain` callback starts the
+    shutdown, and returns False if the shutdown was already in progress.
     """
 
     def on_signal(number: int) -> None:

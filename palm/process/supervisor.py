@@ -57,7 +57,7 @@ class _Slot:
     worker: Worker | None = None
     replacement: Worker | None = None
     deaths: int = 0
-    """How many workers in a row have died soon after their start."""
+    """The number of consecutive workers that died soon after they were started."""
     has_been_ready: bool = False
 
 
@@ -70,8 +70,8 @@ def supervise(
     """Keep one child process running for each entry of `launches`, until a stop signal arrives. Returns 0 if all
     children exited cleanly.
 
-    `launches` maps each child's name in the log to its command. `adopt`, if given, returns an already running process
-    to use as the first child.
+    `launches` maps each child's name in the log to its command. `adopt` is an optional function that returns an already
+    running process to use as the first child.
     """
     if (refusal := green_threads.refusal()) is not None:
         raise refusal
@@ -99,8 +99,8 @@ class _Supervisor:
         self._is_replacing = False
         self._reloads = 0
         self._changed = asyncio.Event()
-        """An event that wakes the tasks that supervise workers whenever any worker's state changes. The event is
-        replaced by a new one each time that it is set.
+        """An event that is set whenever the state of any worker changes. The tasks that supervise the workers wait on
+        this event. The event is replaced by a new one each time that it is set.
         """
 
     async def run(self) -> int:

@@ -30,8 +30,8 @@ from palm.process.terminal import flush_output, identify, print_json, say
 from palm.process.worker import EXIT_TIMEOUT_S, Worker
 
 VARIABLE = "PALM_TAKEOVER"
-"""The name of the environment variable in which this process passes its state to the supervisor that it becomes through
-`exec`.
+"""The name of the environment variable that preserves this process's state when the process calls `exec` to become a
+supervisor.
 """
 
 
@@ -51,8 +51,8 @@ class _State(msgspec.Struct):
 
 
 class Takeover:
-    """Starts a replacement for this process, and turns this process into the replacement's supervisor once its own
-    messages are finished.
+    """Starts a replacement for this process. Once this process has finished its remaining messages, it becomes the
+    replacement's supervisor.
     """
 
     def __init__(self, options: ServerOptions, dev_registry: DevRegistry) -> None:

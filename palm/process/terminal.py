@@ -1,7 +1,8 @@
 """Non-blocking stdout and stderr for a server process.
 
-The program that reads the output may have exited (`| head`), may leave the pipe full, or may never have existed
-(`2>&-`). The server must not block in any of these cases, because it has to keep sending heartbeats to its peers.
+Writing output can go wrong in three ways: the reading program has exited (`| head`), the reading program lets the pipe
+fill up, or the stream was closed from the start (`2>&-`). The server must not block in any of these cases, because it
+has to keep sending heartbeats to its peers.
 """
 
 from __future__ import annotations
@@ -17,7 +18,9 @@ from palm.core.text.printable import printable_lines
 from palm.process.json_lines import JsonLines
 
 MAX_PENDING_TEXTS: Final = 10_000
-"""The maximum number of writes that are queued while the output is not being read. Further writes are dropped."""
+"""The maximum number of writes to the terminal that may wait in the queue while nothing reads this process's output.
+Further writes are dropped.
+"""
 
 FLUSH_TIMEOUT_S: Final = 0.5
 

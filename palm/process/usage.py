@@ -17,7 +17,8 @@ class Usage(NamedTuple):
 def usage() -> Usage:
     """Return the CPU time and memory of this process and its children.
 
-    Child processes count because functions in Java, in JavaScript or with `process=True` run there.
+    Child processes are included because they run the functions that are written in Java or JavaScript, or that have
+    `process=True`.
     """
     cpu_s, memory_bytes = 0.0, 0
     own = psutil.Process()

@@ -21,8 +21,8 @@ from palm.process.parent import PARENT
 from palm.process.terminal import say
 
 EXIT_TIMEOUT_S = 30.0
-"""How many seconds a replaced worker may take to exit before it is killed, in addition to the time allowed for
-finishing its messages.
+"""The extra seconds that a replaced worker gets to exit, after the time for finishing its messages has run out. The
+worker is then killed.
 """
 
 
@@ -56,8 +56,8 @@ class Worker:
         """Start a worker process, or raise OSError if the process cannot be started.
 
         A worker shuts down gracefully when its connection to the supervisor closes. If `dies_with_thread` is true, the
-        kernel also sends the worker SIGTERM when the calling thread ends, which stops even a worker that is still
-        loading.
+        kernel also sends SIGTERM to the worker when the calling thread ends. The signal stops the worker even if the
+        worker is still loading the user's program.
         """
         channel, child_end = channel_pair()
         environment = {name: value for name, value in launch.environment.items() if name != notify.SOCKET}
@@ -116,8 +116,8 @@ class Worker:
         return self.exit_code
 
     async def try_as_replacement(self, request: Replace, server: str, drain_s: float) -> str:
-        """Wait until this new worker is ready to replace an old worker of `server`, and return "". If the new worker
-        fails or times out, stop it and return the reason.
+        """Wait until this new worker is ready to replace an old worker of `server`. Return an empty string on success.
+        If the new worker fails or times out, stop it and return the reason.
         """
         is_in_time = await self.wait_until(
             lambda: self.is_healthy if request.is_strict else self.is_ready, request.timeout_s

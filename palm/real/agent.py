@@ -32,8 +32,8 @@ class Agent:
     """Connects one server or client process to the scenario runner.
 
     The agent creates hosts (the objects that provide the network, clock and threads) with fault injection, executes
-    commands, and reports events. The process should add each of its cached lists of registered servers to
-    `directories`, so that the agent reports their contents too.
+    commands, and reports events. A directory is a cached list of registered servers. The process should add each of its
+    directories to the `directories` attribute, so that the agent also reports their contents.
     """
 
     def __init__(
@@ -110,8 +110,8 @@ class Agent:
             self.outbox.add(EntryKind.WATCH_EVENT, server=config.server, instance=config.name, detail=str(len(changes)))
 
     def with_recorder(self, instrument: Instrument) -> Instrument:
-        """Return the given event observer (`instrument`), extended to record timings if this test run is being recorded
-        for `palm calibrate`.
+        """Return the event observer `instrument`. If this test run is being recorded for `palm calibrate`, the observer
+        is first extended to record timings too.
         """
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 

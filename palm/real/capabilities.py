@@ -73,7 +73,9 @@ def unsupported_parts(scenario: Scenario) -> list[str]:
 
 
 def ignored_settings(scenario: Scenario) -> list[str]:
-    """Return a note for each etcd setting in the scenario file that a run on real processes cannot follow."""
+    """Return a note for each etcd setting in the scenario file that is ignored when the scenario runs on real
+    processes.
+    """
     registry, members = scenario.world.registry, requirements_of(scenario).members
     notes = []
     if members > registry.members:

@@ -18,7 +18,9 @@ MILLION = 1_000_000
 
 
 class NullTrace:
-    """An event trace that records nothing. Unlike a simulation, real processes have no reproducible event order."""
+    """An event trace that records nothing. A run on real processes keeps no trace because, unlike in a simulation, the
+    order of its events is not reproducible.
+    """
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
         """Do nothing."""
@@ -72,7 +74,9 @@ class HostClock:
         self.drift(self._ppm + ppm)
 
     def to_monotonic(self, local: int) -> int:
-        """Return the CLOCK_MONOTONIC time at which this clock will read `local`, at its current drift."""
+        """Convert `local`, a reading of this clock, to the corresponding CLOCK_MONOTONIC time. The conversion assumes
+        that this clock's drift rate does not change.
+        """
         ahead = local - self._local
         return self._since - (-ahead * MILLION // (MILLION + self._ppm))
 

@@ -26,7 +26,9 @@ class Collector:
         these faults to its own traffic.
         """
         self.affected_counts: dict[str, int] = {}
-        """For each step of the fault script, except network faults, the number of times that the step had an effect."""
+        """How many times each step of the fault script had an effect. Steps that inject network faults are not
+        included.
+        """
         self.ended: set[str] = set()
         """The names of the jobs that have finished. If several clients share a job, each client's share has its own
         name.

@@ -27,8 +27,8 @@ OUTSIDE = "outside the faults"
 
 @dataclass(frozen=True, slots=True)
 class Measurement:
-    """One measurement, in milliseconds or as a count, with its values in the simulated run and in the real run. A value
-    is None if that run has no data for the measurement.
+    """One measured quantity, with its value in the simulated run and its value in the real run. The quantity is either
+    a duration in milliseconds or a count. A value is None if that run has no data for the measurement.
     """
 
     name: str

@@ -30,7 +30,9 @@ class ProcessConfig:
     """
 
     peers: list[str]
-    """The peer IDs that the process uses: one for a server, or one per client in the order of the scenario file."""
+    """The peer IDs that the process uses. A server process has one ID. A client process has one ID per client, in the
+    order in which the scenario file lists the clients.
+    """
     secrets: list[str] = field(repr=False)
     """The secret key of each peer ID."""
     machine: str
@@ -38,8 +40,8 @@ class ProcessConfig:
     folder: str
     """The directory for data that outlives the process."""
     tokens: dict[str, int]
-    """For each fault that may be injected only a limited number of times, the file descriptor of the semaphore that
-    enforces the limit (see `palm.real.tokens`).
+    """The file descriptors of the semaphores that limit how many times a fault is injected, one for each fault that has
+    such a limit (see `palm.real.tokens`).
     """
     server: str = ""
     index: int = 0
@@ -60,8 +62,8 @@ class ProcessConfig:
 
 @dataclass(frozen=True, slots=True)
 class ClientSpec:
-    """One client on one of the scenario's machines, with the jobs (or shares of jobs) that it runs. A client that only
-    uses a store has no jobs.
+    """One client on one of the scenario's machines, with the jobs that the client runs. If a job is split among several
+    clients, only this client's part is included. A client that only performs key-value store operations has no jobs.
     """
 
     name: str

@@ -1,7 +1,8 @@
 """Runs etcd members in containers, for machines that have a container engine but no `etcd` binary.
 
-A container engine can kill, pause and start containers, so scenarios can inject the same faults as into local etcd
-processes. This module needs the `testcontainers` package and an etcd image that the user chooses.
+A container engine can kill, pause and start containers. Scenarios can therefore inject the same faults into an etcd
+container as into a local etcd process. This module needs the `testcontainers` package and an etcd image that the user
+chooses.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""On-disk storage for a server's key-value store, which a scenario can make fail as if the disk were full.
+"""On-disk storage for a server's key-value store. A scenario can make writes to this storage fail as if the disk were
+full.
 
 A full disk is simulated with the process's file size limit (RLIMIT_FSIZE), so other processes are not affected.
 """
@@ -13,12 +14,12 @@ from palm.net.storage import LmdbStorage
 from palm.ports.storage import Changes, Storage
 
 META_BYTES = 8_192
-"""The size of LMDB's two meta pages, used as the file size limit that simulates a full disk. Every commit writes at
-least one page after the meta pages, so every commit fails under this limit.
+"""The file size limit that simulates a full disk. It equals the size of the two metadata pages at the start of an LMDB
+file. Every commit writes at least one page beyond the metadata pages, so every commit fails under this limit.
 """
 FAILED_COMMITS = "a commit refused"
-"""The name under which failed disk commits are counted. The count cannot be named after the script step that filled the
-disk, because the storage does not know which step that was.
+"""The name under which failed disk commits are counted. Failed commits cannot be counted under the name of the fault
+script's step that filled the disk, because the storage code does not know that step.
 """
 
 

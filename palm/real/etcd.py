@@ -1,8 +1,8 @@
 """A temporary etcd cluster of one or three members on free loopback ports. The cluster's data is deleted after the test
 run.
 
-By default each member is a process of the `etcd` binary on PATH, and exits with its parent even if the parent is
-killed. `palm.real.containers` runs the members in containers instead.
+By default, each member is a child process that runs the `etcd` binary found on PATH. A member exits when its parent
+process ends, even if the parent is killed. `palm.real.containers` runs the members in containers instead.
 """
 
 from __future__ import annotations
@@ -92,8 +92,8 @@ class RealEtcd:
         self._members = members
         self._alarmed_member = 0
         self._crashed: set[int] = set()
-        """The indexes of the etcd members that a fault has crashed. Crashed members stay down until they are explicitly
-        restarted, even when another fault ends.
+        """The indexes of the etcd members that were killed by an injected crash fault. Crashed members stay down until
+        they are explicitly restarted, even when another fault ends.
         """
         self._close = close
 

@@ -27,8 +27,8 @@ class EtcdFaults:
     """Injects the registry faults of a scenario's script into a real etcd. Slow operations run in the background.
 
     The `failures` callback returns the number of registry calls that have failed so far. The `fail` callback is called
-    if a fault cannot be injected. `reply_drops` maps each step that drops etcd responses to the semaphore that counts
-    how many are still to be dropped.
+    if a fault cannot be injected. `reply_drops` holds a semaphore for each script step that drops etcd responses. The
+    semaphore counts the responses that the step has yet to drop.
     """
 
     def __init__(
@@ -84,8 +84,8 @@ class EtcdFaults:
         return ActionResult(self._failures_from_now(), (self._accept_writes,))
 
     def drop_write_replies(self, step: str, writes: int, applied: Applied) -> ActionResult:
-        """Arrange for the replies to the next `writes` registry writes to be lost. Each process under test drops its
-        own replies, and a semaphore shared by the processes limits the total.
+        """Arrange for the replies to the next `writes` registry writes to be lost. Each process under test discards the
+        replies to its own writes. A semaphore shared by the processes limits the total number of discarded replies.
         """
         reply_drops = self._reply_drops[step]
         reply_drops.release(writes)
@@ -162,8 +162,8 @@ class EtcdFaults:
         )
 
     def _apply_to_member(self, step: str, target: Target, operation: Callable[[int], None]) -> Callable[[], int]:
-        """Look up the etcd member that a script step targets, in the background, and call `operation` with its index.
-        The returned function gives the number of members affected so far, which is 0 or 1.
+        """In the background, find the etcd member that a step of the fault script targets, and call `operation` with
+        the member's index. The returned function gives the number of members affected so far, which is 0 or 1.
         """
 
         async def find_and_apply() -> None:
@@ -203,7 +203,9 @@ class EtcdFaults:
         self._spawn(self._etcd.accept_writes())
 
     def _run(self, operation: Callable[[], None]) -> None:
-        """Run an operation on etcd: immediately if it is quick, and otherwise on a thread."""
+        """Run an operation on the etcd cluster. A quick operation runs immediately on the calling thread, and a slow
+        one runs on a background thread.
+        """
         if self._etcd.is_immediate:
             operation()
         else:

@@ -54,8 +54,8 @@ class Faults:
     """The state of the faults that are injected into one process.
 
     Every `RealHost` in the process gets its faults from this object's attributes `network`, `process`,
-    `registry_proxies` and `peer_proxies`. All of them except `network` are None if no step of the fault script needs
-    them.
+    `registry_proxies` and `peer_proxies`. The attributes `process`, `registry_proxies` and `peer_proxies` are each None
+    unless a step of the fault script needs that attribute.
     """
 
     def __init__(self, config: ProcessConfig, scenario: Scenario, clock: RealClock) -> None:
@@ -73,8 +73,8 @@ class Faults:
             if isinstance(action, DropWriteReplies)
         ]
         self._counts: dict[str, int] = {}
-        """For each script step that has ended or is instantaneous, the number of times that it affected this
-        process.
+        """How many times each finished step of the fault script affected this process. Steps that have no duration
+        count as finished.
         """
         self._active: dict[str, ActionResult] = {}
         """The script steps whose faults are currently active in this process."""
@@ -109,8 +109,8 @@ class Faults:
 
     @property
     def affected_counts(self) -> dict[str, int]:
-        """For each step of the fault script, except network faults, the number of times that the step has affected this
-        process so far.
+        """Return how many times each step of the fault script has affected this process so far. Steps that inject
+        network faults are not included.
         """
         return self._counts | {step: result.count_affected() for step, result in self._active.items()}
 

@@ -1,4 +1,4 @@
-"""Runs user code in a real process, and pads each call to the duration that the scenario specifies.
+"""Runs user code in a real process, and prolongs each call to the duration that the scenario specifies.
 
 The specified duration of a call is its service time. The service time includes the function's own run time, as it does
 in the simulator (`palm.sim.user_code.executor`). A scenario's fault script can also skew the process's clock and slow
@@ -27,13 +27,14 @@ from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
 SLOWDOWN_DRAW_BIT = 1 << 62
-"""A bit that is set in the index of each random number that is used to sample a slowdown. The bit gives slowdowns their
-own sequence of random numbers, so that injecting a slowdown does not change the sampled service times.
+"""Random numbers are selected by index, and this bit is set in the index whenever a number is used to sample a
+slowdown. The bit gives slowdowns their own sequence of random numbers, so that injecting a slowdown does not change the
+sampled service times.
 """
 
 
 class Slowdowns:
-    """The slowdowns that currently apply to a process's user code."""
+    """The injected faults that currently make a process's user functions run more slowly."""
 
     def __init__(self) -> None:
         self._active: list[Slowdown] = []
@@ -55,11 +56,12 @@ class Slowdowns:
 
 
 class RealHost(NetHost):
-    """A `NetHost` that pads function calls to the durations in the scenario, and has an adjustable clock.
+    """A `NetHost` that has an adjustable clock, and that prolongs each call of a user function to the duration that the
+    scenario specifies.
 
     `label` identifies the server process, and seeds the random call durations. If `clock` is None, the system clock is
-    used directly. `slowdowns` holds the slowdowns that faults apply to user functions; if it is None, functions are
-    never slowed down.
+    used directly. `slowdowns` records which user functions the fault script is currently making slower. If `slowdowns`
+    is None, no function is ever slowed down.
     """
 
     transport: GuardedTransport
@@ -117,8 +119,8 @@ class RealHost(NetHost):
 
 
 class CallPadding:
-    """Pads each function call to the duration that the scenario specifies, partly with CPU work and partly with
-    sleep.
+    """Prolongs each function call to the duration that the scenario specifies. The added time is partly a busy loop and
+    partly sleep.
     """
 
     def __init__(
@@ -131,8 +133,8 @@ class CallPadding:
         self._ordinal = count(1)
 
     def pad(self, elapsed_ns: int) -> None:
-        """Pad a function call to the duration that the scenario specifies, given that the function itself ran for
-        `elapsed_ns` ns.
+        """Prolong a function call until it has taken as long as the scenario specifies. `elapsed_ns` is the time for
+        which the function itself ran.
         """
         pause_s = self.sample_pause_s(elapsed_ns)
         self.use_cpu()
@@ -154,7 +156,7 @@ class CallPadding:
 
 
 class PaddedExecutor:
-    """Wraps a `ThreadExecutor` to pad each function call to the duration that the scenario specifies."""
+    """Wraps a `ThreadExecutor` to prolong each function call to the duration that the scenario specifies."""
 
     def __init__(
         self,

@@ -25,16 +25,16 @@ REPLY_TIMEOUT_S = 10.0
 
 @dataclass(eq=False, slots=True)
 class InstanceSlot:
-    """One instance of a server, across all of its restarts. A client process also has a slot, in which `server` is
-    empty.
+    """One instance of a server, across all of its restarts. This class also represents client processes, for which
+    `server` is empty.
     """
 
     server: str
     index: int
     machine: str
     upgraded: tuple[str, str] | None = None
-    """The file and server class to run the next time that this instance starts, if an upgrade has replaced the ones in
-    the scenario file.
+    """The Python file and server class to use at this instance's next start. Set only if an upgrade has replaced the
+    file and class that the scenario specifies.
     """
     disk_is_full: bool = False
     current: RunProcess | None = None
@@ -79,14 +79,14 @@ class RunProcess:
         """A callback that is called when the process has exited cleanly."""
         self.ready = asyncio.Event()
         self.start_ns: int | None = None
-        """The start time of the test run (CLOCK_MONOTONIC), as sent to the process, or None if the process has not been
-        told to start.
+        """The test run's start time (CLOCK_MONOTONIC) that was sent to this process. None if the process has not yet
+        been told to start.
         """
         self.failures = 0
         """The number of the process's registry calls that have failed."""
         self.views: list[dict[str, list[str]]] = []
-        """The server instances that the process has discovered in the registry, by server name. The list has one entry
-        for each client or server instance in the process.
+        """The server instances that the process has discovered in the registry, by server name. The list has one such
+        mapping for each client or server instance that runs in the process.
         """
         self.replies: asyncio.Queue[list[str]] = asyncio.Queue()
         self.listener: asyncio.Task[None] | None = None

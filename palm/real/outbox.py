@@ -16,8 +16,8 @@ from palm.sim.recorder import Recorder
 FLUSH_INTERVAL_S = 0.01
 """The interval in seconds at which log entries are sent to the scenario runner.
 
-A server that is killed can lose the entries that it has not sent yet. The loss does not affect the scenario's checks,
-which rely on the entries of clients, and clients are never killed.
+A server that is killed can lose the entries that it has not sent yet. Losing a server's entries does not affect the
+scenario's checks. The checks rely on the clients' entries, and clients are never killed.
 """
 
 
@@ -33,13 +33,15 @@ class Outbox(Recorder):
         self._failures = 0
 
     def name_of(self, job: JobId) -> str:
-        """Return the name under which a job appears in the event log. A job from another process appears under its ID,
-        which the scenario runner later replaces with the job's name from the scenario file.
+        """Return the name under which a job appears in the event log. A job that another process started appears under
+        its job ID. The scenario runner later replaces the ID with the job's name from the scenario file.
         """
         return self.jobs.get(job) or format_job_id(job)
 
     def flush(self, rules: Mapping[str, Rule], affected_counts: Mapping[str, int], failures: int) -> None:
-        """Send new log entries to the scenario runner, with any changed counts of faults and failed registry calls."""
+        """Send new log entries to the scenario runner. Also send the counts of injected faults and of failed registry
+        calls, if those counts have changed.
+        """
         message: dict[str, object] = {}
         if count := len(self.entries):
             # Other threads may append entries meanwhile, so remove only the entries that are being sent.
@@ -66,8 +68,8 @@ def parse_job_id(text: str) -> JobId:
 
 
 def registration_of(change: WatchEvent) -> str:
-    """Return a unique ID for a server instance's registration in etcd, made of the instance's peer ID and the revision
-    that created its record.
+    """Return a unique ID for a server instance's registration in etcd. The ID consists of the instance's peer ID and
+    the etcd revision at which the instance's key was created.
     """
     record = change.record
     return f"{record.key.rpartition('/')[2]}@{record.create_revision}"

@@ -32,8 +32,9 @@ class Program:
     def __init__(self, command: Sequence[str]) -> None:
         self._command = command
         self._started: list[StartedWorker] = [start_worker(command, os.environ)]
-        """The process that was started to list the server's functions. The already running process is reused as the
-        server's first worker."""
+        """The process that was started to list the server's functions. This process keeps running after it has listed
+        the functions, and becomes the server's first worker.
+        """
         self.make = server_class(self._started[0].offers)
 
     def start(self, context: ProcessContext, padding: CallPadding, config: ChildConfig, parent: Parent) -> Child:
@@ -54,9 +55,9 @@ class _Call(NamedTuple):
 class SerialChild:
     """Wraps a child process so that it receives its calls one at a time.
 
-    This class acts as a `Child` towards the server instance, and as a `Parent` towards the real child process. The
-    `pad_call` callback receives each call's duration in ns, and pads the call to the duration that the scenario
-    specifies. The `pad_call` callback is allowed to block.
+    The server instance uses this object as its `Child`, and this object receives the `Parent` callbacks from the real
+    child process. The `pad_call` callback receives each call's actual duration in ns, and prolongs the call to the
+    duration that the scenario specifies. The `pad_call` callback is allowed to block.
     """
 
     def __init__(self, start: Callable[[Parent], Child], pad_call: Callable[[int], None], parent: Parent) -> None:

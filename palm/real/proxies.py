@@ -1,5 +1,6 @@
-"""The TCP proxies through which a scenario breaks one process's connections. There is one proxy for each peer on
-another machine that the process connects to, and two per etcd member (for requests and for watches).
+"""The TCP proxies through which a scenario breaks one process's connections. A process has one proxy for each peer that
+it connects to, if that peer is on another machine. It also has two proxies per etcd member: one for requests and one
+for watches.
 
 The proxies run in the connecting process, because only that process knows which peer a connection belongs to. The
 accepting process has no proxies, so each connection passes through exactly one.

@@ -70,7 +70,8 @@ class Proxy:
     def stall(self, *, new_too: bool = True) -> None:
         """Stop forwarding without closing connections.
 
-        If `new_too` is false, only the current connections stall, and they stall permanently.
+        If `new_too` is false, connections that are opened later work normally, and the current connections stay stalled
+        permanently.
         """
         self._stalled = new_too
         for connection in list(self._open):
@@ -172,7 +173,9 @@ class _Connection:
         return self.to_client if direction is self.to_server else self.to_server
 
     def on_data_withheld(self) -> None:
-        """Schedule the connection's reset, if one was requested, now that data has arrived and is being withheld."""
+        """Called when the proxy receives data and withholds it. If the fault also asks for a reset of the connection,
+        schedule that reset.
+        """
         if self.break_after_s is not None:
             self.proxy._loop.call_later(self.break_after_s, self.reset)
             self.break_after_s = None
@@ -201,7 +204,8 @@ class _Connection:
 class _Direction(asyncio.Protocol):
     """One direction of a proxied connection, implemented as the asyncio protocol of the source socket.
 
-    Data is forwarded immediately, or buffered until it is due.
+    Data is forwarded immediately, unless an injected fault delays it. Delayed data is buffered until the delay has
+    passed.
     """
 
     def __init__(self, connection: _Connection, *, to_client: bool) -> None:

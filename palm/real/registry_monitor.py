@@ -1,5 +1,5 @@
-"""Watches etcd directly, unaffected by injected network faults, and checks that every process under test knows the same
-server instances that etcd lists.
+"""Checks that every process under test has discovered exactly the server instances that etcd lists. This module watches
+etcd over a direct connection, which injected network faults do not affect.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ PREFIX = instances_prefix("palm")
 
 
 class RegistryMonitor:
-    """Logs when server instances register and when their leases expire, and whether every process's cached list of
-    instances matches the registry.
+    """Logs the registrations of server instances and the expiry of their leases. It also logs whether every process's
+    cached list of instances matches the registry.
 
     `processes` holds every process of the test run. A process is added to `processes` before it can register.
     """
@@ -52,20 +52,20 @@ class RegistryMonitor:
             await asyncio.gather(self._watching, return_exceptions=True)
 
     def on_report(self, first_seen: Mapping[str, int]) -> None:
-        """Record the times at which a process first saw registrations of server instances."""
+        """Record when the reporting process first saw each server instance in the registry."""
         for registration, at in first_seen.items():
             self._first_seen[registration] = min(at, self._first_seen.get(registration, at))
 
     def with_earliest_time(self, entry: Entry) -> Entry:
-        """Given the log entry for a server instance's registration, return it with its time set to the earliest time at
-        which any process saw that registration.
+        """Return the given log entry, which records a server instance's registration, with a corrected time. The
+        corrected time is the earliest time at which any process saw the registration.
         """
         first_seen = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
         return entry if first_seen >= entry.at else entry._replace(at=first_seen)
 
     def compare_views(self, before: str | None = None) -> None:
-        """Periodically compare each process's cached list of server instances with the registry, and log whenever they
-        start or stop agreeing.
+        """Periodically compare each process's cached list of server instances with the registry. Log an event whenever
+        the cached lists begin to differ from the registry, and whenever they match it again.
         """
         stale = self._describe_stale_view()
         if before is None or bool(stale) != bool(before):
@@ -73,8 +73,8 @@ class RegistryMonitor:
         self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, stale))
 
     def _describe_stale_view(self) -> str:
-        """Describe a running process whose cached list of server instances differs from the registry, or return "" if
-        there is no such process.
+        """Find a running process whose cached list of server instances differs from the registry, and return a
+        description of the problem. Return "" if there is no such process.
         """
         for process in self._processes.values():
             if process.is_up and not process.is_frozen:

@@ -1,7 +1,8 @@
 """Scales a scenario down, with fewer messages and a shorter fault script, so that it runs on real processes in seconds.
 
-Scaling does not change message rates, lease durations, service times or the scenario's expectations. If a fault is
-scaled down until it is shorter than a lease, the lease no longer expires, and a scenario that expects the expiry fails.
+Scaling does not change message rates, lease durations, service times or the scenario's expectations. Scaling can make a
+fault shorter than the duration of a lease. The fault then no longer makes the lease expire, so a scenario that expects
+the expiry fails.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ def expand_chaos(scenario: Scenario, seed: int) -> Scenario:
 
 
 def scaled(scenario: Scenario, factor: float) -> Scenario:
-    """Return the scenario with its number of messages, and its fault script's times, counts and durations, multiplied
-    by `factor`.
+    """Return a copy of the scenario that is scaled by `factor`. The factor multiplies the number of messages, and the
+    times, counts and durations in the fault script.
 
     Raises ScenarioError if the scenario lists the expected result of every message, because such a list cannot be
     scaled.

@@ -1,4 +1,6 @@
-"""Runs one server instance of a scenario in a real process: the user's class, with fault injection."""
+"""Runs the user's server class in a real process, as one server instance of a scenario, and injects the scenario's
+faults into it.
+"""
 
 from __future__ import annotations
 

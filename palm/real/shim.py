@@ -58,8 +58,8 @@ class ShimTransport:
     it sends.
 
     `name` is the name of the process, and `machine` is the name of its host in the scenario. `machines` maps peers to
-    their hosts, and may gain entries later; traffic to peers that are missing from it is not affected. Connections to
-    peers go through `proxies`, or are direct if `proxies` is None.
+    their hosts, and may gain entries later. No faults are injected into traffic to a peer that is not in `machines`.
+    Connections to peers go through `proxies`, or are direct if `proxies` is None.
     """
 
     def __init__(
@@ -98,8 +98,8 @@ class ShimTransport:
 
     def start(self, sink: Sink) -> None:
         def filtered_sink(arrivals: list[Arrival]) -> None:
-            """Pass on incoming events, except for disconnection events (`PeerGone`) from peers that a simulated network
-            partition makes unreachable.
+            """Forward incoming transport events. Drop a disconnection event (`PeerGone`) if a simulated network
+            partition separates this process from that peer.
             """
             reachable = [
                 arrived for arrived in arrivals if not isinstance(arrived, PeerGone) or self._is_reachable(arrived.peer)
@@ -193,10 +193,10 @@ class ShimRegistry:
     `failures` attribute counts the calls that failed because of the registry itself, and not because of an injected
     network fault.
 
-    `name` is the name of the process, and `machine` is the name of its host in the scenario. Watches use the client
-    `watching`, which defaults to `inner`. The `write_fault` callback is called before each write, and may return a
-    function that drops the write or its response. The `may_write` callback decides whether the process may change keys.
-    The `on_events` callback receives each batch of watch events.
+    `name` is the name of the process, and `machine` is the name of its host in the scenario. The `watching` argument is
+    the registry client to use for watches, and defaults to the wrapped client `inner`. The `write_fault` callback is
+    called before each write, and may return a function that drops the write or its response. The `may_write` callback
+    decides whether the process may change keys. The `on_events` callback receives each batch of watch events.
     """
 
     def __init__(
@@ -267,8 +267,8 @@ class ShimRegistry:
             await self._watching.aclose()
 
     async def _change(self, operation: str, request: Callable[[], Awaitable[T]]) -> T:
-        """Perform a request that changes keys, unless the fault script currently denies this process write access.
-        Lease operations do not go through this method and are never denied.
+        """Perform a registry request that changes keys. The request is refused if the fault script has currently
+        revoked this process's write access. Lease operations do not go through this method and are never denied.
         """
         if not self._may_write():
             raise AuthRefused(f"the registry refused {operation}: permission denied")
@@ -310,8 +310,8 @@ class _RegistryPipe:
         self._pipe: Pipe[asyncio.Future[None]] = network.pipe(src, dst, name, self._arrive)
 
     async def transmit(self, until: float) -> bool:
-        """Wait for the simulated network delay of one message. Return False if the message is lost, or delayed past the
-        event loop time `until`.
+        """Wait for the simulated network delay of one message. Return False if the message is lost, or if it would
+        arrive after the deadline `until` (on the event loop's clock).
         """
         loop = asyncio.get_running_loop()
         delivery: asyncio.Future[None] = loop.create_future()

@@ -265,8 +265,8 @@ class RealTestbed:
     def _begin_step(self, step: str, children: Collection[RunProcess]) -> ActionResult:
         """Tell the processes in `children` to begin a step of the scenario's script, such as a fault.
 
-        The returned object has an undo action that tells the processes to end the step. The undo action reads
-        `children` again when it runs, so it also notifies processes that were added after the step began.
+        The returned object has an undo action that tells the processes to end the step. The undo action notifies every
+        process that is in `children` at the time of the undo, including processes that were added after the step began.
         """
 
         def undo() -> None:
@@ -277,8 +277,8 @@ class RealTestbed:
         return ActionResult(lambda: self.collector.affected_counts.get(step, 0), (undo,))
 
     def on_entry(self, entry: Entry) -> None:
-        """Ignore a newly logged event. The simulator uses this hook to inject a fault at the instant of an event, which
-        is impossible when user code runs in another process.
+        """Ignore a newly logged event. The simulator uses this hook to inject a fault at the instant of an event. A run
+        on real processes cannot do the same, because the event happens in another process and is reported later.
         """
 
     # -- processes ----------------------------------------------------------------------------------------------------

@@ -1,8 +1,8 @@
 """A counting semaphore that limits how often a fault is injected across all processes of a test run.
 
 The semaphore is a pipe with one byte per token, and a process must read a token each time it injects the fault. Reading
-a token needs no request to the scenario runner, so a process can take one in the middle of user code or of a registry
-write.
+a token needs no request to the scenario runner. A process can therefore take a token even while it is running user code
+or writing to the registry.
 """
 
 from __future__ import annotations

@@ -61,8 +61,8 @@ class MainThread:
         serve: Callable[[], Coroutine[Any, Any, int]],
         make_loop: Callable[[], asyncio.AbstractEventLoop] = lambda: SharedLoop().loop,
     ) -> int:
-        """Run the coroutine function `serve` on an event loop in another thread, and run user code on the calling
-        thread until `serve` returns an exit code.
+        """Run the coroutine function `serve` on an event loop in another thread. Meanwhile, run user code on the
+        calling thread, until `serve` returns an exit code.
 
         Call this method on the main thread. Once `serve` has returned, the process exits even if user code is still
         running.
@@ -110,7 +110,7 @@ class Signals:
         return set(self._previous_handlers)
 
     def set_handler(self, handle: Callable[[int], None]) -> None:
-        """Call `handle` on the running event loop with the number of each signal."""
+        """Arrange for `handle(signal_number)` to be called on the running event loop whenever a signal arrives."""
 
         def read() -> None:
             for number in self._wakeup_reader.recv(4096):
@@ -129,8 +129,8 @@ class Signals:
     def _forward(self, number: int, frame: FrameType | None) -> None:
         """Forward the signal to PALM's event loop if user code has replaced the wakeup descriptor.
 
-        Python normally writes the signal to PALM's socket itself, but an event loop in user code may call
-        `signal.set_wakeup_fd`.
+        Python normally writes the signal number to PALM's wakeup socket. That stops working if an event loop in user
+        code calls `signal.set_wakeup_fd` with its own descriptor.
         """
         own_fd = self._wakeup_writer.fileno()
         current_fd = signal.set_wakeup_fd(own_fd, warn_on_full_buffer=False)

@@ -6,9 +6,9 @@ functions borrows the loop in the same way, to send a result and read the next r
 state. The loop's own thread holds that lock except while it waits for I/O, and it continues to run all timers and
 tasks.
 
-On Linux, the sockets that carry messages are in an epoll set of their own. One borrowing thread at a time, called the
-*listener*, waits on that epoll set instead of the loop's own thread. On other operating systems, borrowing threads only
-send, and the loop's own thread does all the reading.
+On Linux, the sockets that carry messages are in an epoll set of their own. At most one borrowing thread, called the
+*listener*, waits on that epoll set. While there is a listener, the loop's own thread does not wait for those sockets.
+On other operating systems, borrowing threads only send, and the loop's own thread does all the reading.
 """
 
 from __future__ import annotations
@@ -51,10 +51,12 @@ class SharedLoop:
         self.borrower = 0
         """The id of the thread that has borrowed the loop and holds its lock, or 0."""
         self.listener = 0
-        """The id of the borrowing thread that reads the sockets, or 0 if the loop's own thread reads them."""
+        """The id of the thread that has temporarily taken over reading the sockets, or 0 if the event loop's own thread
+        reads them.
+        """
         self.has_new_work = False
-        """Whether the thread that has borrowed the loop has scheduled a callback, in which case the loop's own thread
-        must be woken to run it.
+        """Whether a thread scheduled a callback while it had temporarily taken over (borrowed) the event loop. If so,
+        the loop's own thread must be woken to run the callback.
         """
         self.main_thread = threading.main_thread().ident
         self._lock = threading.Lock()
@@ -66,15 +68,17 @@ class SharedLoop:
         self._own_thread = get_ident()
         self._was_borrowed = False
         self.context = Context()
-        """The `contextvars.Context` for callbacks that a thread runs or schedules while it has borrowed the loop. A
-        separate context keeps the borrowing thread's own context variables hidden from those callbacks.
+        """The `contextvars.Context` in which callbacks run if they come from a thread that has temporarily taken over
+        (borrowed) the event loop. A separate context keeps the borrowing thread's own context variables hidden from
+        those callbacks.
         """
         self._submitted: deque[Callable[[], None]] = deque()
         self._is_wakeup_pending = False
         self._readers: dict[int, Callable[[], None]] = {}
         self._unread: list[Callable[[], None]] = []
-        """The read callbacks of sockets that still have unread messages. These callbacks must be called explicitly,
-        because the sockets' file descriptors may not be reported as readable.
+        """The read callbacks of sockets that still have unread messages. The event loop must call these callbacks
+        without waiting for an I/O event, because a socket that still has unread messages may not be reported as
+        readable again.
         """
         self._listens_until = 0.0
         selector = _Selector(self)
@@ -143,8 +147,9 @@ class SharedLoop:
     # -- the thread that holds the lock -------------------------------------------------------------------------------
 
     def add_reader(self, fd: int, reader: Callable[[], None]) -> None:
-        """Register a read callback for a socket, like `loop.add_reader`, but allow a thread that has borrowed the loop
-        to call it too. `reader` must tolerate being called when there is nothing to read.
+        """Register a read callback for a socket, like `loop.add_reader`. The callback may also be run by another thread
+        that has temporarily taken over (borrowed) the event loop. `reader` must tolerate being called when there is
+        nothing to read.
         """
         if self._sockets is None:
             self.loop.add_reader(fd, reader)
@@ -159,8 +164,9 @@ class SharedLoop:
             self._sockets.remove(fd)
 
     def read_soon(self, reader: Callable[[], None]) -> None:
-        """Schedule the read callback `reader`, like `loop.call_soon`. If the calling thread has borrowed the loop and
-        is the one that reads the sockets, that thread runs `reader` itself in its next call to `listen`.
+        """Schedule the read callback `reader`, like `loop.call_soon`. Normally the event loop's own thread runs
+        `reader`. If the calling thread has taken over (borrowed) the loop and is responsible for reading the sockets,
+        the calling thread runs `reader` in its next call to `listen`.
         """
         if self.listener and self.borrower == self.listener:
             self._unread.append(reader)
@@ -293,8 +299,8 @@ class _SocketSet:
         self._inner = _select.epoll()
         self.fd: int = self._inner.fileno()
         self.watch = self._outer.modify
-        """A function that sets which events on the nested epoll set `fd` wake the event loop. Pass `_READABLE` to wake
-        the loop for incoming data, or 0 to never wake it.
+        """A function that controls whether the nested epoll set `fd` wakes the event loop. The function takes an epoll
+        event mask. Pass `_READABLE` to wake the loop for incoming data, or 0 to never wake it.
         """
         self.poll = self._inner.poll
         self.remove = self._inner.unregister
@@ -329,15 +335,15 @@ class _Selector(selectors.DefaultSelector):
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """The asyncio event loop inside a `SharedLoop`. This subclass records when a thread that has borrowed the loop
-    schedules a callback, and works around two problems with forks and gRPC.
+    """The asyncio event loop inside a `SharedLoop`. This subclass records whether a callback was scheduled by a thread
+    that had temporarily taken over (borrowed) the loop. It also works around one problem with forks and one with gRPC.
 
     A forked child shares its selector with the parent, so closing the loop in the child would unregister the parent's
     sockets. `close` therefore does nothing in a child.
 
-    gRPC has one event queue per process, and the event loop that reads that queue schedules callbacks on the process's
-    other event loops. Scheduling a gRPC callback on a closed loop would raise an error that leaves the remaining events
-    unhandled, so this class suppresses the error.
+    gRPC has one event queue per process. One event loop reads that queue, and schedules gRPC's callbacks on the other
+    event loops in the process. Scheduling a gRPC callback on a closed loop normally raises an error, which would stop
+    gRPC from handling the rest of its queue. This class suppresses that error.
     """
 
     def __init__(self, selector: _Selector, shared: SharedLoop) -> None:

@@ -1,8 +1,8 @@
 """Throttles peers that send faster than this process reads, to bound the memory used by unread messages.
 
-ZeroMQ reads and buffers everything that arrives, and has no option to limit that in bytes. This module uses TCP flow
-control to slow senders down: the busiest connections get the smallest possible receive buffer until this process has
-caught up.
+ZeroMQ reads and buffers everything that arrives, and has no option that limits the number of buffered bytes. This
+module uses TCP flow control to slow senders down: the busiest connections get the smallest possible receive buffer
+until this process has caught up.
 """
 
 from __future__ import annotations
@@ -14,26 +14,27 @@ from palm.net.zmq import tcp
 from palm.ports.transport import TransportCounters
 
 THROTTLE_ABOVE_BYTES: Final = 12 * 1024 * 1024
-"""Connections are throttled when more than this many received bytes are unread. The threshold is only a fifth of the
-memory budget per peer. The rest of the per-peer memory budget covers data that arrives before throttling takes effect,
-and data that is queued for sending to the peer (up to twice this threshold).
+"""Connections are throttled when more than this many received bytes are unread. This threshold is one fifth of the
+memory that the process may use for one peer (the per-peer memory budget). The rest of the per-peer memory budget covers
+data that arrives before throttling takes effect, and data that is queued for sending to the peer (up to twice this
+threshold).
 """
 RELEASE_BELOW_BYTES: Final = 9 * 1024 * 1024
 """Throttling stops when fewer than this many received bytes are unread. The value is only slightly below
-`THROTTLE_ABOVE_BYTES` to keep throttling brief, because ZeroMQ closes a connection on which no complete frame arrives
-for 1.5 s.
+`THROTTLE_ABOVE_BYTES`, so that throttling ends quickly. Long throttling would be harmful, because ZeroMQ closes a
+connection on which no complete frame arrives for 1.5 s.
 """
 MAX_INBOUND_BYTES_PER_S: Final = 1536 * 1024 * 1024
-"""The highest expected rate of incoming data. Checks for unread data are scheduled often enough that data arriving at
-this rate cannot exceed `THROTTLE_ABOVE_BYTES` unnoticed.
+"""The highest expected rate of incoming data. This rate determines how often the amount of unread data is checked. At
+this rate, the amount cannot grow beyond `THROTTLE_ABOVE_BYTES` between two checks.
 """
 COUNT_VALID_S: Final = 1.0
 """How many seconds the estimate of unread bytes is trusted before it is reset. The estimate drifts over time, because
 it ignores ZeroMQ's framing overhead.
 """
 CHECK_INTERVAL_FACTOR: Final = 50
-"""The interval between checks for unread data is at least this many times the CPU time of one check. A factor of 50
-limits the checks to 2 % of a core, even with many connections.
+"""A factor that limits the cost of checking for unread data. The interval between checks is at least the CPU time of
+one check multiplied by this factor. A factor of 50 limits the checks to 2 % of a core, even with many connections.
 """
 
 
@@ -48,15 +49,15 @@ class Backpressure:
         self._counters = counters
         self._next_check = 0.0
         self._is_behind = False
-        """Whether there has been unread data continuously since the last check."""
+        """Whether the socket has had unread data at all times since the last check of the backlog."""
         self._count_until = 0.0
         self._received_at_start: dict[int, int] = {}
-        """The number of bytes that each connection had received when the estimate of unread bytes was last reset."""
+        """Each connection's counter of received bytes, saved at the last reset of the estimate of unread bytes."""
         self._read = 0
-        """The total number of bytes that had been read when the estimate of unread bytes was last reset."""
+        """The value of the counter of bytes read, saved at the last reset of the estimate of unread bytes."""
         self._dropped = 0
-        """The number of invalid messages that had been dropped when the estimate of unread bytes was last reset. A
-        dropped message makes the estimate wrong, because its size is unknown.
+        """The value of the counter of dropped invalid messages, saved at the last reset of the estimate of unread
+        bytes. A dropped message makes the estimate wrong, because its size is unknown.
         """
         self._throttled: dict[int, int] = {}
         """Maps the file descriptor of each throttled connection to its receive buffer size before throttling."""

@@ -20,8 +20,9 @@ from palm.ports.transport import Frame, Sink
 from palm.wire.fragments import PART_BYTES, Fragmenter
 
 MAX_COPY_BYTES: Final = 128 * 1024
-"""ZeroMQ message parts up to this size are copied when they are sent, and larger parts are sent zero-copy. Zero-copy
-sending is 40 % slower at 100 B and 55 % faster at 1 MB. Batches of small messages are below this size.
+"""ZeroMQ message parts up to this size are copied when they are sent, and larger parts are sent zero-copy. Compared
+with copying, zero-copy sending is 40 % slower for a part of 100 B and 55 % faster for a part of 1 MB. A batch of small
+messages is smaller than this threshold, and is therefore copied.
 """
 _NOBLOCK: Final = int(zmq.NOBLOCK)
 _MORE: Final = int(zmq.NOBLOCK | zmq.SNDMORE)
@@ -88,10 +89,10 @@ class ZmqChannel:
         self.check_events_later()
 
     def try_send(self, frame: Frame, backlog: SendBacklog, fragmenter: Fragmenter | None = None) -> bool:
-        """Send `frame` without blocking. A large payload is split by `fragmenter`, and the frame's size is added to the
-        queue estimate `backlog`.
+        """Send `frame` without blocking. The `fragmenter` argument splits a large payload into parts. The frame's size
+        is added to `backlog`, which estimates the number of queued bytes.
 
-        Returns False if the socket cannot accept the frame now. A frame is never sent in part.
+        Returns False if the socket cannot accept the frame now. A frame is sent either completely or not at all.
         """
         head, size = frame[0], sum(map(len, frame))
         is_tracked = backlog.needs_tracking(size)
@@ -161,8 +162,8 @@ class ZmqChannel:
         return trackers[-1] if is_tracked else None
 
     def check_events_later(self) -> None:
-        """Check the socket's `zmq.EVENTS` after the current callback, because a call on the socket may have consumed
-        its edge-triggered notification.
+        """Schedule a check of the socket's `zmq.EVENTS` option to run after the current callback. The check is needed
+        because any call on the socket can consume the edge-triggered notification that the socket is ready.
         """
         if not self._check_scheduled:
             self._check_scheduled = True

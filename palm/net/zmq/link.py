@@ -28,7 +28,7 @@ from palm.wire.fragments import Fragmenter, can_reassemble
 
 EXPIRY_BATCH_S: Final = 0.02
 """Queued frames whose timeouts fall within this many seconds of each other are reported as undeliverable together. A
-frame can therefore time out up to this much late, but never early.
+frame's timeout may therefore be reported up to this many seconds late, but is never reported early.
 """
 
 _monitors = count()
@@ -45,8 +45,8 @@ class ZmqLink:
     """An outgoing connection to one peer, which starts connecting as soon as it is created.
 
     The `on_undeliverable` callback receives frames that could not be sent. `on_empty` is called when the send queue
-    becomes empty. `on_gone` is called when the peer's host refuses connections; its arguments are the peer and whether
-    the connection had been established before.
+    becomes empty. `on_gone` is called when the peer's host refuses connections; it receives the peer and a flag that
+    says whether the connection had been established before.
     """
 
     def __init__(
@@ -67,7 +67,7 @@ class ZmqLink:
         self.peer = peer
         self.address = address
         self.queue: deque[tuple[float, Frame]] = deque()
-        """Queued frames, oldest first, each with the loop time at which it times out."""
+        """The queued frames, oldest first. Each frame is stored with its deadline on the event loop's clock."""
         self._queued_bytes = 0
         self._backlog = SendBacklog(settings.high_water_bytes)
         self._fragmenter = Fragmenter() if can_reassemble(peer) else None
@@ -127,8 +127,9 @@ class ZmqLink:
 
     def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
         """Try to send a small frame that consists of one ZeroMQ message part, and return whether it was sent. The frame
-        is not sent if it would have to be queued, or tracked to estimate the size of ZeroMQ's send queue. If this
-        method returns False, the caller must use `send` instead.
+        is not sent if it would have to wait in a queue. The frame is also not sent if it needs a send confirmation from
+        ZeroMQ, which PALM requests for some frames to estimate the size of ZeroMQ's send queue. If this method returns
+        False, the caller must use `send` instead.
         """
         return not self.queue and self._backlog.try_add_small(size) and self._channel.try_send_small(b"", envelope)
 
@@ -149,8 +150,8 @@ class ZmqLink:
             self._on_undeliverable(self.peer, [frame], "full")
 
     def enqueue(self, frames: deque[tuple[float, Frame]]) -> None:
-        """Append frames, each with its own deadline, to the send queue. The frames may come from an older connection
-        that this one replaces.
+        """Append frames, each with its own deadline, to the send queue. If this connection replaces an older one, the
+        frames may come from the older connection's queue.
         """
         self.queue.extend(frames)
         self._queued_bytes += sum(_size(frame) for _, frame in frames)
@@ -222,7 +223,9 @@ class ZmqLink:
             self._on_queue_empty()
 
     def _read_monitor(self) -> None:
-        """Read all pending monitor events, because the monitor's file descriptor is edge-triggered."""
+        """Read all pending events from ZeroMQ's socket monitor. The monitor's file descriptor is edge-triggered, so an
+        event that is left unread would not be signalled again.
+        """
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
             self._up = event == zmq.EVENT_HANDSHAKE_SUCCEEDED

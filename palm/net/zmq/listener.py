@@ -1,9 +1,10 @@
 """Monitors the connections of a listening ROUTER socket, and rejects new connections when file descriptors run low.
 
 If accept() fails for lack of descriptors, ZeroMQ retries in a busy loop that occupies a core. Unbinding the socket
-would not help, because it also closes established connections. The listening port therefore stays open, and when nearly
-all descriptors are in use, each new connection is closed immediately to free its descriptor. The rejected peers
-reconnect automatically. One spare descriptor is reserved in case other code in the process uses up all the others.
+would stop the retries, but would also close the established connections. The listening port therefore stays open, and
+when nearly all descriptors are in use, each new connection is closed immediately to free its descriptor. The rejected
+peers reconnect automatically. One spare descriptor is reserved in case other code in the process uses up all the
+others.
 """
 
 from __future__ import annotations
@@ -32,8 +33,8 @@ POLL_INTERVAL_S: Final = 1.0
 """How often to check whether the process has free descriptors."""
 
 IDLE_POLL_INTERVAL_S: Final = 10.0
-"""How often to check for free file descriptors while the listener has no connections and plenty of descriptors are
-free.
+"""The interval between checks of the number of free file descriptors. This interval is used while the listener has no
+connections and the process is far from its descriptor limit.
 """
 
 
@@ -65,8 +66,8 @@ class Listener:
         self._monitor = socket.get_monitor_socket(zmq.EVENT_ACCEPTED | zmq.EVENT_DISCONNECTED | _HANDSHAKE_FAILED)
         self._monitor_fd = self._monitor.fileno()
         self._spare_fd = -1
-        """A spare file descriptor that is closed to make room when the process runs out of descriptors, or -1 while it
-        is closed.
+        """A spare file descriptor, which is closed to free a descriptor when the process has run out. The value is -1
+        while the spare is closed.
         """
         self._is_polling_slowly = False
         self._loop.add_reader(self._monitor_fd, self._read_monitor)
@@ -81,8 +82,8 @@ class Listener:
         self._monitor.close(0)
 
     def _read_monitor(self) -> None:
-        """Read all pending events from ZeroMQ's socket monitor. None may be left unread, because the monitor's file
-        descriptor is edge-triggered.
+        """Read all pending events from ZeroMQ's socket monitor. The monitor's file descriptor is edge-triggered, so an
+        event that is left unread would not be signalled again.
         """
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))
@@ -107,8 +108,8 @@ class Listener:
                 tcp.hang_up(event["value"], int(event["endpoint"].rpartition(b":")[2]))
 
     def _poll_descriptors(self) -> None:
-        """Check periodically whether file descriptors are available. Polling is needed because ZeroMQ's socket monitor
-        does not report descriptors that other code opens.
+        """Check periodically whether this process has run out of file descriptors. Polling is needed because ZeroMQ's
+        socket monitor does not report descriptors that other code opens.
         """
         try:
             free = os.dup(self._monitor_fd)

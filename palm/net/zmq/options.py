@@ -28,8 +28,8 @@ class TransportSettings:
     bind_port: int = 0
     """The port to listen on. Usually 0, which lets the system choose a free one."""
     advertise_host: str | None = None
-    """The host that peers connect to, or None to use `bind_host`. Prefer an IP address to a name, because ZeroMQ
-    resolves names on the thread that also answers heartbeats.
+    """The host that peers connect to, or None to use `bind_host`. Prefer an IP address to a host name. ZeroMQ resolves
+    host names on the thread that also answers heartbeats, so a slow lookup delays the heartbeats.
     """
     connect_timeout_s: float = 2.0
     """How long a frame may wait for its connection to be established. The default is longer than the 1.5 s that
@@ -40,8 +40,8 @@ class TransportSettings:
     address, so a refusal normally means that the peer has exited.
     """
     hold_frames: int = 1024
-    """Maximum number of frames queued for one outgoing connection. The default is more than a client sends while its
-    first connection is being established.
+    """Maximum number of frames queued for one outgoing connection. The default is large enough for all the frames that
+    a client sends while its first connection is still being established.
     """
     drain: int = 64
     """Maximum number of frames that are read from a socket before the event loop runs its timers again. Handling 64
@@ -50,7 +50,9 @@ class TransportSettings:
     max_frame_bytes: int = MAX_FRAME_BYTES
     """Maximum size of a frame in bytes, summed over all of its ZeroMQ message parts."""
     high_water_frames: int = 4096
-    """Maximum number of frames queued inside ZeroMQ for each peer. Flow control normally stops senders earlier."""
+    """Maximum number of frames queued inside ZeroMQ for each peer. PALM's flow control normally stops a sender before
+    this limit is reached.
+    """
     high_water_bytes: int = QUEUED_BYTES
     """Maximum number of bytes queued for each peer, counting both ZeroMQ's internal queue and PALM's own send queue."""
 

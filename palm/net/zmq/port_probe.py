@@ -1,5 +1,5 @@
-"""Detects whether a peer has exited after the connection to it was lost, by checking whether its port refuses
-connections.
+"""Checks whether a peer's port refuses connections. After a connection is lost, the check shows whether the peer has
+exited.
 
 ZeroMQ's socket monitor reports that a connection failed, but not why, so this module tries a plain TCP connection. A
 refused connection means that the peer has exited. A timeout is inconclusive, because the peer may only be unreachable.

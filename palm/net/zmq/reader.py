@@ -1,8 +1,8 @@
 """Reads whole frames from a ZeroMQ socket, and tolerates malformed messages.
 
 ZeroMQ delivers a message one part at a time, and a message can have any number of parts. The reader always tracks
-whether the next part starts a new message. Otherwise a malformed message from one peer could make the reader treat the
-routing ID that starts another peer's message as frame data.
+whether the next part starts a new message. Without this tracking, one peer's malformed message could make the reader
+miss the start of another peer's message. The reader would then mistake that message's routing ID for frame data.
 """
 
 from __future__ import annotations
@@ -40,8 +40,8 @@ _POLLIN: Final = int(zmq.POLLIN)
 
 
 class FrameReader:
-    """Reads frames from a ZeroMQ socket. The socket is either a DEALER that is connected to the peer `dialed`, or a
-    ROUTER if `dialed` is None.
+    """Reads frames from a ZeroMQ socket. If `dialed` is a peer ID, the socket is a DEALER that is connected to that
+    peer. If `dialed` is None, the socket is a ROUTER.
     """
 
     __slots__ = (
@@ -72,8 +72,8 @@ class FrameReader:
         parts.
 
         `sender` is a function that identifies the peer from a message's routing ID and connection metadata; by default
-        the routing ID is the peer ID. `throttle` is notified of each connection's first message, and of any message
-        part that is larger than any release of PALM sends.
+        the routing ID is the peer ID. `throttle` is notified of each connection's first message, and of each oversized
+        message part. A part is oversized if no release of PALM would send a part that large.
         """
         self._recv: Callable[..., bytes] = socket.recv
         self._recv_id: Callable[..., Any] = socket.recv if sender is None else partial(socket.recv, copy=False)

@@ -1,9 +1,9 @@
 """Defends against oversized messages from unknown peers by throttling new connections.
 
 A ZeroMQ message part of tens of MiB occupies ZeroMQ's only I/O thread for about 40 ms, and is held in memory in full.
-After an oversized part arrives, its connection is throttled, and new connections get a small receive buffer until they
-send a valid PALM frame. If the sender reconnects, its next oversized part arrives so slowly that ZeroMQ closes the
-connection after 1.5 s.
+When an oversized part arrives, the connection that carried the part is throttled. Each new connection then gets a small
+receive buffer until it has delivered a valid PALM frame. If the sender reconnects, its next oversized part arrives so
+slowly that ZeroMQ closes the connection after 1.5 s.
 """
 
 from __future__ import annotations
@@ -16,12 +16,13 @@ from palm.net.zmq import tcp
 from palm.wire.frame import unpack
 
 THROTTLE_PERIOD_S: Final = 60.0
-"""How many seconds new connections are throttled after the last oversized message part. While new connections are
-throttled, data that directly follows a connection's first frame may be delayed by about 0.4 s.
+"""The number of seconds for which new connections stay throttled, counted from the arrival of the last oversized
+message part. While new connections are throttled, data that directly follows a connection's first frame may be delayed
+by about 0.4 s.
 """
 THROTTLED_BUFFER_BYTES: Final = 4096
-"""The receive buffer size of a throttled connection. The buffer is large enough for PALM's initial `Hello` message, but
-lets only a few MiB through before ZeroMQ's 1.5 s timeout.
+"""The receive buffer size of a throttled connection. The buffer is large enough for PALM's initial `Hello` message. It
+is also so small that a peer can send only a few MiB before ZeroMQ's 1.5 s timeout expires.
 """
 
 

@@ -2,8 +2,8 @@
 
 Without security, the listener trusts the routing ID that a peer sends. A secure ("guarded") listener derives the peer
 ID from the key that the connection authenticated with. A secure listener also checks cluster membership for every
-message, so a revoked peer is cut off even on an established connection. On a secure listener, ZeroMQ assigns the
-routing IDs, and each reply uses the connection on which the peer last sent a message.
+message, so a revoked peer is cut off even on an established connection. On a secure listener, ZeroMQ chooses the
+routing IDs instead of the peers. A reply to a peer is sent over the connection on which that peer last sent a message.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ MAX_ROUTES: Final = 4096
 class RouterSocket:
     """A ROUTER socket that listens on `port`, or on a free port if `port` is 0.
 
-    `guard` holds this process's key pair and a function that checks cluster membership, or is None to accept any peer.
-    Raises OSError if the address cannot be bound.
+    `guard` holds this process's key pair and a function that checks whether a peer belongs to the cluster. If `guard`
+    is None, the socket accepts any peer. Raises OSError if the address cannot be bound.
     """
 
     def __init__(
@@ -55,8 +55,8 @@ class RouterSocket:
         self._routes: dict[Peer, bytes] = {}
         self._sweep_at = MAX_ROUTES
         self._send_state: dict[Peer, tuple[SendBacklog, Fragmenter | None]] = {}
-        """For each peer, the estimate of its queued bytes and the `Fragmenter` that splits large payloads for it. The
-        fragmenter is None for peers that accept only whole payloads.
+        """Maps each peer to an estimate of the bytes queued for the peer, and to the `Fragmenter` that splits large
+        payloads sent to the peer. The fragmenter is None for peers that accept only whole payloads.
         """
         self._socket = context.socket(zmq.ROUTER)
         set_common(self._socket, settings)
@@ -81,8 +81,8 @@ class RouterSocket:
 
     def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
         """Try to send a small frame that consists of one ZeroMQ message part, and return whether it was sent. The frame
-        is not sent if it would have to be tracked to estimate the size of ZeroMQ's send queue. If this method returns
-        False, the caller must use `send` instead.
+        is not sent if it needs a send confirmation from ZeroMQ, which PALM requests for some frames to estimate the
+        size of ZeroMQ's send queue. If this method returns False, the caller must use `send` instead.
         """
         state = self._send_state.get(peer)
         if self._may_join is None:
@@ -153,8 +153,8 @@ class RouterSocket:
         )
 
     def _sender(self, routing_id: zmq.Frame) -> Peer | None:
-        """Return the authenticated sender of the message that starts with `routing_id`, or None if it is not a
-        member.
+        """Return the authenticated sender of the message that starts with `routing_id`. Return None if the sender is
+        not a member of the cluster.
         """
         peer = Peer(str(routing_id.get("User-Id")))
         if self._may_join is None or not self._may_join(peer):
@@ -167,8 +167,8 @@ class RouterSocket:
 
 
 def _advertised_address(host: str, port: str) -> Address:
-    """Return the address that peers connect to. `host` may include a port number, which then replaces `port`, for
-    setups that use port forwarding.
+    """Return the address that peers connect to. If `host` includes a port number, that number is used instead of
+    `port`. This supports setups with port forwarding.
     """
     if host.startswith("[") or host.count(":") == 1:
         named, colon, other = host.rpartition(":")

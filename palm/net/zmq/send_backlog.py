@@ -17,19 +17,20 @@ import zmq
 from palm.core.limits import STALLED_AFTER_NS, STALLED_QUEUE_BYTES
 
 TRACKED_PARTS: Final = 128
-"""The number of message parts in a full send queue that are tracked, which means that ZeroMQ reports when it has sent
-them. With 128 tracked parts, the queue's size is known to within 1/128 of its limit plus one frame. Tracked parts must
-be less than `STALLED_QUEUE_BYTES` apart, because data after the last tracked part always counts as unsent.
+"""How many of the message parts in a full send queue are tracked. For a tracked part, ZeroMQ reports when it has sent
+the part. With 128 tracked parts, the queue's size is known to within 1/128 of its limit plus one frame. Data after the
+last tracked part always counts as unsent. The gap between two tracked parts must therefore be less than
+`STALLED_QUEUE_BYTES`, or an empty queue could appear to exceed that limit.
 """
 
 
 STALL_TIMEOUT_DIVISOR: Final = 20
-"""The timeout for declaring a send queue stalled is divided by this number when the queue holds more than twice
-`STALLED_QUEUE_BYTES`.
+"""A send queue normally counts as stalled after a timeout. If the queue holds more than twice `STALLED_QUEUE_BYTES`,
+the timeout is divided by this number.
 
 The shorter timeout limits memory use, because a fast function can produce 60 MiB of results during the full timeout
-(`STALLED_AFTER_NS`). A slow connection may then be mistaken for a stalled one, but the data already queued keeps the
-connection busy until the peer responds again.
+(`STALLED_AFTER_NS`). With the shorter timeout, a slow connection may be mistaken for a stalled one. The connection does
+not go idle as a result, because it still has queued data to send until the peer responds again.
 """
 
 
@@ -59,24 +60,26 @@ class SendBacklog:
         self._sent_bytes = 0
         """The total number of bytes that ZeroMQ is known to have sent."""
         self._tracked_bytes = 0
-        """The total number of bytes that had been passed to ZeroMQ at the end of the last tracked message part."""
+        """The end offset, in the stream of bytes passed to ZeroMQ, of the last message part for which ZeroMQ was asked
+        to confirm sending.
+        """
         self._trackers: deque[tuple[int, zmq.MessageTracker]] = deque()
-        """The tracked message parts that are not yet known to have been sent. Each is paired with the total number of
-        bytes passed to ZeroMQ up to the end of that part.
+        """The message parts for which ZeroMQ was asked to confirm sending, and has not yet confirmed it. Each part is
+        stored with its end offset in the stream of bytes passed to ZeroMQ.
         """
         self._stalled_since: int | None = None
-        """The time (ns) since which the queue has held more than `STALLED_QUEUE_BYTES` without making progress, or None
-        if the queue is shorter.
+        """The time (ns) at which the queue stopped making progress while it held more than `STALLED_QUEUE_BYTES`. None
+        if the queue holds no more than that.
         """
         self._small_until = 0
-        """Until `_accepted_bytes` reaches this value, frames can be passed to ZeroMQ without checking the queue length
-        and without tracking when they are sent.
+        """A threshold for the byte counter `_accepted_bytes`. While the counter is below the threshold, frames are
+        passed to ZeroMQ without a check of the queue length and without a request to confirm their sending.
         """
         self._update_small_limit()
 
     def has_room(self, frame_bytes: int, queued_bytes: int = 0) -> bool:
-        """Return whether the send queue has room for a frame of `frame_bytes`. `queued_bytes` is the amount of data
-        that is waiting outside ZeroMQ for the same peer.
+        """Return whether the send queue has room for a frame of `frame_bytes`. `queued_bytes` is the number of bytes
+        for the same peer that PALM has queued but not yet passed to ZeroMQ.
         """
         more_bytes = frame_bytes + queued_bytes
         if (
@@ -101,9 +104,9 @@ class SendBacklog:
         return unsent + more_bytes <= self._max_bytes
 
     def try_add_small(self, frame_bytes: int) -> bool:
-        """Add a frame to the byte count and return True, provided that the queue is known to be short and the frame's
-        sending need not be tracked. If the queue may be long or the frame must be tracked, return False without
-        counting the frame.
+        """Add a frame's size to the count of queued bytes, and return True. This fast path applies only if the queue is
+        known to be short and the frame need not be tracked (ZeroMQ need not confirm sending it). If the queue may be
+        long or the frame must be tracked, this method returns False without counting the frame.
         """
         accepted = self._accepted_bytes + frame_bytes
         if accepted > self._small_until:
@@ -116,7 +119,9 @@ class SendBacklog:
         self._small_until = min(self._sent_bytes + self._short_bytes, untracked_until)
 
     def needs_tracking(self, frame_bytes: int) -> bool:
-        """Whether ZeroMQ should be asked to report when it has sent the last part of the next frame."""
+        """Whether the next frame should be tracked, which means that ZeroMQ reports when it has sent the frame's last
+        part.
+        """
         return self._accepted_bytes + frame_bytes - self._tracked_bytes >= self._max_bytes // TRACKED_PARTS
 
     def add(self, frame_bytes: int, tracker: zmq.MessageTracker | None) -> None:

@@ -1,9 +1,10 @@
 """The ZeroMQ transport: one listening ROUTER socket, and one DEALER socket for each peer that this process connects to.
 
 The transport runs on an asyncio loop, but no frame passes through a task, future or queue. Incoming frames go directly
-to the receiving callback (the sink), and `send` writes directly to the socket. Frames that ZeroMQ would drop silently
-are detected (with ROUTER_MANDATORY, IMMEDIATE and non-blocking sends) and returned as `Undeliverable`. Socket options
-are in `palm.net.zmq.options`, and queueing is in `palm.net.zmq.link`.
+to the receiving callback (the sink), and `send` writes directly to the socket. By default, ZeroMQ silently drops some
+frames that it cannot send. The transport detects such frames by using ROUTER_MANDATORY, IMMEDIATE and non-blocking
+sends, and reports them as `Undeliverable`. Socket options are in `palm.net.zmq.options`, and queueing is in
+`palm.net.zmq.link`.
 """
 
 from __future__ import annotations
@@ -40,7 +41,9 @@ __all__ = ["TransportSettings", "ZmqTransport"]
 
 REBIND_ATTEMPTS: Final = 200
 REBIND_DELAY_S: Final = 0.01
-"""The delay between attempts to rebind a port. ZeroMQ releases a port shortly after its socket is closed."""
+"""The delay between attempts to rebind a port. Several attempts may be needed, because ZeroMQ releases a port only a
+short time after the socket is closed.
+"""
 
 _Reason = Literal["unknown", "unreachable", "full", "closed"]
 

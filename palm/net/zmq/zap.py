@@ -1,9 +1,10 @@
 """The handler for ZeroMQ's authentication protocol (ZAP, RFC 27), which approves each handshake on an encrypted
 listener.
 
-The handler runs on the transport's event loop and consults only in-memory state. An unknown peer gets no reply, so its
-handshake times out and ZeroMQ connects again; after an explicit rejection ZeroMQ would never retry. A peer that has
-only just registered is therefore admitted as soon as the listener sees its registration.
+The handler runs on the transport's event loop and consults only in-memory state. The handler does not reject an unknown
+peer, because ZeroMQ never reconnects after an explicit rejection. Instead, the handler sends no reply, so the peer's
+handshake times out and the peer connects again. A peer that has only just registered is therefore admitted as soon as
+the listener sees its registration.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ class ZapHandler:
         self._may_join = may_join
         self._loop = asyncio.get_running_loop()
         self._waiting: dict[tuple[bytes, ...], tuple[Peer, float]] = {}
-        """The peer and the handshake deadline of each pending request, keyed by the leading frames of its reply."""
+        """The pending authentication requests. Each key is the sequence of frames with which the reply to the request
+        must begin, and each value holds the peer and its handshake deadline.
+        """
         self._timer: asyncio.TimerHandle | None = None
         self._socket = context.socket(zmq.ROUTER)
         self._socket.set(zmq.LINGER, 0)
@@ -55,7 +58,9 @@ class ZapHandler:
         self._socket.close(0)
 
     def _read_requests(self) -> None:
-        """Read all pending requests. The descriptor is edge-triggered."""
+        """Read all pending requests. The socket's file descriptor is edge-triggered, so a request that is left unread
+        would not be signalled again.
+        """
         while int(self._socket.get(zmq.EVENTS)) & zmq.POLLIN:
             self._on_request(self._socket.recv_multipart(zmq.NOBLOCK))
 
@@ -92,8 +97,8 @@ class ZapHandler:
 
 
 def rejecting_on_error(may_join: MayJoin) -> MayJoin:
-    """Wrap the membership check `may_join`, so that an exception in it is logged and causes only the peer being checked
-    to be rejected.
+    """Return a version of the membership check `may_join` that does not raise. If `may_join` raises, the exception is
+    logged and only the peer that was being checked is rejected.
     """
 
     def answer(peer: Peer) -> bool:

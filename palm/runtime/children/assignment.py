@@ -56,9 +56,11 @@ class Assignment(Protocol):
         ...
 
     def is_cancelled(self) -> bool:
-        """Whether all remaining messages of this assignment were cancelled by their clients."""
+        """Whether clients have cancelled every message of this batch that is not yet finished."""
         ...
 
     def is_wanted(self, cutoff: int) -> bool:
-        """Return whether any remaining message is uncancelled and has no deadline before the time `cutoff`."""
+        """Return whether the result of at least one unfinished message is still needed. A result is needed unless the
+        message was cancelled or its deadline is at or before the timestamp `cutoff`.
+        """
         ...

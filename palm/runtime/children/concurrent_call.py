@@ -13,8 +13,8 @@ from palm.ports.child import Child
 from palm.runtime.children.assignment import Assignment
 
 INTERRUPT_GRACE_NS = 10_000_000_000
-"""How long a call may keep running after it was interrupted. After this time, the call's child process gets no more
-work, and is killed as soon as it is running only interrupted calls.
+"""How long a call may keep running after it was interrupted. After this time, the child process that runs the call gets
+no more work. The process is killed as soon as all of its remaining calls are interrupted ones.
 """
 
 
@@ -44,8 +44,8 @@ class ConcurrentCall:
         return self.interrupted_at is not None and self._now() - self.interrupted_at >= INTERRUPT_GRACE_NS
 
     def stop_if_unwanted(self, long_call_cutoff: int) -> None:
-        """Notify the running call if its client has cancelled it. Also interrupt the call if it started before the time
-        `long_call_cutoff` and its result is no longer needed.
+        """Notify the running call if its client has cancelled it. If the call's result is no longer needed and the call
+        has been running since before the timestamp `long_call_cutoff`, also interrupt the call.
         """
         if not self._is_cancelled and self.work.is_cancelled():
             self._is_cancelled = True

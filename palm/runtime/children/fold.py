@@ -25,11 +25,14 @@ from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
-"""One round of function calls: the function's name, the payload of each call, and the index of the message that each
-call belongs to. A call that combines several messages is attributed to the first message of the batch.
+"""A group of independent calls of one function, which run as one step of a reduction. The tuple holds the function's
+name, the payload of each call, and the index of each call's message. A call that combines several messages is
+attributed to the first message of the batch.
 """
 Steps = Generator[Calls, list[Any], None]
-"""A generator that yields each round of function calls, and receives the outcomes of that round through `send`."""
+"""A generator that yields groups of function calls that can run concurrently. After each group, the generator receives
+the outcomes of the group's calls through `send`.
+"""
 
 
 class FoldInChildren(RunningFold):
@@ -50,7 +53,7 @@ class FoldInChildren(RunningFold):
         self._item_outcomes = [None] * len(self.order)
         self._steps = self._fold()
         self._calls: OwnInvocation
-        """The round of function calls that is currently running."""
+        """The group of independent function calls that is currently running as one step of the reduction."""
 
     def withdraw(self) -> None:
         """Skip the remaining function calls if every message of the batch has been cancelled or returned to its
@@ -146,8 +149,8 @@ class FoldInChildren(RunningFold):
         self._partials = tree.partials
 
     def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
-        """Combine messages that hold per-key partial results. If the values of one key cannot be combined, only that
-        key fails.
+        """Combine messages that hold per-key partial results. If the values for one key cannot be combined, the failure
+        affects only that key's result.
         """
         entries = [((position, entry.key), entry) for position, table in tables.items() for entry in table]
         first_sequences: dict[tuple[int, bytes], int] = {}

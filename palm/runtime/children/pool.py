@@ -1,9 +1,9 @@
 """The pool of child processes in which a server instance runs user functions.
 
 Child processes start on demand, can run any of the server's functions, and keep running until the instance exits. Each
-function has a queue (`ChildQueue`) that limits how much work the pool gets, and that decides what happens to a message
-if its child process dies. A child process runs either one call at a time or, for Java and JavaScript functions that
-allow it, many calls concurrently.
+function has a queue (`ChildQueue`), which limits how many of the function's messages are passed to the pool. The queue
+also decides what happens to a message if the child process that runs the message dies. A child process runs either one
+call at a time or, for Java and JavaScript functions that allow it, many calls concurrently.
 """
 
 from __future__ import annotations
@@ -27,20 +27,20 @@ RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 
 START_TIMEOUT_NS = 30_000_000_000
 START_TIMEOUT_FACTOR = 3
-"""A child process that is still starting is killed after `START_TIMEOUT_NS`, or after this multiple of the slowest
-start so far, whichever is longer.
+"""The factor by which the slowest start of a child process so far is multiplied to get a start timeout. A child process
+is killed if it has not started within that timeout or `START_TIMEOUT_NS`, whichever is longer.
 """
 
 POLL_INTERVAL_NS = 5_000_000
 
 RECLAIM_AFTER_NS = 100_000_000
-"""When a call has run for this long, the calls queued behind it are taken back from its child process so that other
-child processes can run them.
+"""The run time after which a call counts as slow. Calls that are queued behind a slow call in one child process are
+taken back, so that other child processes can run them.
 """
 
 LONG_CALL_NS = 1_000_000_000
-"""Once a call has run for this long, the instance is reported as busy. The call's child process is then also killed if
-the result is no longer needed.
+"""Once a call has run for this long, the instance is reported as busy. If the result of such a long call is no longer
+needed, the child process that runs the call is killed.
 """
 
 MarkCallback = Callable[[str, Header | None, int], None]
@@ -50,8 +50,8 @@ class ChildPool:
     """Starts, reuses and replaces the child processes of an instance, and assigns work to idle ones.
 
     User code in a child process can crash, hang or fail to start without taking the instance down. The pool restarts
-    child processes with a backoff, reassigns calls that are stuck behind a slow call, and kills a child process whose
-    result is no longer needed.
+    child processes with a backoff, and reassigns calls that are stuck behind a slow call. The pool also kills a child
+    process if the result of its running call is no longer needed.
     """
 
     def __init__(
@@ -83,10 +83,12 @@ class ChildPool:
         self.on_begin = on_begin
         self.create_stream = create_stream
         self.occupied: Callable[[str, int], None] = lambda function, since: None
-        """Called periodically with the function whose call has exceeded `LONG_CALL_NS`, and the call's start time."""
+        """Called periodically while a call has been running for longer than `LONG_CALL_NS`. The arguments are the user
+        function and the start time of its call.
+        """
         self.unable: Callable[[str], None] = lambda error: None
-        """Called with the error text when no child process can be started, and with "" once one has started
-        successfully.
+        """A callback that receives the error text when no child process can be started. It receives "" once a child
+        process has started successfully.
         """
         self._has_long_call = self._is_watching = False
         self.marks: MarkCallback = lambda name, header, sequence: None
@@ -98,8 +100,8 @@ class ChildPool:
         self._waiting: deque[Assignment] = deque()
         """Batches of calls that are waiting for an idle child process."""
         self._shared: _PooledChild | None = None
-        """The child process that receives all calls that may run concurrently in one process, or None if no such call
-        is running.
+        """The shared child process, which runs all calls that are allowed to run concurrently in one process. None if
+        no such call is running.
         """
         self._waiting_concurrent: deque[Assignment] = deque()
         """Calls that may share a process with other calls, and are waiting for a child process to become available."""
@@ -110,13 +112,15 @@ class ChildPool:
         self._slowest_start_ns = 0
         """The longest time that a child process has taken to start (ns)."""
         self._start_timeout_ns = 0
-        """The time that a child process may take to start (ns), or 0 until the first one has started. The start timeout
-        doubles whenever a child process exceeds it.
+        """The timeout for starting a child process (ns). The value is 0 until the pool's first child process has
+        started. The start timeout doubles whenever a child process exceeds it.
         """
         self._closing = False
         """Whether the pool is closing, so that no more child processes are started."""
         self.start_error = ""
-        """The error of the last child process that failed to start, or "" if a child process has started since then."""
+        """The error from the most recent failure to start a child process. It is reset to "" when a child process
+        starts successfully.
+        """
 
     def now(self) -> int:
         return self._host.now()
@@ -224,7 +228,9 @@ class ChildPool:
         self._host.call_at(self._host.now() + timeout_ns, lambda: self._on_start_timeout(member, timeout_ns))
 
     def _on_start_timeout(self, member: _PooledChild, timeout_ns: int) -> None:
-        """Handle a child process that may still not be ready `timeout_ns` ns after it was started."""
+        """Called `timeout_ns` ns after a child process was started, to handle the case in which the process is still
+        not ready.
+        """
         if member not in self._members or member.was_ready:
             return
         if not self._start_timeout_ns:
@@ -315,9 +321,11 @@ class _PooledChild:
         """
         self.calls: dict[ConcurrentCall, None] = {}
         self.active_at = pool.now()
-        """The time at which the child process was last started, was given work or reported results."""
+        """The time of the child process's most recent activity: starting, receiving work or reporting results."""
         self.kill_reason = ""
-        """The reason why the pool killed the child process, which is reported instead of the exit status."""
+        """The reason why the pool killed the child process. This reason is reported instead of the process's exit
+        status.
+        """
         self.was_ready = False
         """Whether the child process has finished starting."""
         self.was_killed = False
@@ -325,8 +333,8 @@ class _PooledChild:
         self.cancelled_at: int | None = None
         """The time at which the child process was notified that its current call is cancelled."""
         self._streams: dict[JobId, ResultStream] = {}
-        """The object that receives each job's streamed results from this child process. The job id is enough as a key,
-        because a job that streams its results has only one message.
+        """Maps each job's id to the object that receives the results that this child process streams for the job. The
+        job id is enough as a key, because a job that streams its results has only one message.
         """
 
     def assign(self, work: Assignment) -> None:
@@ -349,8 +357,9 @@ class _PooledChild:
         """Return whether the child process is running a generator function that was cancelled after the time
         `cancelled_after`.
 
-        A process with a recently cancelled generator is not killed immediately. The generator should stop at its next
-        `yield`, whereas killing the process would make the next caller wait for a new one to start.
+        A process with a recently cancelled generator is not killed immediately. The generator is expected to stop by
+        itself at its next `yield`. Killing the process instead would make the next call wait for a new process to
+        start.
         """
         return bool(self._streams) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
 

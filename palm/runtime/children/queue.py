@@ -1,9 +1,9 @@
 """The queue of a function with `process=True`, which sends its messages to child processes.
 
-Each transfer to a child process has a fixed overhead, which is as large as the cost of transferring about a hundred
-more messages. Messages are therefore sent in batches that take about two milliseconds to run. A batch is stored as one
-list per field instead of one object per message, which keeps the cost per message low. If a child process dies, only
-the message that it was running is suspected of causing the crash.
+Each transfer to a child process has a fixed overhead, regardless of how many messages it carries. The overhead is about
+a hundred times the cost of adding one message to a transfer. Messages are therefore sent in batches that take about two
+milliseconds to run. A batch is stored as one list per field instead of one object per message, which keeps the cost per
+message low. If a child process dies, only the message that it was running is suspected of causing the crash.
 """
 
 from __future__ import annotations
@@ -33,17 +33,18 @@ TARGET_BATCH_NS = 2_000_000
 MAX_BATCH_CALLS = 2_048
 """The maximum number of calls that are sent to a child process in one batch."""
 MAX_ISOLATED_CALLS = 4
-"""The maximum number of messages that are retried in isolation at the same time. A message is retried in isolation, in
-a child process of its own, if it may have crashed a process that it shared with other calls.
+"""The maximum number of messages that are retried in isolation at the same time. If a child process crashes while it
+runs several calls concurrently, any of their messages may be the cause. Each of those messages is then retried in
+isolation, in a child process of its own.
 """
 
 
 class MessageGroup:
-    """Messages that arrived in the same batch, have been tried equally often, and were involved in the same child
-    process crashes.
+    """A group of messages with the same history. The messages arrived in the same batch, have had the same number of
+    attempts, and were involved in the same crashes of child processes.
 
-    A group holds indices into the `Batch` of its invocation instead of a batch of its own, because outcomes and
-    cancellations are recorded by index.
+    A group does not copy its messages. It refers to them by their indices in the incoming `Batch`, because outcomes and
+    cancellations are recorded by those indices.
     """
 
     __slots__ = ("invocation", "indices", "tries", "deaths")
@@ -53,7 +54,7 @@ class MessageGroup:
     ) -> None:
         self.invocation = invocation
         self.indices = indices
-        """The indices of these messages in the batch that they arrived in."""
+        """The index that each message of this group had in the incoming batch."""
         self.tries = tries
         """How many times the function has already run for these messages."""
         self.deaths = deaths
@@ -96,11 +97,15 @@ class ChildQueue:
         self._queue: deque[MessageGroup] = deque()
         """The waiting messages, in the order in which they will run."""
         self._free_slots = options.concurrency or 1
-        """How many more calls of this function may run at the same time. Never negative."""
+        """The number of additional calls of this function that may start before its concurrency limit is reached. Never
+        negative.
+        """
         self._call_ns = TARGET_BATCH_NS
         """How long a recent call took (ns)."""
         self._calls_per_batch = 1
-        """The number of calls that take about `TARGET_BATCH_NS`, from 1 to `MAX_BATCH_CALLS`."""
+        """The number of calls per batch, chosen so that a batch runs for about `TARGET_BATCH_NS`. The value is between
+        1 and `MAX_BATCH_CALLS`.
+        """
 
     def submit(self, effect: Invoke) -> None:
         invocation = Invocation(effect, self.outcomes)
@@ -108,8 +113,8 @@ class ChildQueue:
         self._enqueue(invocation)
 
     def submit_own(self, effect: Invoke, done: Callable[[list[Any]], None]) -> OwnInvocation:
-        """Queue calls that PALM makes itself, such as the steps of a reduction. `done` gets their outcomes once all
-        have finished.
+        """Queue calls that PALM makes itself, such as the steps of a reduction. The `done` callback receives the
+        outcomes of the calls once all of the calls have finished.
         """
         invocation = OwnInvocation(effect, self.outcomes, done)
         self._enqueue(invocation)
@@ -123,10 +128,11 @@ class ChildQueue:
             self.host.call_soon(self.pump)
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
-        """Report the messages of `invocation` that are still queued as cancelled.
+        """Cancel the messages of `invocation` that are still in the queue, and report their cancellation.
 
-        A message that was running when a child process crashed normally stays in the queue, so that its crash count is
-        not lost. If child processes can no longer be started, such a message is cancelled too.
+        A message that was requeued after a child process crashed is normally not cancelled, because cancelling it would
+        lose the count of crashes that it was involved in. If child processes can no longer be started, such a message
+        is cancelled too.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
         for group in waiting if self._children.is_unable else [group for group in waiting if not group.deaths]:
@@ -177,8 +183,8 @@ class ChildQueue:
         """Return whether these messages may be rejected, so that another instance runs them.
 
         A server that processes messages in order cannot reject any, because each message already has a fixed position
-        in that order. Messages that the leader of a parallel server has assigned to this instance are not rejected
-        either, because the leader reassigns them on its own.
+        in that order. In a parallel server, one instance (the leader) assigns messages to the others. Messages that the
+        leader has assigned to this instance are not rejected either, because the leader itself reassigns them.
         """
         effect = invocation.effect
         is_from_leader = effect.batch.header.direction and effect.invoke_id >= 0
@@ -199,7 +205,7 @@ class ChildQueue:
         self.pump()
 
     def on_raised(self, group: MessageGroup, index: int, outcome: Raised) -> None:
-        """Handle a retriable exception from one message."""
+        """Handle a retriable exception that the function raised while processing one message."""
         invocation, tries = group.invocation, group.tries + 1
         end = self.retries.decide(tries, outcome.failure, invocation.effect.expires)
         if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
@@ -231,7 +237,9 @@ class ChildQueue:
         self.pump()
 
     def _pop_messages(self, count: int) -> list[MessageGroup]:
-        """Take up to `count` messages from the queue. Messages that no longer need to run are reported and skipped."""
+        """Take up to `count` messages from the queue. If a message no longer needs to run, its status is reported and
+        the message is left out of the result.
+        """
         groups: list[MessageGroup] = []
         while count and self._queue:
             # A message that may have crashed a process is not batched with other messages, and a message from a failed
@@ -395,5 +403,5 @@ def _pop_group(groups: deque[MessageGroup], max_count: int) -> MessageGroup:
 
 
 def _call_sizes(count: int, max_count: int) -> list[int]:
-    """Divide `count` messages among calls of at most `max_count` messages."""
+    """Split `count` messages into function calls, with at most `max_count` messages in each call."""
     return [min(max_count, count - first) for first in range(0, count, max_count)]
