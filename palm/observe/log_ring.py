@@ -102,7 +102,8 @@ def server_logger(name: str) -> logging.Logger:
 
 def restore_logging() -> None:
     """Undo the side effects of `dictConfig` and `fileConfig`, which remove all root handlers and by default disable all
-    existing loggers. This function does nothing unless it is called while a server instance is running user code.
+    existing loggers. This function does nothing unless it is called from an instance's user code, or in a child process
+    that sends its log records to the parent.
     """
     handlers = logging.root.handlers
     if _TO_PARENT and _TO_PARENT[0] not in handlers:

@@ -40,7 +40,7 @@ class Signal(Protocol):
     """
 
     def set(self) -> None:
-        """Wake the task that is waiting for this signal. If no task is waiting, the next wait returns immediately.
+        """Wake the thread that is waiting for this signal. If no thread is waiting, the next wait returns immediately.
         Thread-safe.
         """
         ...

@@ -30,8 +30,8 @@ POLL_INTERVAL_S = 0.2
 
 
 class DevRegistry:
-    """Runs the development registry inside a `palm run` process. If another process already runs the registry, this
-    object waits to take over when that process exits. Does nothing if `etcd` endpoints are given.
+    """Runs the development registry in a child process of one `palm run`. If another process already runs the
+    registry, this object waits to take over when that process exits. Does nothing if `etcd` endpoints are given.
 
     Enter this context manager before user code runs. If nothing is listening on the registry's port, a registry is
     served until the `with` block exits. The context manager is reentrant.

@@ -203,8 +203,8 @@ class EtcdFaults:
         self._spawn(self._etcd.accept_writes())
 
     def _run(self, operation: Callable[[], None]) -> None:
-        """Run an operation on the etcd cluster. A quick operation runs immediately on the calling thread, and a slow
-        one runs on a background thread.
+        """Run an operation on the etcd cluster. If the members are local processes, the operation runs immediately on
+        the calling thread. If controlling a member is slow, as with containers, it runs on a background thread.
         """
         if self._etcd.is_immediate:
             operation()

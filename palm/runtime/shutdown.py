@@ -78,8 +78,9 @@ class Shutdown:
         """Announce the shutdown in the registry record `record`, and wait for the instance's messages to finish.
 
         Returns False if some messages were still unfinished after `timeout_s` seconds. If this instance is the leader,
-        it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. A leader always
-        waits until another instance has a replica of the key-value store before giving up the leadership.
+        it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. If the leader has
+        the only replica of the key-value store and another instance can copy it, the leader first waits for that copy,
+        for at most `timeout_s` seconds.
         """
         host = self._host
         if (election := self._election()) is not None:

@@ -40,8 +40,8 @@ isolation, in a child process of its own.
 
 
 class MessageGroup:
-    """A group of messages with the same history. The messages arrived in the same batch, have had the same number of
-    attempts, and were involved in the same crashes of child processes.
+    """A group of messages with the same history. The messages arrived in the same batch, have been run the same number
+    of times (`tries`), and were involved in the same crashes of child processes.
 
     A group does not copy its messages. It refers to them by their indices in the incoming `Batch`, because outcomes and
     cancellations are recorded by those indices.

@@ -2,8 +2,8 @@
 
 The user's processes cannot be identified directly, because etcd does not record who wrote a key and a process could lie
 about its user. To find those processes, the user's roles are removed first, and then every process is asked to rewrite
-its own registry record. Without the roles, the user's processes cannot write to etcd. The records that were not
-rewritten are then deleted.
+its own registry record. Without the roles, the user's processes cannot write the cluster's keys. The records that were
+not rewritten are then deleted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
 """Runs the middleware of one call, on a server or a client.
 
-A middleware is a generator: the code before its `yield` runs before the call, and the code after its `yield` runs after
-the call. The methods of `Scope` are coroutines, so that blocking and async code can share one implementation. These
+If a middleware is a generator, the code before its `yield` runs before the call, and the code after its `yield` runs
+after the call. A middleware can also be a plain function, or return a context manager.
+
+The methods of `Scope` are coroutines, so that blocking and async code can share one implementation. These
 coroutines suspend only if a middleware is async. Blocking code can therefore run the coroutines with the `complete`
 helper, without an event loop.
 """
