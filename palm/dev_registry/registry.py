@@ -41,8 +41,8 @@ VERSION = "3.5.0+palm"
 report a version.
 """
 VERSION_WITH_TAKEOVER = f"{VERSION}.run"
-"""The version string that the registry reports if the registry will outlive this process. When this process exits,
-another `palm run` process takes over serving the registry.
+"""The version string that the registry reports if another `palm run` process will start a replacement registry when
+this process exits.
 """
 
 QUOTA_BYTES = 256 * 2**20

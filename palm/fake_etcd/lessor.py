@@ -97,8 +97,8 @@ class Lessor:
         return self._leases.get(id)
 
     def remaining_s(self, id: int, now: int) -> int:
-        """Return the lease's remaining time in whole seconds. The result is negative if the lease's expiry time has
-        passed.
+        """Return the lease's remaining time in whole seconds, rounded towards zero. The result is negative if the lease
+        is overdue by a second or more.
         """
         remaining_ns = self._leases[id].expires_at - now
         return remaining_ns // _SECOND if remaining_ns >= 0 else -(-remaining_ns // _SECOND)

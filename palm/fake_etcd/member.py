@@ -63,7 +63,7 @@ class Etcd:
         self._max_request_bytes = max_request_bytes
         self._max_operations = max_operations
         self.quota_bytes = quota_bytes
-        """The storage quota. The storage quota in bytes. Puts and transactions are refused once the store's size
+        """The storage quota in bytes. Puts and transactions are refused once the store's size
         (`size_bytes`) has reached the quota.
         """
 

@@ -84,8 +84,8 @@ class Gateway:
         router would account for a tenth of the cost of such a request.
 
         Such calls get the same checks and error handling as other requests. However, aiohttp does not send its
-        `on_response_prepare` signal for requests that bypass the router. The handler must therefore add the standard
-        response headers (`HEADERS`) itself.
+        `on_response_prepare` signal for requests that bypass the router. Every response to such a request, including
+        an error response, must therefore be created with the standard headers (`HEADERS`).
         """
         route_request: Any = server.request_handler  # it is declared for BaseRequest, but gets a Request
         call, is_plain_call = self._calls.call, _PLAIN_CALL.fullmatch

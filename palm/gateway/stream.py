@@ -33,7 +33,7 @@ from a gateway that sends nothing for two intervals.
 _MAX_CLOSE_REASON_BYTES = 120
 
 _MAX_QUEUED_RESULTS = 64
-"""The limit on WebSocket messages queued for a slow client. When the queue reaches this length, the gateway pauses any
+"""The limit on WebSocket messages queued for a slow client. When the queue exceeds this length, the gateway pauses any
 call that streams results to the client.
 """
 

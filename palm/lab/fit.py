@@ -39,8 +39,8 @@ CONSTANT_TOLERANCE = 0.02
 """Times count as constant if the 1st and the 99th percentile differ by at most this fraction."""
 BODY_QUANTILES, TAIL_QUANTILES = 34, 11
 """The numbers of quantiles that an empirical distribution stores. `BODY_QUANTILES` counts the quantiles up to the 99th
-percentile, which are 3 percentage points apart. `TAIL_QUANTILES` counts the quantiles above the 99th percentile, which
-are 0.1 percentage points apart.
+percentile, which are 3 percentage points apart. `TAIL_QUANTILES` counts the quantiles from the 99th percentile to the
+maximum, which are 0.1 percentage points apart.
 """
 QUANTILES = (0.5, 0.9, 0.99, 1.0)
 """The quantiles that reports show."""

@@ -220,9 +220,7 @@ def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> di
 
 
 class _WarmedUp(HarnessError):
-    """Raised to stop the warm-up simulation, which only serves to load libraries before the run that is checked for
-    determinism.
-    """
+    """Raised to stop the warm-up simulation, which precedes the run that is checked for determinism."""
 
 
 def warm_up(path: str, seed: int) -> None:

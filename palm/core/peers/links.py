@@ -28,9 +28,8 @@ class Links:
     """Connects to instances, pings them, and detects those that stop responding.
 
     All connected peers are pinged together, every `heartbeat_interval_ns` nanoseconds. A peer that sends nothing for
-    `suspect_after_ns` nanoseconds is suspected of having failed, until it responds again. The only consequence of the
-    suspicion is that no new messages are sent to the peer. A peer is not treated as dead until it disappears from the
-    registry.
+    `suspect_after_ns` nanoseconds is suspected of having failed, until it responds again. A suspected peer is sent no
+    new messages, but it is not treated as dead until it disappears from the registry.
     """
 
     def __init__(

@@ -80,8 +80,8 @@ class _Node:
     causes the failure.
     """
     is_pinned: bool = False
-    """Whether this tree node must be reduced together with the preceding node, instead of starting a new group of
-    values. This flag is set after the reduce function fails on a group, so that each of the group's values is retried
+    """Whether this tree node may be combined only with the preceding node, and not with the nodes that follow
+    it. This flag is set after the reduce function fails on a group, so that each of the group's values is retried
     together with a value that is known to be valid.
     """
 

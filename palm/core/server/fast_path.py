@@ -87,8 +87,8 @@ class ServerFastPath:
         return self._wake_at
 
     def is_busy(self) -> bool:
-        """Whether the fast path is temporarily disabled. The fast path is disabled while the server has pending work
-        that any event could trigger, such as sending buffered results.
+        """Whether the fast path is disabled, because any event could trigger extra work. It is disabled while the
+        instance is draining or has buffered results, and always in a server that joins or reduces messages.
         """
         return self._joins or self._state.draining or self._replies.count + self._forwarder.outbox.count > 0
 

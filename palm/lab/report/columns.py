@@ -33,8 +33,8 @@ FRAME_KINDS = {
 HIDDEN_KINDS = ("control",)
 """The frame kinds that are hidden by default: heartbeats and handshakes."""
 _KINDS_WITH_DETAIL = (EntryKind.ELECTED, EntryKind.DEPOSED, EntryKind.LED)
-"""The kinds of events whose `detail` field is human-readable. In all other kinds of event, `detail` holds the ID of a
-peer process.
+"""The kinds of events whose `detail` field is included in the report. In other kinds of event, `detail` may hold a
+value that is not meant for readers, such as the ID of a peer process.
 """
 
 

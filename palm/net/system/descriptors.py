@@ -48,8 +48,8 @@ class DescriptorMonitor:
 
     def record(self, descriptor: int) -> bool:
         """Check a newly opened file descriptor against the limit, and warn if few are left. Returns False if the
-        descriptor's number is above 90% of the limit. The last 10% of the descriptors are reserved for files, outgoing
-        connections and child processes.
+        descriptor's number is at least 90% of the limit. The last 10% of the descriptors are reserved for files,
+        outgoing connections and child processes.
         """
         if descriptor > self._limit * 4 // 5 and not self._has_warned:
             self._has_warned = True

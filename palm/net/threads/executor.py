@@ -54,8 +54,8 @@ inline if INLINE_MAX_SLOW_CALLS or more of its last few thousand calls took more
 """
 
 INLINE_BUDGET_NS = 1_000_000
-"""The longest time that the event loop spends running short user functions before it lets its other callbacks run. This
-limit bounds how long heartbeats can be delayed.
+"""The time budget for running fast user functions directly on the event loop. Once a check finds that the budget is
+used up, the loop runs its other callbacks. This limit bounds how long heartbeats can be delayed.
 """
 
 INLINE_CHUNK_CALLS = 256
