@@ -97,8 +97,8 @@ class Step:
     """The name of the action, as written in the scenario file."""
     line: int
     random_faults: bool = False
-    """Whether the step is a randomly generated fault instead of a handwritten one. A handwritten fault that has no
-    effect makes the run's verdict inconclusive, but a single random fault without an effect does not.
+    """Whether the step is a randomly generated fault instead of a handwritten one. By default, a run is inconclusive
+    if any handwritten fault has no effect. Random faults make a run inconclusive only if none of them has an effect.
     """
 
 

@@ -424,7 +424,7 @@ class ScatterGatherServer(ButterflyServer):
         partial: What to do when a part fails. `"fail"` (the default) fails the message. `"skip"` passes the results of
             the successful parts to `gather`, and fails the message only if there are no such results. `"show"` passes a
             `PartFailed` object to `gather` in place of the failed part's result.
-        part_deadline: A time limit for the parts, in seconds from the call of `scatter`. Parts that have not finished
+        part_deadline: A time limit for the parts, in seconds after `scatter` has finished. Parts that have not finished
             by then count as failed. With None (the default), only the message's deadline applies.
 
     Example:

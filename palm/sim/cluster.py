@@ -154,8 +154,8 @@ class Cluster:
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
         self.can_be_secure = False
-        """Whether each new process queries the registry to find out if the cluster requires encrypted connections. Real
-        processes always make this query. Checking for encryption adds one registry watch per process.
+        """Whether each new process queries the registry to find out if the cluster requires encrypted connections.
+        Processes in production make this query too. Checking for encryption adds one registry watch per process.
         """
         self._credentials = registry.set_up(self.world.registry)
         self.world.registry.etcd = ObservedEtcd(

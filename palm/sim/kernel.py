@@ -188,8 +188,8 @@ class Future(Generic[T]):
 
 
 class Task:
-    """A running coroutine. A coroutine that the simulator runs. The attribute `done` becomes true once the coroutine
-    has returned, been cancelled or been killed.
+    """A coroutine that the simulator runs. The attribute `done` becomes true once the coroutine has returned, been
+    cancelled or been killed.
     """
 
     __slots__ = ("_cancelling", "_coroutine", "_ended", "_scheduler", "_waiting", "_woken", "done", "name")

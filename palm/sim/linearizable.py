@@ -80,8 +80,8 @@ def linearizable(operations: Iterable[Operation], steps: int = STEPS, *, clock_e
 
     Returns:
         An object with the attribute `holds`. That attribute is True if the history is linearizable, False if it is not,
-        and None if the search reached its step limit. If the check did not
-            succeed, the object's `key` names the key that failed.
+        and None if the search reached its step limit. If the check did not succeed, the object's `key` names the key
+        that failed.
     """
     by_key: dict[str, list[Operation]] = {}
     for operation in operations:

@@ -216,8 +216,8 @@ def items(batch: Batch) -> list[Item]:
 
 
 def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[int] | None = None) -> Finished:
-    """Simulate a state machine's request to run user code, and return the event that reports that the code has
-    finished.
+    """Simulate the call of user code that a state machine requested, and return the event that reports that the call
+    has finished.
 
     `function` is applied to each message of the request, or only to those whose sequence numbers are in `only`.
     """

@@ -104,7 +104,7 @@ def fault_scripts(
     Each fault begins while some message is being handled, or up to `within_s` seconds later, and lasts at most 30
     seconds. A generated list contains only combinations of faults that PALM promises to survive. In particular, at most
     two faults in a list take a server instance out of the cluster. The reason is that PALM stops retrying a message
-    once three instances have failed while processing that message.
+    once three instances have been lost while holding that message.
 
     Args:
         instances: The names of the instances that faults may affect, such as `["words[0]", "words[1]"]`.

@@ -1,8 +1,8 @@
 """Serializes the payloads that a leader and its workers exchange in order to split a message into parts and to join the
 results of those parts.
 
-All counts, indexes and stage numbers are validated on decoding, so callers can index lists with the decoded values
-without further checks.
+All counts, indexes and stage numbers are validated on decoding. A decoded stage number can equal the length of the
+route, which means that the result has passed the last stage.
 """
 
 from __future__ import annotations

@@ -399,7 +399,7 @@ class RegistryServer:
     def _on_rejoin(self, member: int) -> None:
         """Serve the reads and lease renewals that were queued while an etcd member had no leader.
 
-        Queued writes are dropped, as if the member had forwarded them to a leader that had already failed.
+        Queued writes are dropped, as if the member had forwarded them to the previous leader.
         """
         parked, self._parked = self._parked, [entry for entry in self._parked if entry[0].member != member]
         for session, request in parked:

@@ -19,10 +19,10 @@ _LINGER_NS = 15 * NANOSECONDS  # how long the server keeps a connection that the
 
 
 class RegistryRequest(NamedTuple):
-    """One etcd request.
+    """A request from a client to the simulated etcd.
 
-    A request from a client to the simulated etcd. The attribute `number` increases with each request on a connection.
-    For a watch request, `number` also identifies the resulting stream of events.
+    The attribute `number` increases with each request on a connection. For a watch request, `number` also identifies
+    the resulting stream of events.
     """
 
     number: int
@@ -76,7 +76,7 @@ class RegistrySession:
         self.up: Pipe[RegistryRequest] = network.pipe(client, server_end, f"{name}/up", self._on_requests)
         self.down: Pipe[RegistryResponse] = network.pipe(server_end, client, f"{name}/down", on_responses)
         self.streams: dict[int, int] = {}
-        """The ids of the open etcd watch streams. Each id is stored under the sequence number of the request that
+        """The ids of the open etcd watch streams. Each id is stored under the `number` of the request that
         created the watch.
         """
         self.closed = False

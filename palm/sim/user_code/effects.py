@@ -102,8 +102,8 @@ blocking side effect is further delayed by a fraction of the function's configur
 """
 
 REQUEST_KINDS = frozenset({"http", "redis", "journal"})
-"""The kinds of side effect that are requests to a server. Only for these kinds can the simulator refuse the connection
-or drop the reply.
+"""The kinds of side effect that are requests to a server. For these kinds, the simulator can refuse the connection or
+drop the reply.
 """
 
 
