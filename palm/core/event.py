@@ -221,8 +221,8 @@ class Opened(Struct, kw_only=True):
     at_most_once: bool
     trace: bytes = b""
     session: str = ""
-    """The job's session name, or "" for no session. The name is added as a prefix to every key that the job's functions
-    use in the key-value store.
+    """The job's session name, or "" for no session. The name is added as a prefix to the keys that the job's functions
+    access through `self.session` or `self.asession`. Keys that they access through `self.store` get no prefix.
     """
     endless: bool = False
     """True for the internal job that carries `call()` requests. The input of that job never ends."""

@@ -17,7 +17,7 @@ from palm.core.peers.pool import LinkPool
 
 class _ProgressSnapshot(NamedTuple):
     """A snapshot of a job's progress, taken at a heartbeat. `sent` is the total number of messages that the job had
-    started by the time `taken_at`.
+    read from its input by the time `taken_at`.
     """
 
     sent: int

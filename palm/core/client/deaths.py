@@ -86,7 +86,7 @@ class Deaths:
         self._moved.setdefault(instance, set()).update(sequences)
 
     def pop_moved(self, instance: Peer) -> list[int]:
-        """Remove and return the unfinished messages that were first sent to `instance`, and were then resent to another
+        """Remove and return the unfinished messages that were sent to `instance`, and were then resent to another
         instance because `instance` had stopped responding. Call this method when `instance` has left the registry.
         """
         return sorted(self._moved.pop(instance, ()))

@@ -35,8 +35,8 @@ messages are held back for this long.
 """
 
 MAX_CLEARING_NS = 5_000_000_000
-"""The longest time that a suspected poison message waits for a chance to run alone. It can run alone only after the
-other messages of its job have finished.
+"""The longest time that a suspected poison message waits for other messages to finish, so that it can run alone. After
+this time, the suspected message runs even if the other messages have not finished.
 """
 
 MAX_ISOLATION_NS = 20_000_000_000

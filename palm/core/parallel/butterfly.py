@@ -530,7 +530,7 @@ class ButterflyNode:
         return effects
 
     def _on_drain_requested(self, event: DrainRequested, now: int) -> list[Effect]:
-        """Start a graceful shutdown. Start draining this instance. If the instance is the leader, it first returns its
+        """Start a graceful shutdown (drain) of this instance. If the instance is the leader, it first returns its
         queued messages to their senders, so that the senders can send them to the next leader at once.
         """
         effects = (

@@ -21,8 +21,8 @@ from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WAIT_PER_PARTITION_S = 0.004
-"""The target amount of server time for each partition. A batch of events is split into partitions that are sent in
-parallel. The number of partitions is the time that the previous batch waited for the server, divided by this value.
+"""Determines the number of partitions. A batch of events is split into partitions that are sent in parallel. The
+number of partitions is the time that the previous batch waited for the server, divided by this value.
 Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
 workers.
 """
