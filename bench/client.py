@@ -84,24 +84,6 @@ def times_in(etcd: str, route: str, **request: int) -> list[int]:
         return client.call(route, request, returns=list[int])
 
 
-def callers(etcd: str, count: int, calls: int, payload_bytes: int) -> float:
-    """Return the calls per second of `count` coroutines that each make sequential calls on one `AsyncClient`."""
-    payload = b"x" * payload_bytes
-
-    async def caller(client: AsyncClient, times: int) -> None:
-        for _ in range(times):
-            assert await client.call("echo.echo", payload) == payload
-
-    async def main() -> float:
-        async with AsyncClient(etcd) as client:
-            await gather(*(caller(client, calls // count // 10 + 1) for _ in range(count)))
-            begin = perf_counter()
-            await gather(*(caller(client, calls // count) for _ in range(count)))
-            return calls // count * count / (perf_counter() - begin)
-
-    return run(main())
-
-
 def instances(etcd: str, server: str, count: int) -> dict[str, str]:
     """Wait until a server has `count` instances and, if it is parallel, a leader. Returns their roles by pid."""
     end = monotonic() + START_S

@@ -12,15 +12,7 @@ from pathlib import Path
 
 from bench.figures import Figure, alternate, compared
 from bench.processes import REPOSITORY, Fleet, free_port
-from bench.release import released_tree
-
-SERVER = """
-import palm
-
-class Work(palm.RegisteredServer):
-    def echo(self, message):
-        return message
-"""
+from bench.release import ECHO_SERVER, released_tree
 
 CLIENT = """
 import signal, sys, time, palm
@@ -38,7 +30,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     size, settle_s, watch_s = (2, 0.0, 2.0) if smoke else (30, 20.0, 20.0)
     with released_tree() as release:
         server = release / "work.py"
-        server.write_text(SERVER)
+        server.write_text(ECHO_SERVER)
         current, released = alternate(
             min(rounds, 2),  # a round starts 122 processes
             lambda: cores_at_rest(REPOSITORY, server, size, settle_s, watch_s),

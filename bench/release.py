@@ -15,6 +15,15 @@ from bench.processes import REPOSITORY
 
 COMMIT = "111f6cd"
 
+ECHO_SERVER = """
+import palm
+
+class Work(palm.RegisteredServer):
+    def echo(self, message):
+        return message
+"""
+"""A server file that works with every release."""
+
 
 @contextmanager
 def released_tree() -> Iterator[Path]:
