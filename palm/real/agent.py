@@ -110,8 +110,8 @@ class Agent:
             self.outbox.add(EntryKind.WATCH_EVENT, server=config.server, instance=config.name, detail=str(len(changes)))
 
     def with_recorder(self, instrument: Instrument) -> Instrument:
-        """Return the event observer `instrument`. If this test run is being recorded for `palm calibrate`, the observer
-        is first extended to record timings too.
+        """Wrap `instrument` so that it also records timings for `palm calibrate`. If this run is not being recorded,
+        return `instrument` unchanged.
         """
         return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
 

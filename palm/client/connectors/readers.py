@@ -178,4 +178,4 @@ class _WholeFile:
         return None
 
     def seek(self, offset: Any) -> None:
-        raise AssertionError("a file that is read whole has no offsets")
+        raise AssertionError("cannot seek in a file that is read as a single message")

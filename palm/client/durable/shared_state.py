@@ -97,7 +97,7 @@ class SharedState:
         self.is_reducing = False
         """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
         self.is_draining = False
-        """Whether every outcome is committed, so that the remaining threads should finish."""
+        """Set once the outcomes of all messages are committed, to tell the remaining threads to finish."""
 
         self.unsaved: UnsavedInputs | None = None
         self.ready: deque[Inputs] = deque()

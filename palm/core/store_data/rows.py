@@ -88,8 +88,8 @@ class CallerRow(NamedTuple):
     """A row that tracks a job that has written to the store, in order to detect duplicate and late writes.
 
     All of the job's messages with a sequence number below `floor` have completed. `version` is the store version that
-    the job's last write created. If `floor` is None, the job's row is deleted. Writes that server functions make while
-    processing a job are tracked in the same kind of row, keyed by `Origin.scope`.
+    the job's last write created. If `floor` is None, the job's row is deleted. The same kind of row, keyed by
+    `Origin.scope`, also tracks the writes that a server's functions make while they process a job.
     """
 
     job: JobId

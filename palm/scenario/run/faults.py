@@ -145,8 +145,8 @@ class SimRegistryFaults:
     def crash(self, step: str, target: Target) -> ActionResult:
         """Crash one or all members of the simulated registry (etcd).
 
-        The returned result counts the times that a process was affected by the crash, because the process was using a
-        crashed member or trying to connect to one. If the crashed member was the leader, the count also includes the
+        The returned `ActionResult` counts how often a process was using a crashed member or tried to connect to one.
+        If the crashed member was the leader, the count also includes the
         requests that failed for lack of a leader.
         """
         registry, member = self._registry, self._member(step, target)
