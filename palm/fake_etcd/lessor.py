@@ -12,7 +12,9 @@ from heapq import heapify, heappop, heappush
 from palm.fake_etcd.values import EtcdRefused, Refusal
 
 MIN_TTL_S = 2
-"""etcd's minimum TTL: 1.5 election timeouts (1 s by default), rounded up to whole seconds."""
+"""etcd's minimum TTL, which is 1.5 times the election timeout, rounded up to whole seconds. The default election
+timeout is 1 s.
+"""
 
 EXPIRY_INTERVAL_NS = 500_000_000
 """How often etcd checks for expired leases. A lease's keys can remain for up to this long after the lease has

@@ -35,7 +35,7 @@ class _Watch:
     behind_from: int | None = None
     """The first revision that may have unread events, or None if the watch is up to date."""
     is_idle: bool = False
-    """Whether this watch has sent no events since the current interval between progress notifications began."""
+    """Whether this watch has been idle (has sent no events) during the current progress notification interval."""
 
     def matches(self, kv: KeyValue) -> bool:
         if kv.mod_revision < self.start or (self.request.no_delete if kv.deleted else self.request.no_put):

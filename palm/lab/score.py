@@ -24,9 +24,9 @@ from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 
 RUN_LIMIT_S = 60
-"""The CPU time limit in seconds for one scenario run. The limit is on CPU time because a run that exceeds the limit
-counts as having detected the deliberately inserted bug. With a wall-clock limit, a busy machine would cause false
-detections. The longest run without a bug takes a few seconds.
+"""The CPU time limit in seconds for one scenario run. A run that exceeds the limit counts as having detected the
+deliberately inserted bug. The limit applies to CPU time, because a busy machine could make a correct run exceed a
+wall-clock limit. The longest run without a bug takes a few seconds.
 """
 
 WAIT_LIMIT_S = 1800.0

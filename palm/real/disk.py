@@ -18,8 +18,8 @@ META_BYTES = 8_192
 file. Every commit writes at least one page beyond the metadata pages, so every commit fails under this limit.
 """
 FAILED_COMMITS = "a commit refused"
-"""The name under which failed disk commits are counted. Failed commits cannot be counted under the name of the fault
-script's step that filled the disk, because the storage code does not know that step.
+"""The name of the counter for failed disk commits. The counter is not named after the script step that filled the disk,
+because the storage code does not know which step that was.
 """
 
 

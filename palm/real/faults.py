@@ -54,8 +54,8 @@ class Faults:
     """The state of the faults that are injected into one process.
 
     Every `RealHost` in the process gets its faults from this object's attributes `network`, `process`,
-    `registry_proxies` and `peer_proxies`. The attributes `process`, `registry_proxies` and `peer_proxies` are each None
-    unless a step of the fault script needs that attribute.
+    `registry_proxies` and `peer_proxies`. Except for `network`, an attribute is None if the fault script does not need
+    it.
     """
 
     def __init__(self, config: ProcessConfig, scenario: Scenario, clock: RealClock) -> None:

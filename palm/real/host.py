@@ -27,8 +27,8 @@ from palm.sim.host import Slowdown
 from palm.sim.user_code.executor import was_run
 
 SLOWDOWN_DRAW_BIT = 1 << 62
-"""Random numbers are selected by index, and this bit is set in the index whenever a number is used to sample a
-slowdown. The bit gives slowdowns their own sequence of random numbers, so that injecting a slowdown does not change the
+"""A bit that is set in the index of each random number used to sample a slowdown. Random numbers are looked up by
+index, so the bit gives slowdowns their own sequence of numbers. Injecting a slowdown therefore does not change the
 sampled service times.
 """
 

@@ -79,8 +79,8 @@ class RunProcess:
         """A callback that is called when the process has exited cleanly."""
         self.ready = asyncio.Event()
         self.start_ns: int | None = None
-        """The test run's start time (CLOCK_MONOTONIC) that was sent to this process. None if the process has not yet
-        been told to start.
+        """The start time of the test run (CLOCK_MONOTONIC), as sent to this process. The value is None if the process
+        has not yet been told to start.
         """
         self.failures = 0
         """The number of the process's registry calls that have failed."""

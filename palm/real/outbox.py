@@ -62,7 +62,7 @@ def format_job_id(job: JobId) -> str:
 
 
 def parse_job_id(text: str) -> JobId:
-    """Parse the output of `format_job_id`."""
+    """Parse a job ID from the text that `format_job_id` returns."""
     client, incarnation, number = text.split("/")
     return JobId(Peer(client), int(incarnation), int(number))
 

@@ -82,8 +82,8 @@ class Scenario:
     expect: Annotated[Expect, FieldKey("expect", block_of(Expect, "expect"))] = Expect()
     found: Annotated[FoundBlock | None, FieldKey("found", block_of(FoundBlock, "found"))] = None
     file: str = field(default="", compare=False)
-    """The name of the scenario file. The name is kept for the messages of errors that are detected only while the
-    scenario runs.
+    """The name of the scenario file. Errors that are detected while the scenario runs include this name in their
+    messages.
     """
 
     @property

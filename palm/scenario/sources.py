@@ -40,8 +40,8 @@ class CodeRef:
     without running the code.
     """
     command: tuple[str, ...] = ()
-    """The command that starts a server written in another language. If a command is set, `class_name` holds the text
-    that refers to the server's program, exactly as written in the scenario file.
+    """The command that starts a server written in another language. For such a server, `class_name` holds the reference
+    to the program, exactly as written in the scenario file.
     """
 
 

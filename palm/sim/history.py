@@ -119,7 +119,7 @@ def belongs_to_job(entry_job: str, job: str) -> bool:
 
 
 is_of = belongs_to_job
-"""An alias that keeps the name that `belongs_to_job` had in release 0.2.0, because user-defined checks may import
+"""The old name of `belongs_to_job`, from release 0.2.0. This alias is kept because user-defined checks may import
 it.
 """
 

@@ -176,8 +176,8 @@ class _Event:
     def __init__(self, index: int) -> None:
         self.index = index
         self.match: _Event | None = None
-        """If this event is the call of an operation, the event for the return of the same operation. If this event is
-        itself a return, the value is None.
+        """The matching return event if this event is the call of an operation, or None if this event is itself a
+        return.
         """
         self.before: _Event | None = None
         self.after: _Event | None = None

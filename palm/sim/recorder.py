@@ -128,8 +128,8 @@ class ServerInstrument:
                 self._term = effect.term
 
     def _primary_term(self, effect: Effect) -> int:
-        """Return this instance's election term if the I/O request `effect` is one that only the primary of a key-value
-        store makes.
+        """Return this instance's election term if the I/O request `effect` shows that the instance is acting as the
+        primary of a key-value store.
 
         Two kinds of request identify a primary: sending writes to replicas, and replying to the store's clients. If the
         instance is not acting as a primary, the result is 0.

@@ -278,8 +278,7 @@ class SimTransport:
         """Accept frames that have arrived from `peer`.
 
         If the frames arrived on a connection that the peer opened, `incoming` is that connection. Otherwise `incoming`
-        is None. This method may process the frames synchronously, so calling this method must be the caller's last
-        action.
+        is None. The frames may be processed before this method returns, so the caller must do nothing else afterwards.
         """
         if self._closed:
             return

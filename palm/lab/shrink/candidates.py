@@ -52,9 +52,9 @@ class Target(NamedTuple):
 
 
 class TriggerEvent(NamedTuple):
-    """An event that could trigger a step of the fault script. An event qualifies if it was the last event of its kind
-    to occur before the step ran. The event is identified by its kind, its server or job, and its occurrence number
-    (`nth`).
+    """An event that could serve as the trigger for a step of the fault script. For each kind of event, only the last
+    occurrence before the step ran is considered. The event is identified by its kind, its server or job, and its
+    occurrence number (`nth`).
     """
 
     event: str

@@ -203,8 +203,8 @@ def _time_at(step: Step, path: tuple[str, ...]) -> int:
 
 
 def _rounded_values(time: int) -> list[int]:
-    """Return rounded versions of the time, some with one significant digit and some with two. Values that are rounded
-    up come first, because a longer fault is more likely to reproduce the failure.
+    """Return the values obtained by rounding `time` up and down, first to one significant digit and then to two.
+    Rounding up is tried before rounding down, because a longer fault is more likely to reproduce the failure.
     """
     values = []
     for digits in (1, 2):

@@ -233,8 +233,8 @@ class JobLoad:
             self._clock.call_at(self._due_at(self._offered), self._send)
 
     def _try_fast_path(self, engine: ClientEngine, payloads: list[bytes]) -> bool:
-        """Try to send one message through the client's fast path for single calls, as `Client.call` does. Returns False
-        if the fast path cannot be used, in which case the caller must send the payloads in the ordinary way.
+        """Try to send one message in the way that `Client.call` does, through the client's fast path for single calls.
+        Returns False if the fast path cannot be used. The caller must then send the payloads in the ordinary way.
         """
         if not self.job.calls or len(payloads) > 1:
             return False

@@ -1,8 +1,8 @@
 """Runs a scenario in the simulator: builds the cluster, injects the scripted faults, and checks the result.
 
 A run has a fault injection phase followed by a recovery phase. The fault injection phase ends when all jobs and
-scripted actions have finished, or at the latest when the run is `clock.settle` (a duration set in the scenario) away
-from its time limit. During the recovery phase no faults are injected, and the cluster must return to normal.
+scripted actions have finished. At the latest, that phase ends at the run's time limit minus the scenario's
+`clock.settle` duration. During the recovery phase no faults are injected, and the cluster must return to normal.
 """
 
 from __future__ import annotations

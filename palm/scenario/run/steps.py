@@ -49,8 +49,8 @@ class Script(Generic[A]):
         self._started: dict[str, int] = {}
         """The time at which each script step ran or is about to run, by step id."""
         self._ended: dict[str, int] = {}
-        """The time at which each script step's fault ended, by step id. A step that has not started never has an entry
-        in this mapping.
+        """The time at which each script step's fault ended, by step id. Steps that have not started are not
+        included.
         """
         self._affected_counters: dict[str, Callable[[], int]] = {}
         self._targets: dict[str, Sequence[A]] = {}

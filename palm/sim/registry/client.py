@@ -47,7 +47,9 @@ class SimRegistry(EtcdClient):
             connection.reset()
 
     def suspend(self) -> None:
-        """Close the registry's end of each connection of a suspended process, without notifying the client."""
+        """Handle the suspension of this process by closing its etcd connections on the server side, without notifying
+        the client.
+        """
         for connection in self._connections.values():
             if connection.session is not None:
                 connection.session.close_at_server()

@@ -64,9 +64,7 @@ class RegistryServer:
         self.auth: Auth | None = None
         """The users and tokens of etcd's authentication, or None if authentication is disabled."""
         self.readers: dict[tuple[str, str], int] = {}
-        """A map from each client that has read-only access to the number of that client's writes that etcd has
-        denied.
-        """
+        """The clients that have read-only access, each mapped to the number of its writes that etcd has denied."""
         self.has_space = True
         """Whether etcd accepts new data. When `has_space` is False, etcd behaves as if its storage quota were
         exhausted.

@@ -182,9 +182,9 @@ def _refusal() -> Exception:
     """Return the exception to raise for a request that an injected fault refuses.
 
     The simulator cannot identify a request until the client sends the request. The "connection refused" error is
-    therefore raised from `send`, and not while connecting. httpcore ignores socket errors while sending, and would
-    report a failed read instead of a refused connection. If the caller is httpcore, this function therefore returns
-    httpcore's own `ConnectError`.
+    therefore raised from `send`, and not while connecting. The httpcore library ignores socket errors while sending,
+    and would report a failed read instead of a refused connection. If the caller is httpcore, this function therefore
+    returns httpcore's own `ConnectError`.
     """
     error = _error(errno.ECONNREFUSED)
     frame: FrameType | None = sys._getframe()

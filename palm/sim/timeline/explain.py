@@ -267,8 +267,8 @@ def _writes(execution: Execution) -> list[Step]:
 
 
 def _overwrites(call: Execution, other: Execution) -> bool:
-    """Return whether two function calls write the same key, and the first of them does not read the key beforehand. The
-    first function call is `call`, and the second is `other`.
+    """Return whether the function call `call` writes a key without reading it first, and the function call `other`
+    writes the same key.
     """
     blind = [step for step in call.effects[:1] if step.description.partition(" ")[0] in _OVERWRITING]
     return any(_has_same_target(step, rival) for step in blind for rival in _writes(other))

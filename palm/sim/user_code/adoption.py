@@ -73,7 +73,9 @@ class Adoption:
         self._replace(references)
 
     def adopt_libraries(self) -> None:
-        """Replace the clocks, random functions and thread primitives that installed packages imported by name."""
+        """Replace the clocks, random functions and thread primitives that third-party packages have imported with `from
+        module import name`.
+        """
         for name in self._scan.new_names():
             self._scan.known.add(name)
             module, package = sys.modules.get(name), name.partition(".")[0]

@@ -69,9 +69,9 @@ class Pause:
 class Delay:
     """A fault that delays only the thread or task that performs the side effect.
 
-    Requests are an exception: if this fault is injected before a request, the request is delayed in transit and the
-    caller keeps running. The client's timeout keeps running during the delay, and the service executes the request even
-    if the client has given up by then.
+    Requests to a service behave differently: if this fault is injected before a request, the request is delayed in
+    transit and the caller keeps running. The client's timeout keeps running during the delay, and the service executes
+    the request even if the client has given up by then.
     """
 
     duration_ns: int

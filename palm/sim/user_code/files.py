@@ -3,9 +3,9 @@
 User code works with real files, but each change to a file is reported to the simulator as a side effect. A fault can be
 injected before or after each side effect. Killing a simulated process loses the data that the process has not flushed.
 
-A write is only reported when the data leaves Python's buffer, because data that is still in the buffer is lost if the
-process is killed. When a simulated process dies, its file descriptors are redirected to the null device. Redirecting
-the descriptors discards buffered data and releases the process's file locks.
+A write is reported only when the data leaves Python's buffer. Until then, killing the process would lose the data. When
+a simulated process dies, its file descriptors are redirected to the null device. Redirecting the descriptors discards
+buffered data and releases the process's file locks.
 """
 
 from __future__ import annotations

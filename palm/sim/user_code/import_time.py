@@ -1,9 +1,9 @@
 """The clocks and random numbers for user code that runs outside any simulated process. Such code runs while a module is
 imported, or while the simulator inspects a server object.
 
-In this environment, time does not advance, and random numbers are determined by the simulation's seed and the name that
-was given to the environment. Modules may use the real network and subprocesses, because libraries probe their
-environment when they are imported. A server's constructor may not use the real network or subprocesses.
+In this environment, time does not advance, and random numbers are determined by the simulation's seed and the
+environment's name. A module may use the real network and subprocesses while it is being imported, because libraries
+probe the system during their import. A server's constructor may not use the real network or subprocesses.
 """
 
 from __future__ import annotations

@@ -43,7 +43,9 @@ class Origin(NamedTuple):
 
 _NOWHERE = Origin(None, None)
 INHERITED: ContextVar[Origin] = ContextVar("palm.sim.origin", default=_NOWHERE)
-"""The message and source line from which a worker thread's current task was submitted."""
+"""The origin of a worker thread's current task: the message that was being handled when the task was submitted, and the
+source line that submitted it.
+"""
 
 
 def current_origin() -> Origin:

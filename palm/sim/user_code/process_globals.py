@@ -75,9 +75,9 @@ def _rebound_names(source: bytes) -> frozenset[str]:
 
 
 def _mutable_variables(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
-    """Yield one pair for the module, and one pair for each class in the module. Each pair holds the module or class,
-    and the names of those of its variables that can change. A variable can change if its value is mutable or if a
-    function assigns to it.
+    """Yield a pair for the module and for each of its classes, skipping those without changeable variables. The first
+    item of a pair is the module or class, and the second holds its changeable variables by name. A variable is
+    changeable if its value is mutable, or if it is a module variable that a function assigns to.
     """
     try:
         rebound = _rebound_names(Path(module.__file__ or "").read_bytes())

@@ -32,9 +32,8 @@ _recorded: WeakKeyDictionary[object, dict[RefusedCall, None]] = WeakKeyDictionar
 def refusal(reason: str, world: object) -> HarnessError:
     """Record that user code made a call that the simulator does not support, and return the error to raise.
 
-    `world` identifies the simulation. It is None if the call was made before any simulated process existed. If `world`
-    is None, the call is not recorded, because each simulated process later runs the same code again and the call is
-    recorded then.
+    `world` identifies the simulation, and is None if the call was made before any simulated process existed. Such an
+    early call is not recorded here. It is recorded later, when each simulated process runs the same code again.
     """
     if world is not None:
         _recorded.setdefault(world, {})[RefusedCall(_location(), reason)] = None

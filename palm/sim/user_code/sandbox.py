@@ -60,8 +60,8 @@ _before_collection: list[Environment | None] = []
 def enter(environment: Environment | None) -> Environment | None:
     """Switch user code to the clocks, random numbers and threads of `environment`.
 
-    If the standard library is not patched yet, this function patches it. Those patches stay in place until the next
-    time that a `with installed()` block ends.
+    If the standard library is not patched yet, this function patches it. The patches are removed the next time that a
+    `with installed()` block ends.
 
     Returns:
         The previous `Environment`, which the caller must restore afterwards by calling `enter` again.
@@ -226,8 +226,8 @@ def _load_outside(load: Callable[[], None]) -> None:
 def _load_in_c(load: Callable[[], None]) -> None:
     """Import a C extension with the real `date` and `datetime` classes temporarily restored.
 
-    Extensions such as pandas check the memory size of `datetime` objects, and subclass `datetime` in C. The simulated
-    class supports neither.
+    Extensions such as pandas check the memory size of `datetime` objects, and subclass `datetime` in C. Neither the
+    size check nor the subclassing works with the simulated `datetime` class.
     """
     before = datetime_module.datetime, datetime_module.date
     datetime_module.datetime, datetime_module.date = _RealDatetime, _RealDate  # type: ignore[misc]  # back for a moment

@@ -170,8 +170,8 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
 
 
 class SimpleQueue(OwnedByProcess, queue._PySimpleQueue):  # type: ignore[name-defined, misc]  # the C one would block
-    """A `queue.SimpleQueue` that remembers, for each item, which message was being handled and which source line called
-    `put`.
+    """A `queue.SimpleQueue` that remembers the origin of each item. The origin is the source line that called `put`,
+    and the message that user code was handling at that time.
 
     When a worker thread takes an item from the queue and performs I/O, the I/O is attributed to the item's remembered
     message and source line.

@@ -74,7 +74,7 @@ def _instrument(code: CodeType) -> None:
 def disable_finalizers(server: object) -> None:
     """Mark the user's objects in a killed server as finalized, so that their `__del__` methods never run later.
 
-    Python calls an object's `__del__` method when it marks the object as finalized. Call this function inside a
+    Marking an object as finalized also calls the object's `__del__` method. Call this function inside a
     `user_code_skipped` block, which aborts each `__del__` method before the user's code runs.
     """
     pending, seen = [server], {id(server)}
