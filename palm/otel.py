@@ -137,8 +137,8 @@ class _Tracing:
             yield
 
     def around_batch(self, contexts: Sequence[Context]) -> AbstractContextManager[object]:
-        """Find the first message of a batch whose trace is sampled, and make that message's span the current span. Each
-        other sampled message's span gets a link to the current span.
+        """Set the current span for a batch: use the span of the first message whose trace is sampled. The spans of the
+        other sampled messages each get a link to that span.
         """
         spans = [message_context.run(trace.get_current_span) for message_context in contexts]
         leading = next((span for span in spans if span.is_recording()), spans[0])

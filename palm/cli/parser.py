@@ -10,9 +10,8 @@ from palm.core.text.printable import one_line
 from palm.errors import did_you_mean
 
 _OPTION = re.compile(r"--.*|-(h|[di]+|e.*)?", re.DOTALL)
-"""Matches the arguments that are always parsed as options, even in a subcommand whose positional arguments may be
-arbitrary text that begins with a dash. The pattern matches every long option, and the short options that the
-subcommands share.
+"""Matches every long option, and the short options that the subcommands share. A matching argument is always parsed as
+an option, even if the subcommand accepts positional text that begins with a dash.
 """
 
 

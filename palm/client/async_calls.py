@@ -18,8 +18,8 @@ from palm.client.steps import Steps
 from palm.core.route import RouteText
 
 MAX_EARLY_S = 0.01
-"""A call's wait may end up to this many seconds early so that it can share a timer with other calls. The call then
-waits again for the remaining time.
+"""To let several calls share one timer, the timer may fire up to this many seconds before a call's timeout. The call
+then waits again for the remaining time.
 """
 
 

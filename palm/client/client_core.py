@@ -274,7 +274,7 @@ class ClientCore(EngineHandle):
         return Cluster((yield from self.await_on_io_thread(wake, lambda: survey(engine))))
 
     def running_jobs(self, wake: Wake) -> Steps[list[RunningJob]]:
-        """List the jobs of all clients that have been running for at least five seconds."""
+        """List every job in the cluster that has been running for at least five seconds."""
         engine = yield from self.connect(wake)
         return (yield from self.await_on_io_thread(wake, lambda: running_jobs(engine)))
 

@@ -147,8 +147,8 @@ class JobInput:
 
     @property
     def _is_source_in_memory(self) -> bool:
-        """Whether the job's payloads can be read without blocking and need no encoding. A single payload and a list of
-        bytes objects both qualify.
+        """Whether the job's payloads can be read without blocking and need no encoding. This is true of a list or tuple
+        that holds either bytes objects or at most one payload.
 
         Only the first element's type is checked.
         """

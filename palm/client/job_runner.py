@@ -26,8 +26,8 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
 
 CALLER, NO_CONSUMER = "caller", "nobody"
-"""The possible consumers of a job's results: the caller's iterator, or none, in which case the results are
-discarded.
+"""The two possible consumers of a job's results. `CALLER` is the caller's iterator, and `NO_CONSUMER` means that the
+results are discarded.
 """
 
 MAX_DEAD_LETTERS = 1_000

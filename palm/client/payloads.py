@@ -55,7 +55,7 @@ class ResultDecoder:
 
     def decode(self, sequence: int, result: bytes, stage: object) -> Any:
         """Decode a result. `stage` identifies the stage of the route that produced the result. Raises MessageFailed if
-        it is not of the expected type.
+        the result is not of the expected type.
         """
         if self._codec is None:
             return result

@@ -57,7 +57,7 @@ class ResultBuffer:
 
     def __init__(self, route: Route, *, ordered: bool, report_interval: int) -> None:
         self.report_interval = report_interval
-        """The number of outcomes that the caller consumes before the running total of consumed outcomes is updated."""
+        """The count of consumed outcomes is updated in steps, and this is the number of outcomes per step."""
         self.consumed = 0
         """The number of outcomes that the caller has consumed since the last report to the client engine."""
         self.next_sequence = 0
@@ -87,11 +87,11 @@ class ResultBuffer:
         self._result_count = self._result_bytes = 0
 
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
-        """Add a batch of outcomes to the buffer. Returns True if the buffer was empty at the consumer's last read, in
-        which case the consumer may be waiting and need a wake-up.
+        """Add a batch of outcomes to the buffer. Returns True if the consumer found the buffer empty on its last read,
+        and may therefore be waiting to be woken.
 
-        `in_order` is true if the sequence numbers in the batch give the order in which an ordered job must yield these
-        outcomes. `in_order` is false for the failures of a reduction.
+        If `in_order` is true, an ordered job must yield these outcomes in the order of their sequence numbers.
+        `in_order` is false for the failures of a reduction.
         """
         if in_order or not self._ordered:
             self._chunks.append(chunk)
@@ -143,7 +143,7 @@ class ResultBuffer:
             self._result_bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
     def prefetch(self) -> None:
-        """Move the available results of the batch being read to the `ready` queue. Does nothing unless the job is
+        """Move the available results from the current batch to the `ready` queue. Does nothing unless the job is
         unordered and the batch has only successful results.
         """
         if self._has_only_results:
@@ -174,7 +174,9 @@ class ResultBuffer:
         return self._sequences[index : self._index], values, size
 
     def count(self) -> tuple[int, int, int]:
-        """Return the number of outcomes, successful results and result bytes consumed since the last call."""
+        """Return three counts of what the caller has consumed since the last call: outcomes, successful results, and
+        bytes of results.
+        """
         self._update_counts()
         counts = self.consumed, self._result_count, self._result_bytes
         self.consumed = self._result_count = self._result_bytes = 0

@@ -19,7 +19,7 @@ READY_TIMEOUT_S = 30.0
 """The default time that a job waits for its servers to appear."""
 
 STALL_TIMEOUT_S = 60.0
-"""The time without progress at any stage after which a wait fails, if the caller has set no timeout."""
+"""If the caller has set no timeout, a wait fails once no stage of the route has made progress for this long."""
 
 
 class ResultWait:

@@ -26,8 +26,8 @@ class StreamedResults:
         """
 
     def filter_partial(self, early: Early) -> Chunk | None:
-        """Return the partial results in `early` that directly follow those already delivered to the caller, or None if
-        there are none.
+        """Return the new partial results in the argument `early`. Returns None if the caller has already received all
+        of them, or if they cannot be delivered as a direct continuation of the results delivered so far.
         """
         overlap = len(self._delivered) - early.first
         if overlap < 0:

@@ -41,8 +41,8 @@ VERSION = "3.5.0+palm"
 report a version.
 """
 VERSION_WITH_TAKEOVER = f"{VERSION}.run"
-"""The version string that the registry reports if another `palm run` process will start a replacement registry when
-this process exits.
+"""A version string that signals that this registry will be replaced when its process exits. Another `palm run` process
+starts the replacement.
 """
 
 QUOTA_BYTES = 256 * 2**20
@@ -90,8 +90,8 @@ class EmbeddedRegistry:
         started_ms = time.time_ns() // 1_000_000
         self._etcd = Etcd(first_revision=2**42 - started_ms, quota_bytes=QUOTA_BYTES)
         self._next_compaction = (self._etcd.revision, HISTORY_BYTES)
-        """Two values that describe the next compaction. The compaction will discard the history up to the stored
-        revision, and will run when the database reaches the stored size in bytes.
+        """A pair `(revision, size)` that describes the next compaction. When the database reaches `size` bytes, the
+        history up to `revision` is discarded.
         """
         self._etcd.started(started_ms)
         self._wakes: dict[int, asyncio.Event] = {}

@@ -35,7 +35,9 @@ class ForwardedHeaders:
         self._names = tuple(map(istr, self._spelling))
 
     def select(self, received: HeaderItems) -> dict[str, str] | None:
-        """Return the headers for a request's messages. The values of a repeated header are joined by commas."""
+        """Select the request headers to forward with the request's messages. The values of a repeated header are joined
+        by commas.
+        """
         headers: dict[str, str] = {}
         for received_name, value in received:
             name = self._spelling.get(received_name.lower())

@@ -17,8 +17,8 @@ from palm.wire.client_record import RouteCounts
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 BUCKET_BITS = range(17, 37)
-"""The exponents of the latency histogram's bucket bounds. The bounds are powers of two in nanoseconds (131 µs to 69 s),
-to match the buckets in which server instances record latencies.
+"""For each n in this range, the latency histogram has a bucket whose bound is 2**n nanoseconds (131 µs to 69 s). These
+bounds match the buckets in which server instances record latencies.
 """
 
 ROUTE_METRICS = {

@@ -26,7 +26,9 @@ _WEIGHT = re.compile(r";\s*q\s*=\s*(\d+\.?\d*|\.\d+)")
 
 _TEXT_RANGES = ("*/*", "text/*", "text/plain")
 _JSON_RANGES = ("*/*", "application/*", "application/json", "application/x-ndjson")
-"""The media ranges that match a response format, from the least specific to the most."""
+"""The `Accept` header values (media ranges) that match a JSON response, from the least specific to the most
+specific.
+"""
 
 
 def route(request: web.Request, text: str | None = None) -> RouteText:

@@ -47,8 +47,8 @@ fields.
 """
 
 RECEIVE_SLOT_S = 2.0
-"""How long one gRPC call may occupy a receive slot. The slots limit how many calls can be receiving their request
-messages at the same time. After this time the slot is released, so that a slow upload does not block other calls.
+"""Only a limited number of gRPC calls may receive their request messages at the same time. After this many seconds, a
+call that is still receiving no longer counts towards that limit, so that a slow upload does not block other calls.
 """
 
 

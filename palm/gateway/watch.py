@@ -15,8 +15,8 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation, Observer
 
 OBSERVE_INTERVAL_S = 5.0
-"""The interval at which the cluster is polled in the background. If a server instance exits, the gateway never learns
-of the messages that the instance counted after the last poll.
+"""The interval at which the cluster is polled in the background. If a server instance exits, any messages that it
+processed after the last poll are missing from the gateway's statistics.
 """
 
 

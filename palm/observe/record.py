@@ -53,8 +53,8 @@ class UsageSample(NamedTuple):
 
 
 class SourceRead(NamedTuple):
-    """A record that a client read a range of messages from a job's iterable of payloads. The range starts at message
-    number `first`.
+    """An event in which a client read consecutive messages from a job's iterable of payloads. `first` is the number of
+    the first of these messages.
     """
 
     at_ns: int
@@ -72,8 +72,8 @@ class Delivered(NamedTuple):
 
 
 class RecordLine(msgspec.Struct, omit_defaults=True):
-    """One line of a recording. The fields that describe the process (`palm`, `cores` and the fields declared between
-    them) appear only in the first line that each process writes.
+    """One line of a recording. The fields `palm`, `server`, `host`, `machine` and `cores` describe the process, and
+    appear only in the first line that each process writes.
     """
 
     process: str
@@ -176,8 +176,8 @@ def _parse_line(name: str, number: int, line: bytes) -> RecordLine:
 
 
 def _file_type_hint(line: bytes) -> str:
-    """Return a hint that names the type of a file that is not a recording. The hint is appended to the error
-    message.
+    """Return a hint for the error that is raised when a file is not a recording. The hint says what was found instead,
+    and how to make a recording.
     """
     if b'"fate"' in line:
         return (

@@ -149,8 +149,8 @@ def _schedule(sim: Simulation, fault: Fault, instance_name: str | None, begin: C
 
 
 def has_last_replica(sim: Simulation, instance_name: str) -> bool:
-    """Return whether the server instance `instance_name` holds the only replica of an in-memory key-value store. Only a
-    store that the server's functions use counts.
+    """Return whether the server instance `instance_name` holds the only replica of an in-memory key-value store. The
+    result is False if the server's functions have not used the store.
     """
     instance = sim.instance(instance_name)
     others = [other for other in sim.cluster.instances[instance.server] if other is not instance]

@@ -216,8 +216,7 @@ def items(batch: Batch) -> list[Item]:
 
 
 def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[int] | None = None) -> Finished:
-    """Simulate the call of user code that a state machine requested, and return the event that reports that the call
-    has finished.
+    """Simulate a state machine's request to call user code, and return the resulting `Finished` event.
 
     `function` is applied to each message of the request, or only to those whose sequence numbers are in `only`.
     """

@@ -125,7 +125,7 @@ class Recording:
 
     @property
     def had_no_effective_fault(self) -> bool:
-        """Whether the test injected faults and none of them affected a message."""
+        """Whether the test injected at least one fault, but no injected fault affected a message."""
         faults = [fault for fault in self.faults if fault.server is None]
         if not (faults or self.scheduled) or self.steps or self.timeline.is_full:
             return False

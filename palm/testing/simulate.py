@@ -44,8 +44,8 @@ Value = TypeVar("Value")
 
 CLIENT_HOST = "client"
 _QUOTED_CHARACTERS = 100
-"""The length of the prefix by which the simulator's "unsupported call" error is recognized. If the error of a failed
-message contains that prefix, the unsupported call caused the failure.
+"""How many leading characters of the simulator's "unsupported call" error are searched for in the errors of failed
+messages. A match shows that the unsupported call made a message fail.
 """
 
 
@@ -111,8 +111,8 @@ class Simulation(ExternalServices):
             raise HarnessError(f"user code ignored errors that only the simulator raises:{lines}")
 
     def _ignored_errors(self) -> list[RefusedCall]:
-        """Return the unsupported calls whose errors went unnoticed. The simulator raised an error for each of these
-        calls, but the user's code silently ignored the error.
+        """Return the calls that the simulator does not support and whose errors went unnoticed. The simulator raised an
+        error for each of these calls, but the user's code silently ignored the error.
         """
         failures = "\n".join(entry.detail for entry in self.cluster.recorder.entries if entry.kind is EntryKind.FAILED)
         return [call for call in refused_in(self._kernel) if call.reason[:_QUOTED_CHARACTERS] not in failures]

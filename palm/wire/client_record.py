@@ -103,7 +103,9 @@ class ClientRecord(NamedTuple):
     counting_s: int = 0
     """The number of seconds over which the per-route message counts have been accumulated."""
     backlog: Mapping[str, int] = {}
-    """For each server name, the number of messages waiting in the client whose route includes that server."""
+    """Maps each server name to a count of the messages that are waiting in the client. A message is counted for every
+    server on its route.
+    """
     routes: Mapping[str, RouteCounts] = {}
     """The message counts since the client started, by route."""
     waiting: int = 0

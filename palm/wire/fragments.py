@@ -57,8 +57,8 @@ class Fragmenter:
         self._sent_bytes = 0
         """The number of payload bytes sent since the current speed measurement began."""
         self._has_left_host: Callable[[], bool] | None = None
-        """A function that reports whether the first `FAST_BYTES` bytes sent during the current measurement of the
-        connection's speed have left the machine. This attribute is None until `FAST_BYTES` bytes have been sent.
+        """A function used to measure the connection's speed. It reports whether the first `FAST_BYTES` bytes of the
+        current measurement have left the machine. This attribute is None until `FAST_BYTES` bytes have been sent.
         """
 
     def cut(self, payload: bytes, now: int) -> list[bytes | memoryview]:

@@ -44,10 +44,10 @@ object must be replaced because it never frees the memory of its earlier content
 """
 
 _NO_CALLER = pb.StoreRow.Caller(job=pb.StoreJob(client="this-row-is-an-expiry"), gone=True)
-"""A dummy instruction to delete a job that does not exist. This instruction is included in every expiry row, which is a
-row that records when a key expires. Releases up to 0.2.0 do not know about expiry rows, and would reject a whole
-snapshot or database that contained one. Because each expiry row includes a dummy deletion, an older release reads the
-row as the harmless deletion of a job that does not exist.
+"""A dummy instruction that keeps the stored data readable by older releases. The instruction deletes a job that does
+not exist, and is included in every expiry row (a row that records when a key expires). Releases up to 0.2.0 do not know
+about expiry rows, and would reject a whole snapshot or database that contained one. With the dummy instruction, an
+older release reads the expiry row as a harmless deletion instead.
 """
 
 _Message = TypeVar("_Message", bound=Message)

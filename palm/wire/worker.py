@@ -361,9 +361,9 @@ def _result_prefix(size: int) -> bytes:
 def decode_commands(buffer: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
     """In a Python worker process, decode the messages from the parent instance.
 
-    Yields a `(function, payloads, data)` tuple for each message, where `data` is opaque data for Python workers, and
-    yields None when the worker is told to exit. The first tuple carries only the initialization data that was passed to
-    `encode_init()`.
+    Yields a `(function, payloads, data)` tuple for each message, or None when the worker is told to exit. `data` holds
+    opaque bytes that only Python workers interpret. The first tuple carries only the initialization data that was
+    passed to `encode_init()`.
     """
     for body in buffer:
         message = pb.ToWorker.FromString(body)

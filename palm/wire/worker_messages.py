@@ -137,7 +137,9 @@ class Finished(NamedTuple):
 
 
 class StoreChange(Protocol):
-    """The interface of a change to the key-value store, which `palm.client.store.Change` implements."""
+    """The interface of an object that describes one change to the key-value store. `palm.client.store.Change`
+    implements this interface.
+    """
 
     @property
     def kind(self) -> str: ...
@@ -174,9 +176,7 @@ class Logged(NamedTuple):
 
 
 AdapterMessage = Native | FunctionRequest | Logged | Yielded
-"""The message types that not every worker implementation sends. Whether a worker sends them depends on the worker's
-programming language.
-"""
+"""The message types that only workers in certain programming languages send."""
 
 WorkerMessage = ServerDescription | WorkerReady | OutcomesReady | StartFailure | Finished | AdapterMessage
 

@@ -181,8 +181,8 @@ def _delimiter_score(rows: list[list[str]]) -> tuple[bool, int, int]:
 
 
 def _is_title(names: list[str], rows: list[list[str]]) -> bool:
-    """Return whether the first row looks like a title line instead of a header. A row looks like a title if it names
-    too few of the columns that the following rows have.
+    """Return whether the first row looks like a title line instead of a header. The first row looks like a title if the
+    following rows have data in columns for which the first row gives no name.
     """
     is_wider = [len(_without_trailing_blanks(row)) > len(names) for row in rows]
     table = is_wider[is_wider.index(True) :] if True in is_wider else []

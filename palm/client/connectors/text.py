@@ -89,7 +89,7 @@ class TextFile:
         self._text.seek(int(offset[1], 16))
 
     def unreadable(self, number: int, text: str, problem: str = "") -> Unreadable:
-        """Return an `Unreadable` for the record that starts at line `line_number`.
+        """Return an `Unreadable` for the record that starts at line `number`.
 
         The error message of the `Unreadable` is the text in `problem`. However, if the record is too long or has
         invalid bytes, the message reports that instead.

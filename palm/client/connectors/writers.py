@@ -22,9 +22,11 @@ _BATCH_ROWS = 4096
 
 
 def decode_result(payload: bytes, form: StringForm) -> Any:
-    """Decode a result as JSON if it is JSON, and otherwise as text if it is UTF-8. Other bytes stay bytes.
+    """Decode a result as JSON if it is valid JSON, and otherwise as text if it is valid UTF-8. Any other result is
+    returned as bytes.
 
-    A `str` result counts as JSON only if it is an object, so that the text "123" does not become a number.
+    If the function returns `str`, its result is decoded as JSON only if the text is a JSON object, so that the text
+    "123" does not become a number.
     """
     try:
         if form is not StringForm.TEXT or payload.startswith(b"{"):

@@ -260,8 +260,9 @@ class Commit:
     def _write_outbox(self, tx: Transaction, messages: list[MessageResults], already_queued: set[int]) -> None:
         """Queue results in the outbox table for the sinks outside the journal's database.
 
-        `already_queued` contains the retried messages whose results were queued once before. The new results of such a
-        message go only to the sinks that rejected the message's earlier results.
+        `already_queued` holds the sequence numbers of retried messages whose results from an earlier attempt were
+        already queued. The new results of such a message go only to the sinks that rejected the message's earlier
+        results.
         """
         delete_sql = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
         sequences = [message[0] for message in messages if message[0] in already_queued] if already_queued else []

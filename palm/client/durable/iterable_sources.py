@@ -113,9 +113,9 @@ class SequenceSource(Connector):
 
 
 class IterableSource(Connector):
-    """A source that reads an iterable that cannot seek, such as a generator.
+    """A source for an iterable that can only be read from the beginning, such as a generator.
 
-    Its position consists of the number of items read so far and their checksum.
+    The source's position consists of the number of items read so far and a checksum of those items.
     """
 
     def __init__(self, items: Iterable[Any]) -> None:

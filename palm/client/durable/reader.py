@@ -53,8 +53,8 @@ class Reader:
         self._retries: int | None = None
         self._known_ids: set[str] = set()
         self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
-        """The ids in `_known_ids`, grouped in batches, oldest first. Each batch is paired with the sequence number that
-        follows its last message.
+        """The ids in `_known_ids`, grouped in batches, oldest first. Each batch is stored with the sequence number of
+        its last message plus one.
         """
 
     def run(self) -> None:

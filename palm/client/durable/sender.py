@@ -29,8 +29,8 @@ from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_metadata
 
 ROTATE_AFTER_MESSAGES = 16_384
-"""A named job sends its messages through ordinary in-memory jobs. Once an in-memory job has sent this many messages
-since its oldest unfinished message, the named job starts a new in-memory job.
+"""A named job sends its messages through ordinary in-memory jobs. The named job starts a new in-memory job when the
+current one is this many messages ahead of its oldest unfinished message.
 
 An in-memory job stops sending when it is 32,768 messages ahead of its oldest unfinished message. Switching to a new job
 at half that distance prevents one slow message from leaving the workers idle.

@@ -93,8 +93,8 @@ class SenderContext(Protocol):
     def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
         """Send messages through `route`, which may be a part of the job's route, and wait for them to finish.
 
-        Returns two values. The first lists each message's results or error, in the order of the messages. The second
-        says how string results are encoded. Several threads may call this method at the same time.
+        Returns a list and a `StringForm`. The list holds each message's results or error, in the order of the messages.
+        The `StringForm` says how string results are encoded. Several threads may call this method at the same time.
         """
         ...
 

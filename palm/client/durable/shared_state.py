@@ -115,8 +115,8 @@ class SharedState:
         self.retries = 0
         """The number of times that a user has asked to retry the job's failed messages, as of the last commit."""
         self.ackable: tuple[int, Any] = (0, None)
-        """A pair of a sequence number and the source position that corresponds to it. Every message with a lower
-        sequence number has a committed outcome.
+        """How far the source can be acknowledged, as a pair `(sequence, position)`. Every message numbered below
+        `sequence` has a committed outcome, and `position` is the corresponding position in the source.
         """
         self.acked = 0
 

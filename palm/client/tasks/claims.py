@@ -177,8 +177,8 @@ class Claims:
         tx.execute("DELETE FROM palm_dispatchers WHERE id = ?", [self._dispatcher])
 
     def take_over(self, tx: Transaction, now: float) -> int:
-        """Release the tasks that are marked as running on dispatchers that have since been removed from the journal.
-        Return the number of released tasks.
+        """Release the running tasks whose dispatcher has been removed from the journal. Return the number of released
+        tasks.
         """
         orphans = tx.execute(
             f"SELECT number, attempts, crashes + 1, id FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'running' "

@@ -206,8 +206,8 @@ class Dispatcher:
         claimed: dict[str, list[Claim]] = {}
         backlogged: list[Queue] = []
         full: dict[object, Queue] = {}
-        """Queues whose tasks compete for the same server threads form a group. For each group, this dict holds the
-        highest-priority queue that has used up the capacity of the group's threads.
+        """For each group of queues, the highest-priority queue that has no capacity for more tasks. Queues belong to
+        the same group if their tasks compete for the same server threads.
         """
         skip_counts, self._skip_counts = self._skip_counts, {}
         for queue in sorted(map(parse_queue, self._claims.ready_queues(tx)), key=lambda queue: -queue.priority):

@@ -32,8 +32,8 @@ HALF_LIFE_S = 0.25
 """The half-life of the moving average that measures how many tasks finish per second."""
 
 MAX_CLAIM = 4_096
-"""The per-queue limit on tasks that have been claimed but have not finished the first stage of their route. The limit
-includes both waiting and running tasks.
+"""The maximum number of tasks per queue that may be claimed at once. A claimed task, whether waiting or running, counts
+towards the limit until it finishes the first stage of its route.
 """
 
 UNLIMITED_SLOTS = 1_024
@@ -250,9 +250,8 @@ class Senders:
         self._is_check_scheduled = False
 
     def on_heartbeat(self, others: Collection[str]) -> None:
-        """Update how much capacity this dispatcher may use on the server instances that do not run a dispatcher
-        themselves. The capacity of those instances is divided equally between this dispatcher and the dispatchers in
-        `others`.
+        """Update this dispatcher's share of the server instances that have no dispatcher of their own. The capacity of
+        those instances is divided equally among this dispatcher and the dispatchers in `others`.
 
         The dispatchers divide an instance's capacity only after two consecutive heartbeats have shown that the instance
         has no dispatcher.

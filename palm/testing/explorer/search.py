@@ -135,8 +135,8 @@ class Search:
             self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
-        """Schedule test runs that inject one fault each. `run` is a test run without faults. A fault is placed at each
-        code location that `run` was the first run to reach.
+        """Schedule test runs that inject one fault each. `run` is a test run without faults. Faults are scheduled at
+        each code location that `run` reached and no earlier run did.
         """
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
         for opportunity in run.opportunities:

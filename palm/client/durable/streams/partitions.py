@@ -21,8 +21,10 @@ from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
 WAIT_PER_PARTITION_S = 0.004
-"""Determines the number of partitions. A batch of events is split into partitions that are sent in parallel. The
-number of partitions is the time that the previous batch waited for the server, divided by this value.
+"""The target waiting time per partition. A batch of events is split into partitions that are sent in parallel. To
+choose the number of partitions, the client measures how long the previous batch waited for the server, and divides that
+time by this value.
+
 Events for a fast function then travel in a few large requests, while those for a slow function are spread over many
 workers.
 """
@@ -108,8 +110,8 @@ class _Partition:
         self._states = states
         self._next = 0
         self._isolate_until = 0
-        """After a request with several events has failed, the events below this index are sent one at a time to find
-        the event that caused the failure.
+        """The index below which events are sent one at a time. When a request with several events fails, its events are
+        resent individually to find the one that caused the failure.
         """
         self._state_keys: list[StateKey] = []
         """The keys whose states are included in the request that is currently in flight."""

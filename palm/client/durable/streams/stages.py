@@ -103,9 +103,7 @@ class WindowedStage:
         self.has_open_windows = True
         """Whether the stage may still have time windows that have not been closed."""
         self.last_event_at = job.source_wait_s()
-        """The job's cumulative time spent waiting for its source, in seconds. The value is sampled each time this stage
-        receives an event.
-        """
+        """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self._value_encoding = description.value_encoding
