@@ -35,7 +35,7 @@ from palm.runtime.driver import Instrument
 
 FLUSH_INTERVAL_S = 0.05
 FLUSHES_PER_CPU_SAMPLE = 4
-"""The interval at which the process's CPU time is recorded, measured in writes to the recording file."""
+"""How many times the recording file is flushed between two samples of the process's CPU time."""
 
 _CONTROL = 1
 _KIND = 3

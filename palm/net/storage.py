@@ -45,9 +45,9 @@ LOCK_BYTES = 8_192
 """The size of LMDB's lock file. A lock file of this size has room for 126 concurrent readers."""
 
 LARGE_BATCH_BYTES = 64 << 20
-"""The size threshold for writing a batch of changes to a copy of the data file instead of to the original. The copy is
-used only if the batch is larger than this threshold and also larger than a quarter of the data file. For a smaller
-batch, copying the file would take longer than writing the batch.
+"""The size above which a batch of changes is written to a copy of the data file instead of to the original. The copy is
+used only if the batch is also larger than a quarter of the data file. For a smaller batch, copying the file would take
+longer than writing the batch.
 """
 
 TRANSACTION_BYTES = 16 << 20

@@ -144,8 +144,8 @@ class Driver:
         return not (self._inbox or self._stepping or self._deferred or self._closed)
 
     def send_now(self, peer: Peer, batch: Batch) -> None:
-        """Send a batch of messages to `peer` immediately. Use this method only if no other batch is waiting to be sent,
-        because it skips the merging of batches.
+        """Send a batch of messages to `peer` immediately. This method skips the merging of batches, so use it only if
+        no other batch is waiting to be sent.
         """
         frame = self._codec.encode_single_fast(batch)
         if frame is None:

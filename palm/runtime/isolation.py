@@ -58,9 +58,7 @@ class Isolation:
         self._start = start
         self._resume = resume
         self._wait_until: int | None = None
-        """The latest time until which the next suspected poison message will wait for the messages that are already
-        running to finish.
-        """
+        """The time at which the next suspected poison message stops waiting for the running messages to finish."""
         self._starts_at: int | None = None
         """The time at which the next suspected poison message may start, or None if that message's client has not yet
         been notified of the start.

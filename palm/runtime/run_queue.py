@@ -132,7 +132,7 @@ class RunQueue:
         self.waiting = 0
         """Messages in `queue`."""
         self.running: dict[AcceptedBatch, None] = {}
-        """The accepted batches that have at least one unfinished message in user code."""
+        """The accepted batches in which at least one message has been passed to user code and has not finished."""
         self.work_ns = 0.0
         """The total estimated run time (ns) of the messages that have been passed to user code and have not finished.
         Each call adds at most `QUANTUM_NS` to the total.

@@ -38,10 +38,10 @@ from palm.runtime.user_code.functions import method_name_for
 from palm.runtime.user_code.invoke import Invoker
 
 MAX_RATE_WAIT_NS = 1_000_000_000
-"""The longest time that a message should wait for the rate limit of a function with unlimited concurrency.
+"""The longest time that a rate limit should delay a message, if the message's function has no concurrency limit.
 
-Messages that would wait longer are returned to their sender. Without this limit, senders could build up an arbitrarily
-long queue at the instance, because the function has no concurrency limit to stop them.
+Messages that would wait longer are returned to their sender. Without this maximum, senders could build up an
+arbitrarily long queue at the instance, because the function has no concurrency limit to stop them.
 """
 
 _NOT_RUN = (Status.CANCELLED, Status.EXPIRED)

@@ -37,9 +37,7 @@ release that does not support drain notices.
 """
 
 MAX_LINGER_NS = 3_000_000_000
-"""How long an instance that is shutting down and has finished its work waits for a peer to acknowledge the shutdown
-notice.
-"""
+"""How long an instance waits for a peer to acknowledge its shutdown notice, once the instance has finished its work."""
 
 
 class Shutdown:

@@ -54,8 +54,8 @@ class ChildConnection:
     means that the child's current calls have been cancelled. Only Python child processes have this pipe.
     """
     memory: CallMemory | None = None
-    """Shared memory that replaces the pipes for claiming calls and reporting outcomes, if the child process supports
-    it.
+    """The shared memory through which the child process claims calls and reports their outcomes. The memory is used
+    instead of the pipes if the child process supports shared memory.
     """
     resources: ExitStack
     """Closes all of the connection's resources."""

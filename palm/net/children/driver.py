@@ -279,8 +279,9 @@ class WorkerDriver:
         ended(self._convert_outcomes(work, work.messages, finished.outcomes), finished.took_ns)
 
     def _context(self, message: MessageRef | None) -> Work | None:
-        """Return the context of the given message, or of the message that is being handled if `message` is None.
-        Returns None if the child process has already finished the set of calls that the message was sent with.
+        """Return the context of the given message. If `message` is None, return the context of the message that the
+        child process is handling now. Returns None if the child process has already finished all the calls that were
+        sent together with the message.
         """
         if message is None:
             self._read_outcomes()

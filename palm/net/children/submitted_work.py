@@ -34,9 +34,9 @@ class SubmittedWork:
     def context(self, position: int) -> Work:
         """Return the context (the value for the `CURRENT` context variable) of the message at this position.
 
-        Repeated calls return the same context object. The context keeps a count of the increment operations that user
-        code makes on the key-value store while handling the message, and a new object would lose that count. Raises
-        BadFrame if there is no message at this position.
+        Repeated calls return the same context object. The context counts how often user code has incremented keys in
+        the key-value store while handling the message, and a new object would lose that count. Raises BadFrame if there
+        is no message at this position.
         """
         if position not in self._contexts:
             self._contexts[position] = self._new_context(position)

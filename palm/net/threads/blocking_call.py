@@ -19,9 +19,9 @@ from palm.net.host import NetSignal
 from palm.net.threads.shared_loop import SharedLoop
 
 MAX_LISTEN_S: Final = 1.0
-"""The longest time that a calling thread waits for incoming messages in a single wait, after it has taken over the
-event loop. If this time passes and the calling thread has not started another wait, the event loop's own thread reads
-the sockets again.
+"""The maximum duration of one wait for incoming messages by a calling thread that has taken over the event loop. If
+this time passes and the calling thread has not started another wait, the event loop's own thread reads the sockets
+again.
 """
 
 _SIGINT: Final = int(signal.SIGINT)

@@ -59,9 +59,7 @@ used up, the loop runs its other callbacks. This limit bounds how long heartbeat
 """
 
 INLINE_CHUNK_CALLS = 256
-"""When fast functions run directly on the event loop, the elapsed time is compared with the time budget once per this
-many calls.
-"""
+"""The number of calls between two checks of the time budget, while fast functions run directly on the event loop."""
 
 INLINE_BLOCKED_NS = 20_000_000
 """A function stops running directly on the event loop once INLINE_MAX_SLOW_CALLS of its calls have each blocked the

@@ -15,7 +15,7 @@ from palm.ports.transport import Address
 
 RETRY_DELAYS_S: Final = (0.0, 0.02, 0.05, 0.1, 0.15)
 """The delay in seconds before each connection attempt. Several attempts are made because an exiting process may close
-its listening socket slightly later than its connections.
+its established connections first, and its listening socket slightly later.
 """
 CONNECT_TIMEOUT_S: Final = 2.0
 

@@ -25,12 +25,13 @@ last tracked part always counts as unsent. The gap between two tracked parts mus
 
 
 STALL_TIMEOUT_DIVISOR: Final = 20
-"""A send queue normally counts as stalled after a timeout. If the queue holds more than twice `STALLED_QUEUE_BYTES`,
-the timeout is divided by this number.
+"""The factor by which the stall timeout is shortened for a long send queue. A send queue normally counts as stalled
+after `STALLED_AFTER_NS`. If the queue holds more than twice `STALLED_QUEUE_BYTES`, that timeout is divided by this
+number.
 
-The shorter timeout limits memory use, because a fast function can produce 60 MiB of results during the full timeout
-(`STALLED_AFTER_NS`). With the shorter timeout, a slow connection may be mistaken for a stalled one. The connection does
-not go idle as a result, because it still has queued data to send until the peer responds again.
+The shorter timeout limits memory use, because a fast function can produce 60 MiB of results during the full timeout.
+With the shorter timeout, a slow connection may be mistaken for a stalled one. That mistake does not leave the
+connection idle, because the data that is already queued keeps the connection busy until the peer responds again.
 """
 
 
@@ -60,20 +61,20 @@ class SendBacklog:
         self._sent_bytes = 0
         """The total number of bytes that ZeroMQ is known to have sent."""
         self._tracked_bytes = 0
-        """The end offset, in the stream of bytes passed to ZeroMQ, of the last message part for which ZeroMQ was asked
-        to confirm sending.
+        """The offset at which the most recent tracked message part ends, counted in bytes passed to ZeroMQ. For a
+        tracked part, ZeroMQ reports when it has sent the part.
         """
         self._trackers: deque[tuple[int, zmq.MessageTracker]] = deque()
-        """The message parts for which ZeroMQ was asked to confirm sending, and has not yet confirmed it. Each part is
-        stored with its end offset in the stream of bytes passed to ZeroMQ.
+        """The tracked message parts that ZeroMQ has not yet reported as sent. Each part is stored with its end offset
+        in the stream of bytes passed to ZeroMQ.
         """
         self._stalled_since: int | None = None
         """The time (ns) at which the queue stopped making progress while it held more than `STALLED_QUEUE_BYTES`. None
         if the queue holds no more than that.
         """
         self._small_until = 0
-        """A threshold for the byte counter `_accepted_bytes`. While the counter is below the threshold, frames are
-        passed to ZeroMQ without a check of the queue length and without a request to confirm their sending.
+        """A threshold for the byte counter `_accepted_bytes`. While the counter is below the threshold, frames go
+        straight to ZeroMQ: the queue length is not checked, and ZeroMQ is not asked to report when it has sent them.
         """
         self._update_small_limit()
 

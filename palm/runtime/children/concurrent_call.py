@@ -14,7 +14,7 @@ from palm.runtime.children.assignment import Assignment
 
 INTERRUPT_GRACE_NS = 10_000_000_000
 """How long a call may keep running after it was interrupted. After this time, the child process that runs the call gets
-no more work. The process is killed as soon as all of its remaining calls are interrupted ones.
+no more work. That process is killed as soon as every call that it is still running has been interrupted.
 """
 
 

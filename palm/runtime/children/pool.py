@@ -27,8 +27,9 @@ RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 
 START_TIMEOUT_NS = 30_000_000_000
 START_TIMEOUT_FACTOR = 3
-"""The factor by which the slowest start of a child process so far is multiplied to get a start timeout. A child process
-is killed if it has not started within that timeout or `START_TIMEOUT_NS`, whichever is longer.
+"""A multiplier for the start timeout of child processes. The timeout is this factor times the longest time that a child
+process has taken to start so far. A child process is killed if it has not started within that timeout or
+`START_TIMEOUT_NS`, whichever is longer.
 """
 
 POLL_INTERVAL_NS = 5_000_000
@@ -126,8 +127,8 @@ class ChildPool:
         return self._host.now()
 
     def run(self, work: Assignment) -> None:
-        """Queue a batch of calls for the next idle child process. A call that may run concurrently with others goes to
-        the child process that is already running such calls.
+        """Queue a batch of calls for the next idle child process. Calls that are allowed to run concurrently all go to
+        one shared child process instead.
         """
         (self._waiting_concurrent if work.is_concurrent else self._waiting).append(work)
         self._dispatch()
@@ -228,9 +229,7 @@ class ChildPool:
         self._host.call_at(self._host.now() + timeout_ns, lambda: self._on_start_timeout(member, timeout_ns))
 
     def _on_start_timeout(self, member: _PooledChild, timeout_ns: int) -> None:
-        """Called `timeout_ns` ns after a child process was started, to handle the case in which the process is still
-        not ready.
-        """
+        """Handle a child process that is still not ready `timeout_ns` nanoseconds after it was started."""
         if member not in self._members or member.was_ready:
             return
         if not self._start_timeout_ns:

@@ -130,9 +130,8 @@ class ChildQueue:
     def cancel_unstarted(self, invocation: Invocation) -> None:
         """Cancel the messages of `invocation` that are still in the queue, and report their cancellation.
 
-        A message that was requeued after a child process crashed is normally not cancelled, because cancelling it would
-        lose the count of crashes that it was involved in. If child processes can no longer be started, such a message
-        is cancelled too.
+        A message that was requeued after a child process crashed is normally not cancelled, because the record of that
+        message's crashes would be lost. If child processes can no longer be started, such a message is cancelled too.
         """
         waiting = [group for group in self._queue if group.invocation is invocation]
         for group in waiting if self._children.is_unable else [group for group in waiting if not group.deaths]:
@@ -292,7 +291,9 @@ class ChildBatch:
         self._timer: Timer | None = None
         """The timer that fires when the function has exceeded its timeout."""
         self._timed_out: list[tuple[MessageGroup, list[Raised]]] = []
-        """Messages that have timed out, and will be retried once their killed child process has exited."""
+        """The timed-out messages that are waiting to be retried. The retry starts once the child process that ran them
+        has been killed and has exited.
+        """
 
     @property
     def messages(self) -> list[ChildMessages]:

@@ -69,7 +69,9 @@ class Causes:
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
         self._nested: dict[str, JobRecord] = {}
-        """For each server name, the longest-stalled call that the server's functions have made to another server."""
+        """For each server, the outgoing call that has been stalled longest. An outgoing call is one that the server's
+        functions have made to another server.
+        """
         for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
             self._nested[server] = job
 

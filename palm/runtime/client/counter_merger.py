@@ -8,8 +8,8 @@ from typing import Generic, Hashable, Iterable, Mapping, NamedTuple, Sequence, T
 Key = TypeVar("Key", bound=Hashable)
 
 MAX_ABSENT_SOURCES = 5_000
-"""The maximum number of processes that have disappeared but whose counters are still remembered. A frozen or
-disconnected process may come back, and without the remembered counters its messages would be counted twice.
+"""The maximum number of vanished processes whose counters are remembered. A frozen or disconnected process may come
+back, and without the remembered counters its messages would be counted twice.
 """
 
 STARTUP_SLACK_S = 2.0

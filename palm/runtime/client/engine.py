@@ -206,8 +206,8 @@ class ClientEngine:
         """Move this client's registry record to a key that grants more permissions, if the client's etcd user may write
         that key.
 
-        The first key to be tried is the one that marks the client as an operator. If the client makes calls on behalf
-        of a server, the next key to be tried is the one that marks the client as belonging to that server.
+        This method first tries the key that marks the client as an operator. If that attempt fails and the client makes
+        calls on behalf of a server, this method tries the key that marks the client as belonging to that server.
         """
         peer = self.host.transport.peer
         keys = [operator_key(self.cluster, peer)]

@@ -28,9 +28,9 @@ SECOND_NS = 1_000_000_000
 REPORT_INTERVAL_NS = SECOND_NS
 MAX_REPORT_INTERVAL_NS = 3 * SECOND_NS
 INTERVAL_PER_JOB_NS = 1_000_000
-"""The time per open job that is used to compute the interval between status reports. The interval is this time
-multiplied by the number of open jobs, but is at least `REPORT_INTERVAL_NS` and at most `MAX_REPORT_INTERVAL_NS`. The
-interval grows with the number of jobs because building a report iterates over all jobs.
+"""How much each open job adds to the interval between status reports. The interval is this time multiplied by the
+number of open jobs, but is at least `REPORT_INTERVAL_NS` and at most `MAX_REPORT_INTERVAL_NS`. The interval grows with
+the number of jobs because building a report iterates over all jobs.
 """
 
 IDLE_REPORT_INTERVAL_NS = 30 * SECOND_NS

@@ -36,7 +36,7 @@ class Tally:
         self._ledger_of = ledger_of
         self._closed: dict[str, RouteCounts] = {}
         """For each route, the message counts of closed jobs, plus the counts of messages that belong to no job. Every
-        route that has its own counts has an entry here, even while those counts are zero.
+        route that is counted separately has an entry here, even while its counts are zero.
         """
 
     def close(self, number: int) -> None:

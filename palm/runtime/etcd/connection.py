@@ -28,8 +28,7 @@ class ClientSettings:
     """The number of records to read per request."""
     min_attempts: int = 1
     """The minimum number of attempts that must fit into one operation's timeout. The time limit of one attempt is
-    normally the operation's timeout divided by the number of etcd endpoints, or by this minimum if there are fewer
-    endpoints.
+    normally the operation's timeout divided by `max(number of etcd endpoints, min_attempts)`.
     """
     unavailable_advice: str = ""
     """The advice that is appended to the error message when no etcd endpoint can be reached."""

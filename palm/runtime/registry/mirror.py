@@ -14,8 +14,8 @@ RESYNC_INTERVAL_NS = 30_000_000_000
 some releases of etcd drop watch events.
 """
 MISSED_AFTER_NS = 2_000_000_000
-"""How long the in-memory copy may differ from a fresh read of the keys. A shorter difference is attributed to a delayed
-etcd watch event, and a longer difference to a lost event.
+"""How long the in-memory copy may differ from a fresh read of the keys. If a difference disappears within this time, an
+etcd watch event was merely delayed. If the difference lasts longer, the event is assumed to be lost.
 """
 
 

@@ -20,9 +20,9 @@ from palm.wire.record import decode_instance, instances_prefix, kind_key, publis
 LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
 IDLE_AFTER_RENEWALS = 4
-"""A process counts as idle once it has sent and received no network frame during this many consecutive lease renewals.
-An idle process renews its lease less often, at half of the TTL, because renewals account for nearly all of its CPU
-time.
+"""A process counts as idle after this many consecutive lease renewals without any network frame sent or received. An
+idle process renews its lease less often, at half of the TTL, because renewals account for nearly all of an idle
+process's CPU time.
 """
 RETRY_DELAY_NS = 300_000_000
 RECONNECT_JITTER_NS = 1_000_000_000
@@ -102,8 +102,8 @@ class Registration:
         self.on_reregistered: Callable[[], None] = lambda: None
         """Called after the process has registered again with a new lease, so that the process can reload its cached
         registry data. The reload is needed because the old lease may have been lost when etcd lost all its data. An
-        etcd watch does not detect the data loss if etcd's revision number, which restarts after a loss, has already
-        caught up with the last revision that the watch saw.
+        etcd watch does not always detect such a data loss. After the loss, etcd restarts its revision numbers, and the
+        watch notices nothing if the new numbers have already reached the last revision that the watch saw.
         """
         self._written = b""
         """The value that is known to be stored in the registry, or empty if the stored value is unknown. While the
@@ -365,8 +365,8 @@ class Registration:
 
 
 def _find_other_kind(records: tuple[Record, ...], instance: Instance) -> Instance | None:
-    """Return the oldest registered instance that is a different kind of server from `instance`, or None if there is
-    none.
+    """Return the oldest registered instance whose server kind differs from the kind of `instance`, or None if there is
+    no such instance.
     """
     others = [decode_instance(record.key, record.value) for record in records]
     conflicting = [other for other in others if other is not None and other.kind != instance.kind]

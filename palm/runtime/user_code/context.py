@@ -33,9 +33,9 @@ class CallQueue(Protocol):
         ...
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        """Cancel the messages in these batches that have not started and are no longer needed.
+        """Cancel those messages of the given batches that have not started and are no longer needed.
 
-        Each batch lists the messages that are no longer needed in `Invocation.abandoned`.
+        The `Invocation.abandoned` attribute of each batch lists the messages that are no longer needed.
         """
         ...
 

@@ -53,9 +53,9 @@ def restore_wrapped(server_class: type) -> None:
     """Repair the methods of `server_class` whose decorator does not use `functools.wraps`, by copying the wrapped
     method's metadata to the wrapper.
 
-    A method is repaired only if the original method is `async def` or uses `@palm.rpc`, and the wrapper hides that
-    fact. Other methods whose decorator lacks `functools.wraps` are left unchanged. The wrapper hides the type hints of
-    those methods, so they take and return bytes.
+    A method is repaired only if its wrapper hides that the original method is `async def` or uses `@palm.rpc`. Other
+    methods whose decorator lacks `functools.wraps` are left unchanged. Those methods take and return bytes, because
+    their wrappers hide their type hints.
     """
     for name, wrapper in vars(server_class).items():
         if not inspect.isfunction(wrapper) or wrapper.__name__ == name or _runs_a_loop(wrapper):

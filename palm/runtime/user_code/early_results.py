@@ -40,8 +40,8 @@ class EarlyResults:
         self._waiting.append(result)
 
     def end(self) -> None:
-        """Stop streaming results. The client receives any results that have not been streamed yet in the message's
-        final reply.
+        """Stop streaming results. Any results that have not been streamed yet reach the client in the message's final
+        reply.
         """
         self._has_ended = True
 

@@ -27,9 +27,9 @@ class ErrorLog:
     def __init__(self, now: Callable[[], int]) -> None:
         self._now = now
         self._last_logged: dict[tuple[str, str, str, bool], tuple[int, int]] = {}
-        """For each distinct error, the time at which it was last logged and the number of repeats since then. Two
-        errors are the same if they have the same function, exception type and source location, and either both or
-        neither occurred on a message's last attempt.
+        """For each distinct error, the time at which it was last logged and the number of repeats since then. Errors
+        are distinguished by function, exception type and source location, and by whether they occurred on a message's
+        last attempt.
         """
 
     def log_failure(

@@ -64,8 +64,8 @@ class FunctionStats:
         sender and not in this instance.
         """
         self.repeated_retry_due = 0
-        """The time at which the latest scheduled retry is due. Retries of messages that have failed only once are
-        ignored.
+        """The time at which the latest scheduled retry is due, counting only messages that have failed more than
+        once.
         """
         self._queued_us = 0
         self._error: tuple[Failure, int] | None = None

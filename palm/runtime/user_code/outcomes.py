@@ -38,7 +38,9 @@ _OWN_FRAMES = (
 
 
 class Lost(NamedTuple):
-    """The outcome of a message whose child process died while running it, and that will not be retried again."""
+    """The final outcome of a message whose child process died while running the message. The message is not retried
+    again.
+    """
 
     status: Status
     evidence: Failure
@@ -56,7 +58,9 @@ class ForeignError(BaseException):
 
 
 class RetriableForeignError(ForeignError, Exception):
-    """An exception from a function in another language that may be retried according to the `retries` option."""
+    """A retriable exception from a function that is written in another language. The `retries` option applies to this
+    exception.
+    """
 
 
 class Outcomes:

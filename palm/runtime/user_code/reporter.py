@@ -32,8 +32,8 @@ class Reporter:
         self._host = host
         self._post = post
         self._pending: dict[Invocation, list[tuple[Sequence[int], Sequence[Any]]]] = {}
-        """The message indices and outcomes that `finish_soon` has buffered and that have not been reported yet, by
-        batch.
+        """For each batch, the outcomes that `finish_soon` has buffered for a later report, together with their message
+        indices.
         """
         self._timed_until = 0
 

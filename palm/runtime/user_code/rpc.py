@@ -19,7 +19,7 @@ _OBJECT = msgspec.json.Decoder(dict[str, msgspec.Raw])
 
 
 class FunctionOptions(TypedDict, total=False):
-    """The options of `palm.function`, for `palm.rpc`."""
+    """The keyword options that `palm.rpc` accepts, which are those of `palm.function`."""
 
     retries: int
     backoff: float

@@ -37,8 +37,8 @@ class Scope:
         self._entered: list[Generator[object, None, object] | AsyncGenerator[object, None]] = []
 
     async def enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
-        """Run each middleware up to its `yield`. If a middleware raises an exception, finish the middleware that has
-        already started, and return the exception.
+        """Run each middleware up to its `yield`. If one of them raises an exception, finish those that have already
+        started, and return the exception.
         """
         entering = self._enter(middleware, call)
         return await (entering if self.context is None else _within(self.context, entering))
