@@ -61,8 +61,8 @@ class Ping(NamedTuple):
     server that processes messages in order.
     """
     unheard: str = ""
-    """The peer id of a leader that the ping's sender needs but cannot reach. That leader leads the server to which the
-    ping's receiver belongs. If the sender has no problem reaching the leader, the field is "".
+    """The peer id of the receiving server's leader, if the ping's sender needs that leader but cannot reach it. If the
+    sender has no problem reaching the leader, the field is "".
     """
     onward: tuple[str, ...] = ()
     """The names of the servers that follow the ping's receiver on the routes of the client's open jobs. The receiver

@@ -78,7 +78,7 @@ class Withdraw(Struct):
 
     invoke_id: int
     keep: int = 0
-    """The number of unfinished messages, starting with the oldest, that are not withdrawn."""
+    """How many of the oldest unfinished messages to keep rather than withdraw."""
     if_blocked: bool = False
     """If true, messages are withdrawn only if they are queued behind a long-running message."""
 

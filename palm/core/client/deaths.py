@@ -58,10 +58,10 @@ class Deaths:
     def excuse(self, sequence: int, server: str, instance: Peer) -> bool:
         """Return True if the crash of `instance` should not be blamed on the message.
 
-        A stricter rule applies to the final crash, which would send the message to the dead-letter queue. The final
-        crash is blamed on the message only if the crashed instance was running no other message. If the message was not
-        running alone, a message from another client has probably caused the crash, and the caller must not record the
-        crash.
+        Only the final crash, which would send the message to the dead-letter queue, can be excused. The final crash is
+        blamed on the message if the instance had announced that it was running that message alone, or if `MAX_EXCUSES`
+        crashes have already been excused. Otherwise a message from another client has probably caused the crash, and
+        the caller must not record the crash.
         """
         dead = self.by_message.get(sequence, {}).get(server, ())
         if len(dead) < ISOLATE_AT_DEATHS or instance in dead or instance in self._ran_alone_at.get(sequence, ()):

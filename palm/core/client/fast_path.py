@@ -101,8 +101,8 @@ class ClientFastPath:
         return plan
 
     def start_call(self, number: int, payload: bytes, deadline: int | None, metadata: bytes, now: int) -> Send | None:
-        """Start a single call without creating an `Offered` event for it, and return the `Send` effect that `handle`
-        would have returned for that event.
+        """Start a single call directly, skipping the `Offered` event that normally submits it. Return the same `Send`
+        effect that `handle` would have returned.
 
         Returns None if the fast path cannot start the call, in which case the caller must submit the call as an
         `Offered` event. Otherwise the caller must send the message and then call `finish_bookkeeping`.

@@ -29,9 +29,9 @@ from palm.core.peers.pool import LinkPool
 from palm.core.reduction.folding import TableCodec
 
 MAX_WINDOWS_AHEAD = 32
-"""Limits how far the sequence number of a job's newest message may be ahead of the job's oldest unfinished message. The
-allowed distance is this factor times the job's limit on messages in flight. This maximum bounds the size of the
-servers' deduplication tables.
+"""Limits how far a job may read ahead of its oldest unfinished message. The job may read ahead by at most
+`MAX_WINDOWS_AHEAD` times its limit on messages in flight. Limiting the read-ahead bounds the size of the servers'
+deduplication tables.
 """
 
 

@@ -51,7 +51,7 @@ class JobStarter:
         self._unready.pop(number, None)
 
     def start_ready_jobs(self, now: int) -> list[Effect]:
-        """Start the jobs whose servers all have an instance."""
+        """Start each waiting job if every server on its route has a running instance."""
         return [effect for number, job in list(self._unready.items()) for effect in self._try_start(number, job, now)]
 
     def _try_start(self, number: int, job: JobState, now: int) -> list[Effect]:

@@ -4,8 +4,8 @@ Reduce servers keep no state between messages, so the client stores the partial 
 unfinished messages. A partial result is a *table* of values by key, and covers a range of consecutive messages. The
 client accepts a partial result only if all of the messages that it covers are still unfinished; those messages then
 count as *absorbed*. If any of the covered messages has already finished, the client discards the whole partial result.
-A discarded partial result would otherwise count some messages twice. Such overlaps can arise after duplicate
-deliveries, restarts of reduce servers and changes of leader.
+Accepting such a partial result would count some messages twice. Such overlaps can arise after duplicate deliveries,
+restarts of reduce servers and changes of leader.
 
 This module treats each partial result as a list of opaque chunks of bytes. One merge of adjacent partial results is
 called a *round*, and is carried out by `palm.core.client.reduction_merge`.
@@ -26,8 +26,8 @@ again.
 
 MAX_TABLES_PER_ROUND = 64
 MAX_PARTIALS = 256
-"""If the client holds more than this many partial results, it merges adjacent partial results early. Normally the
-client waits until it can merge `FAN_IN` partial results at once.
+"""If the client holds more than this many partial results, the client merges adjacent ones without waiting for more to
+arrive. Normally the client waits until it can merge `FAN_IN` partial results at once.
 """
 
 MergeFailure = tuple[Payload, int]
@@ -121,8 +121,8 @@ class Reduction:
         """Whether all messages in `span` belong to the same group of `every` messages, and so contribute to the same
         result.
 
-        A partial result can span several groups, and so fail this check, if the server instance that produced it is
-        configured with a different group size (`every`).
+        A partial result can fail this check if it came from a server instance that is configured with a different group
+        size (`every`).
         """
         return not self.every or span // self.every == span.sequences[-1] // self.every
 

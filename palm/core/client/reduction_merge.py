@@ -83,8 +83,8 @@ class TableMerge:
         return not self._targets
 
     def _add_pairs(self, entries: list[FoldEntry], requests: list[bytes]) -> None:
-        """Handle a key whose values are together too large for a single merge request, by adding one request for each
-        pair of values. Merging the values in pairs halves the key's number of values in each step.
+        """Add one merge request for each pair of a key's values. This method is used when the key's values do not all
+        fit in a single request. Each step of pairwise merging halves the number of values.
         """
         for start in range(0, len(entries), 2):
             table = self._codec.encode(entries[start : start + 2])

@@ -270,8 +270,8 @@ class ReductionPipeline:
         return effects
 
     def _finish_group(self, job: JobState, progress: GroupProgress) -> list[Effect]:
-        """Record the final outcomes of messages that were reduced together, once their results have passed through the
-        rest of the route.
+        """Record the final outcomes of a group of messages that were reduced together. This method is called once their
+        results have passed through the rest of the route.
 
         For each result that failed, one input message of the group is counted as having failed with the same status.
         The remaining input messages of the group count as delivered.

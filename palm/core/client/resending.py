@@ -42,7 +42,7 @@ instances on the message's route are idle.
 """
 
 _ISOLATING_KINDS = ("RegisteredServer", "ButterflyServer", "ScatterGatherServer")
-"""The kinds of server whose instances notify the client before they run a suspected poison message in isolation."""
+"""The kinds of server whose instances notify the client before running a suspected poison message in isolation."""
 
 Outcomes = Callable[[JobState, Sequence[int], list[Payload], Sequence[int]], list[Effect]]
 
@@ -66,9 +66,9 @@ class Resender:
         self._record_outcomes = outcomes
         self._end_messages = end
         self._without_notices: set[str] = set()
-        """The servers that cannot be relied on to notify clients before they run a suspected poison message in
-        isolation. A server is added to this set when the client sees one of its instances that sends no such notices.
-        Whether an instance sends the notices depends on its kind of server and on its PALM release.
+        """The servers that might run a suspected poison message in isolation without first notifying the client. A
+        server is added to this set when the client sees one of its instances that sends no such notices. Whether an
+        instance sends the notices depends on its kind of server and on its PALM release.
         """
 
     def on_instance(self, instance: Instance) -> None:
@@ -180,7 +180,7 @@ class Resender:
         return effects
 
     def _dead_letter(self, job: JobState, sequence: int, server: str, dead: list[Peer], attempt: int) -> list[Effect]:
-        """Dead-letter the message, with an error that lists the instances that died while holding it."""
+        """Dead-letter the message, with an error that lists the instances that died while holding the message."""
         function = next((stage.function for stage in job.route if stage.server == server), "")
         text = f"{len(dead)} instances of {server} died while they had this message: {', '.join(dead)}"
         failure = Failure("WORKER_LOST", "WorkerLost", text, "", server, function, dead[-1], attempt)

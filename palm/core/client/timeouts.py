@@ -110,9 +110,7 @@ class Timeouts:
         return self._open.in_flight(flight)
 
     def confirm_held(self, sequences: Iterable[int], now: int) -> None:
-        """Restart the timeout of overdue messages, after an instance has replied to the client's query that it still
-        holds them.
-        """
+        """Restart the timeout of overdue messages, because an instance has confirmed that it still holds them."""
         held_by_flight: dict[Flight, list[int]] = {}
         for sequence in sequences:
             flight = self._open.get(sequence)

@@ -22,9 +22,9 @@ the number of messages that an instance can hold, so that two jobs fit on one in
 SLOW_START_INTERVAL_NS = 50_000_000
 
 FAST_WINDOW_NS = 25_000_000
-"""The speed threshold for growing a job's window (its limit on messages in flight). The window doubles if a full window
-of messages finishes within this time. The window returns to its initial size if a full window of messages takes four
-times this threshold to finish.
+"""The speed threshold for growing a job's window (its limit on messages in flight). With a limit of N messages, the
+limit doubles if N messages finish within this time. The limit returns to its initial value if N messages take at least
+four times as long.
 """
 
 

@@ -44,9 +44,7 @@ class JoinResult:
     """
     stale: int = 0
     ready: list[Batch] = field(default_factory=list)
-    """The messages to run now, in order. The messages that are ready are already marked as running in the deduplication
-    table.
-    """
+    """The messages to run now, in order. These messages are already marked as running in the deduplication table."""
 
     def add(
         self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None

@@ -112,9 +112,9 @@ class PartTree(Generic[Value]):
         # For each (execution, part count): the number of complete parts, and the nodes by part index.
         self._forks: dict[tuple[int, int], tuple[list[int], dict[int, PartTree[Value]]]] = {}
         self._chosen: dict[int, PartTree[Value]] | None = None
-        """The parts into which this part was split. The splitting function may have run several times; this attribute
-        holds the parts of whichever execution was received completely first. Once the child parts are complete, this
-        node has no value of its own (`_value` is None).
+        """The parts into which this part was split. If the splitting function ran several times, this attribute holds
+        the first complete set of parts to arrive. Once the child parts are complete, this node has no value of its own
+        (`_value` is None).
         """
 
     @property

@@ -209,7 +209,7 @@ class ButterflyNode:
         return self._pass_to_server(event, now)
 
     def _on_functions_unavailable(self, event: FunctionsUnavailable, now: int) -> list[Effect]:
-        """Stop or resume processing messages on this instance, because its functions have become unable or able to run.
+        """Stop processing messages on this instance if its functions cannot run, or resume if they can run again.
 
         A leader that cannot run functions itself keeps accepting messages, because its workers can process them.
         """

@@ -36,8 +36,9 @@ sooner than this, the leader does not pass the duplicate on to the worker.
 """
 
 LOST_IN_TRANSIT_AFTER_NS = 20_000_000_000
-"""The leader treats an at-most-once message as lost if the worker that was sent the message is still idle this many
-nanoseconds later. The timeout is long because a large payload may need many seconds to arrive.
+"""The timeout (ns) for an at-most-once message that the leader has sent to a worker. If the worker reports being idle
+after this time and has not answered the message, the leader treats the message as lost. The timeout is long because a
+large payload may need many seconds to arrive.
 """
 
 WORKER_WAIT_NS = 3_000_000_000

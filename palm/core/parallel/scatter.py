@@ -29,8 +29,8 @@ a message's parts are sent to the `gather` function as one payload.
 """
 
 FAILED_BYTES = 1_024
-"""The maximum number of bytes of a failed part's error text that count towards `GATHER_BYTES`, the size limit on the
-gathered results of a message that was split into parts.
+"""When a part of a split message fails, at most this many bytes of its error text count towards `GATHER_BYTES`.
+`GATHER_BYTES` limits the total size of the results of one message's parts.
 """
 
 MAX_STALE_DEADLINES = 256
@@ -131,7 +131,7 @@ class OpenMessage:
         """The ids of the parts queued so far, in order."""
         self.parts_deadline: int | None = None
         """The time by which the message's parts must finish. The value is None if the parts have no time limit, or if
-        the deadline of the whole message would be reached no later than the parts' limit.
+        the whole message has an earlier or equal deadline.
         """
         self.results: dict[int, bytes | None | PartFailed] = {}
         """The results received so far, by part index. The value is None for a part that produced no result."""

@@ -90,8 +90,8 @@ class Suspects:
         assign_unit: Callable[[Peer, WorkUnit], None],
         fill: Callable[[Peer, Backlog, int], None],
     ) -> set[Peer]:
-        """Assign workers to the messages that are suspected of causing a crash and may be retried now. Return the
-        workers that must not be given ordinary messages yet.
+        """Assign suspected poison messages to workers, if the messages may be retried now. Return the workers that must
+        not be given ordinary messages yet.
 
         One worker is set aside for messages that are suspected of causing a crash. Workers that are not set aside retry
         suspected messages only if no ordinary messages are waiting, that is, if `others_are_waiting` is false.
@@ -132,8 +132,8 @@ class Suspects:
 
 
 def _deaths_since(units: list[WorkUnit], since: int) -> list[int]:
-    """For each message that was assigned after the time `since`, return the number of worker crashes that it was
-    involved in.
+    """For each message that was assigned after the time `since`, return how many workers have crashed while holding
+    that message.
     """
     return [unit.deaths for unit in units if unit.assigned_at > since for _ in range(unit.unfinished)]
 

@@ -78,8 +78,8 @@ class UnitTable:
             self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
-        """Record the worker crashes in which, according to the client, these messages were involved. The client may
-        know of crashes that happened under an earlier leader.
+        """Record the worker crashes that the client has reported for these messages. The client may know of crashes
+        that happened under an earlier leader.
         """
         unfinished = filter(self.unit_of.get(header, {}).__contains__, sequences)
         self.suspects.record_reported_deaths(header, unfinished, deaths)

@@ -68,8 +68,8 @@ class _PendingPing(NamedTuple):
     bytes_sent_before: int
     messages_sent: dict[int, int]
     """For each flow control window, the total number of messages that had been sent before this ping. A window is
-    included only if two conditions hold: the window has messages in progress, and the sender learns that those messages
-    have finished from the peer's `Done` reports.
+    included only if two conditions hold: the window has messages in progress, and the sender relies on the peer's
+    `Done` reports to learn when those messages finish.
     """
 
 
@@ -354,10 +354,10 @@ class Link:
 def responsive(links: Sequence[Link], now: int) -> list[Link]:
     """Return the instances that have responded since the connection to them was opened.
 
-    An instance that has not responded yet may have died while there was no connection to it. An instance that has
-    responded is briefly omitted from the result if another instance, which was used less recently, is still connecting.
-    If the sender did not wait for the slower instances, the instance that connects fastest would get every call that
-    follows an idle period.
+    An instance that has not responded yet may have died while there was no connection to it. While the sender is
+    waiting for an instance to connect, the result briefly leaves out all instances that were used more recently than
+    that one. If the sender did not wait for the slower instances, the instance that connects fastest would get every
+    call that follows an idle period.
     """
     ready = [link for link in links if link.has_responded]
     if len(ready) < len(links):

@@ -267,8 +267,8 @@ class Links:
         return SendControl(link.instance.peer, Ping(self._ping_number, draining=self.draining))
 
     def announce_drain(self, now: int) -> list[Effect]:
-        """Tell the connected instances that this process is about to exit, so that those instances stop sending
-        rejected messages back to this process.
+        """Tell the connected instances that this process is about to exit, so that they stop returning rejected
+        messages to this process.
         """
         self.draining = True
         return [self.ping(link, now) for link in self._open.values() if link.instance.slots is not None]

@@ -28,8 +28,8 @@ messages.
 """
 
 CLOSE_REFERRED_AFTER_NS = 2_000_000_000
-"""How long a client keeps its connection to an instance open after the client was last notified that its messages were
-forwarded to that instance.
+"""When a client is notified that its messages were forwarded to an instance, the client stays connected to that
+instance for this long after the latest notice.
 """
 
 MAX_UNKNOWN_REFERRALS = 1_024
@@ -296,9 +296,9 @@ class LinkPool:
     ) -> None:
         """Close unused connections if a heartbeat is due, and choose replacements for unresponsive instances.
 
-        Call this method before `Links.tick()`, and pass the same `waits_for` callback to both. The keys of
-        `ended_before` are the servers to which an earlier pipeline stage may have forwarded this sender's messages.
-        Each value in `ended_before` is a timestamp: all messages that were sent before that timestamp have finished.
+        Call this method before `Links.tick()`, and pass the same `waits_for` callback to both. `ended_before` has an
+        entry for each server that may receive this sender's messages through an earlier pipeline stage. The entry's
+        value is a timestamp: all messages that were sent before that timestamp have finished.
         """
         if self._check_at is not None and now >= self._check_at:
             self._check_at = None

@@ -20,7 +20,7 @@ has no more instances than this, senders connect to all of them.
 """
 
 SHRINK_AFTER_NS = 2_000_000_000
-"""The number of instances in a subset is halved when the subset has been larger than necessary for this long."""
+"""If a subset has had more instances than necessary for this long, its size is halved."""
 
 SENDS_PER_STEP = 8
 """The number of sends after which a subset rotates, by replacing its oldest idle instance with the next instance in ID

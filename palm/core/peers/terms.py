@@ -1,5 +1,5 @@
-"""Leader election terms. Terms determine which instance may be the leader and for how long, and they identify commands
-that come from an outdated leader.
+"""Leader election terms. Terms determine which instance may be the leader and for how long, and make it possible to
+recognize commands from an outdated leader.
 
 An election term is a number: the registry revision at which the leader's key was created. A leader that is elected
 later always has a higher election term. Because election terms only increase, they serve as fencing tokens (Kleppmann
@@ -26,7 +26,7 @@ instance that knows about both of them reads the registry and starts a new elect
 from __future__ import annotations
 
 LEASE_MARGIN_NS = 500_000_000
-"""The safety margin by which a leader stops leading before its registry lease can expire."""
+"""A safety margin: a leader stops leading this long before its registry lease can expire."""
 
 STEP_DOWN_DELAY_NS = 2_000_000_000
 """The time that a leader has to renew its lease after a registry outage. The period starts when any other instance
@@ -125,8 +125,9 @@ class Outage:
         """True while this instance cannot reach the registry."""
         self._reachable_since = self._reachable_until = 0
         self._frozen_term = (0, 0)
-        """A pair of an election term and the time at which this instance stopped leading. The term is the one in which
-        the instance may resume leading after its process was frozen, or 0 if the instance may not resume.
+        """A pair of an election term and the time at which this instance stopped leading. If the instance stepped down
+        only because its process was frozen, it may resume leading in the stored term. The stored term is 0 if the
+        instance may not resume.
         """
         self._has_follower = False
         """Whether a worker still treats this instance as the leader, although the instance stepped down after its

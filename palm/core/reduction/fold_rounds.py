@@ -80,9 +80,9 @@ class _Node:
     causes the failure.
     """
     is_pinned: bool = False
-    """Whether this tree node may be combined only with the preceding node, and not with the nodes that follow
-    it. This flag is set after the reduce function fails on a group, so that each of the group's values is retried
-    together with a value that is known to be valid.
+    """If true, this tree node may be combined with the preceding node, but not with any following node. This flag is
+    set after the reduce function fails on a group, so that each of the group's values is retried together with a value
+    that is known to be valid.
     """
 
 

@@ -133,8 +133,8 @@ class Folding:
         """Create an empty reduction.
 
         `check` is a function that raises an exception if a payload has the wrong type. `check` is called on the first
-        payload of each key, because the reduce function is not called until a key has two payloads, and so cannot
-        detect a wrong type in the first payload right away.
+        payload of each key. Without that check, a wrong type would go unnoticed at first, because the reduce function
+        is not called until a key has two payloads.
         """
         self.partials: list[PartialResult] = []
         """The partial results, in order of sequence number. New messages are only ever added to the last partial

@@ -154,7 +154,7 @@ def _ejected(windows: Sequence[SendWindow]) -> list[SendWindow]:
 
 
 def _is_blocked(window: SendWindow, for_ns: int) -> bool:
-    """Whether the instance's last heartbeat showed that it was at full capacity and had finished no message for
+    """Whether, according to its last heartbeat, the instance was at full capacity and had finished no message for
     `for_ns` nanoseconds.
     """
     destination = window.destination

@@ -17,8 +17,8 @@ MIN_FAILURES = 5
 
 MAX_FALSE_POSITIVE_RATE = 1e-4
 """An instance is ejected from load balancing only if its consecutive failures are unlikely to have happened by chance.
-This value is the threshold: a healthy instance must have a lower probability of failing the same number of times in a
-row.
+The failures count as unlikely if the probability that a healthy instance fails as many times in a row is below this
+value.
 """
 
 PROBE_INTERVAL = Backoff(first_ns=100_000_000, max_ns=10_000_000_000)

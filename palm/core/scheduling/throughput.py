@@ -19,8 +19,8 @@ PERIODS = 9
 MIN_PERIODS = 2
 
 MIN_MEASURED_FRACTION = 0.1
-"""The minimum time for which a queue's throughput must be measured before a call may be rejected for overload,
-expressed as a fraction of the call's time limit.
+"""A call may be rejected for overload only after the queue's throughput has been measured for at least this fraction of
+the call's time limit.
 """
 
 HEADROOM = 0.8

@@ -34,8 +34,8 @@ class LargeResults:
     """The most recent large results cached for one client."""
 
     results: deque[tuple[TableKey, int, int]] = field(default_factory=deque)
-    """The deduplication table key, sequence number and size of each cached result, oldest first. Some entries may refer
-    to results that are no longer cached.
+    """One entry for each cached result, oldest first. An entry holds the key of the result's deduplication table, the
+    sequence number and the size. Some entries may refer to results that are no longer cached.
     """
     total_bytes: int = 0
 

@@ -265,8 +265,8 @@ class Forwarder:
         """Whether the next stage is a bottleneck for messages with this header. The next stage counts as a bottleneck
         when the results queued for that stage would fill all of the stage's flow-control windows.
 
-        At the first stage of a route, only results for the header's own client are counted, so that one client's
-        backlog does not slow down another client.
+        At the first stage of a route, only the results for the client named in `header` are counted, so that one
+        client's backlog does not slow down another client.
         """
         for queue in self.outbox.queues.values():
             outgoing, waiting = queue.header, queue.count if header.stage else queue.by_client[header.job.client]

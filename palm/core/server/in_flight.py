@@ -31,8 +31,8 @@ class AcceptedBatch(Struct):
     parts, because the parts may have come from several peers.
     """
     done_counter: DoneCounter | None
-    """The counter of finished messages that is used to tell the sender when it may send more. The counter is None if
-    the sender needs no reports of finished messages.
+    """The counter of finished messages. The count is reported to the sender, so that the sender knows when to send
+    more. The counter is None if the sender needs no reports of finished messages.
     """
 
 
@@ -47,7 +47,7 @@ def unreserved_capacity(limit: int) -> int:
 
 
 def withdrawals(batches: Iterable[tuple[int, int]], recall: Recall) -> Iterator[Withdraw]:
-    """Handle a sender's request to get its unstarted messages back, by yielding the `Withdraw` effects that stop those
+    """Handle a sender's request to get its unstarted messages back. Yield the `Withdraw` effects that stop those
     messages from being run.
 
     `batches` lists the id and the number of unfinished messages of each accepted batch, oldest first.

@@ -68,7 +68,7 @@ class Rejections:
         ]
 
     def recall(self, sender: Peer, recall: Recall) -> list[Effect]:
-        """Withdraw the unstarted messages that their sender has asked to have returned."""
+        """Withdraw unstarted messages because their sender has asked for them back."""
         batches = (
             (invoke_id, accepted.unfinished)
             for invoke_id, accepted in self._in_flight.batches()

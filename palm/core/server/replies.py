@@ -14,8 +14,7 @@ from palm.core.peers.callers import Callers
 
 PAUSE_THRESHOLD_BYTES = STALLED_QUEUE_BYTES // 2
 """An instance stops running a client's messages while more than this many bytes of results are buffered for that
-client. By the time the buffer reaches this limit, at least twice the limit is already in transit to the client, in
-addition to the buffered results.
+client. When the buffer reaches this limit, at least twice as many bytes again are already in transit to the client.
 """
 
 

@@ -1,13 +1,13 @@
-"""Rejects stale store writes from an instance of an ordered sink after another instance has taken over the job. An
-ordered sink is a server that processes each job's messages in order.
+"""Stops a server instance from making stale writes to the store after another instance has taken over its job. This
+protection applies to ordered sinks, which are servers that process each job's messages in order.
 
 Message sequence numbers are not enough to detect a stale write, because the instance that takes over a job legitimately
 reprocesses messages whose results were lost. To detect stale writes, each process has a fencing token for each job. The
 fencing token (`Origin.token`) is the version that the store had when the process first used the store for that job.
 
 A write with an outdated fencing token is rejected only if it would undo newer work. If a write has an outdated token
-but would not undo newer work, the write is accepted. The reason is that the message that caused the write may still be
-unfinished, and rejecting the write would make that message fail.
+but would not undo newer work, the write is accepted. Rejecting a harmless write would cause a needless failure, because
+the message that caused the write may still be unfinished.
 """
 
 from __future__ import annotations

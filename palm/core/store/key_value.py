@@ -62,8 +62,8 @@ Each remembered increment takes about 500 bytes, and the oldest is forgotten fir
 _REPLACING = (Op.SET, Op.COMPARE_AND_SET)
 
 _ORIGIN = 1 << 62
-"""A reserved job number that marks a metadata row as tracking writes made by server functions. The rows that track
-clients' writes use real job numbers. Real job numbers never get this high.
+"""A reserved job number. A metadata row with this number tracks the writes of a server function, whereas a row with a
+real job number tracks the writes of a client. Real job numbers never get this high.
 """
 
 
@@ -468,9 +468,8 @@ def _job_of(origin: Origin) -> JobId:
 def _write_order(caller: CallerRow) -> tuple[int, bool]:
     """Return a sort key that puts jobs in the same order in which `StoreContent.apply` stores them.
 
-    Jobs are sorted by the store version of their last write. A write by a server function is recorded under two jobs.
-    One job is the one that delivered the write request to the store, and the other is the job whose message the
-    function was processing. Both jobs then have the same version, and the job that delivered the write request sorts
-    first.
+    Jobs are sorted by the store version of their last write. When a server function writes to the store, the write is
+    recorded under two jobs: the job that delivered the write request, and the job whose message the function was
+    processing. Both jobs then have the same version, and the job that delivered the write request sorts first.
     """
     return caller.version, caller.job.number == _ORIGIN

@@ -127,10 +127,9 @@ class StoreNode:
         self._last_number = 0
         """The sequence number of the last replication command that was sent to another replica."""
         self._undecided: list[StoreRecord] = []
-        """The unconfirmed updates to the list of in-sync replicas. An update is unconfirmed if this instance did not
-        yet know whether the update had succeeded when the instance last stopped being the primary. If the instance
-        becomes the primary again in the same election term, it must assume that any unconfirmed update may have taken
-        effect.
+        """The unconfirmed updates to the list of in-sync replicas. An update is unconfirmed if this instance stopped
+        being the primary before learning whether the update had succeeded. If the instance becomes the primary again in
+        the same election term, it must assume that any unconfirmed update may have taken effect.
         """
         self._inner_dialed: dict[Peer, None] = {}
         """The peers to which the wrapped server state machine (`inner`) has opened a connection. The store shares those

@@ -195,8 +195,8 @@ class Recovery:
     def _handle_no_replica(
         self, record: StoreRecord, siblings: Mapping[Peer, Instance], listed: bool, now: int
     ) -> list[Effect]:
-        """Handle the case that no in-sync replica is reachable: wait for one to return, or start with an empty store if
-        all of them are gone.
+        """When no in-sync replica is reachable, wait for one to return. If all in-sync replicas are gone, start with an
+        empty store instead.
         """
         may_return = any(member.durable or member.peer in siblings for member in record.members)
         if may_return or not listed:

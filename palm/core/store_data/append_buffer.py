@@ -73,8 +73,8 @@ def append(value: Value, data: bytes) -> Value:
 
 
 def append_buffer_bytes(value: Value | None) -> int:
-    """Return the length of the value if the value is an `AppendBuffer`, and 0 otherwise. `AppendBuffer` values are the
-    ones that are stored on disk in blocks.
+    """Return the length of `value` if it is an `AppendBuffer`, and 0 otherwise. Only `AppendBuffer` values are stored
+    on disk in blocks.
     """
     return len(value) if isinstance(value, AppendBuffer) else 0
 
