@@ -44,6 +44,11 @@ LONG_CALL_NS = 1_000_000_000
 needed, the child process that runs the call is killed.
 """
 
+GENERATOR_CLEANUP_NS = 5_000_000_000
+"""How long a cancelled streaming generator may take to reach its next `yield` and run its `finally` blocks, before its
+child process is killed. That cleanup often includes a request to a database or another server.
+"""
+
 MarkCallback = Callable[[str, Header | None, int], None]
 
 
@@ -206,7 +211,7 @@ class ChildPool:
                 if (
                     member.active_at <= long_call_cutoff
                     and not member.work.is_wanted(long_call_cutoff)
-                    and not member.is_stopping_by_itself(long_call_cutoff)
+                    and not member.is_stopping_by_itself(now - GENERATOR_CLEANUP_NS)
                 ):
                     member.kill()
         if self._is_watching:
