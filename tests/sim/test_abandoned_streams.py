@@ -61,6 +61,14 @@ class Counter(RegisteredServer):
             self.has_cleaned_up = True
 
     @palm.function(process=True)
+    def cleans_up_slowly(self, seconds):
+        try:
+            yield from count()
+        finally:
+            time.sleep(float(seconds))
+            self.has_cleaned_up = True
+
+    @palm.function(process=True)
     def is_same_child(self, message):
         return b"%d" % hasattr(self, "has_cleaned_up")
 
@@ -105,6 +113,16 @@ def test_child_process_survives_an_abandoned_stream() -> None:
         results.close()
         assert sim.client().call("counter.is_same_child", b"") == b"1"
         assert len(CLOSED_AFTER) == 1
+
+
+@pytest.mark.parametrize(("cleanup_s", "survives"), [(b"3", b"1"), (b"20", b"0")])
+def test_child_process_gets_five_seconds_to_clean_up(cleanup_s: bytes, survives: bytes) -> None:
+    with simulate(Counter, name="counter") as sim:
+        results = sim.client().stream("counter.cleans_up_slowly", cleanup_s)
+        assert len([next(results) for _ in range(40)]) == 40
+        results.close()
+        sim.run(30)
+        assert sim.client().call("counter.is_same_child", b"") == survives
 
 
 def test_generator_is_closed_at_its_deadline() -> None:
