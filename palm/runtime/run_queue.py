@@ -101,8 +101,8 @@ class AcceptedBatch(Struct, eq=False):
     is_preempted: bool = False
     """Whether the scheduler has asked user code to give back the messages of this batch that have not started yet."""
     is_withdrawn: bool = False
-    """What to do with this batch's messages if they are withdrawn from user code before they start. If true, the
-    messages are returned to their sender, and otherwise they are queued again.
+    """Whether this batch's messages are returned to their sender if they are withdrawn before they start. If false,
+    they are queued again on this instance.
     """
     abandoned: set[int] = field(default_factory=set)
     """The messages that the server's state machine has told the scheduler not to run."""

@@ -40,7 +40,7 @@ def test_results_after_a_lost_batch_wait_for_the_answer() -> None:
 
 
 def test_diverging_run_is_ignored() -> None:
-    """It does not fail the call either, because the first run may still answer."""
+    """A second run with different results does not fail the call, because the first run may still answer."""
     known = StreamedResults()
     assert partial_results(known, 0, b"a", b"b") == (b"a", b"b")
     assert partial_results(known, 0, b"x") == ()

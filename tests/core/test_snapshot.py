@@ -99,13 +99,15 @@ class Key(str):
 def test_removed_keys_are_freed_in_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each event frees a few blocks, until none is left."""
     monkeypatch.setattr("palm.core.store_data.items.BLOCK_KEYS", 2)
-    for end in ("dropped", "replaced", "dropped on a disk", "fetched anew"):
+    for end in ("dropped", "replaced", "dropped on a disk", "fetched again"):
         Key.freed = 0
         store = StoreContent.from_rows(
             [PositionRow(7, Position(7, 0)), *(KeyRow(Key(f"{n:03}"), StoreItem(b"", 1)) for n in range(300))]
         )
-        replica = Replica("copy-of-a-test-0", StoreContent() if end == "fetched anew" else store, durable="disk" in end)
-        if end == "fetched anew":
+        replica = Replica(
+            "copy-of-a-test-0", StoreContent() if end == "fetched again" else store, durable="disk" in end
+        )
+        if end == "fetched again":
             for rows in (tuple(KeyRow(key, item) for key, item in store.items), ()):
                 replica.add_chunk(SnapshotChunk(7, 0, False, rows))
             del rows

@@ -7,21 +7,21 @@ from palm.lab.planted.bug import Planted
 
 BUGS = (
     Planted(
-        "lone-result-not-cached",
+        "call-result-not-cached",
         "core.server.fast_path:ServerFastPath.end_unrecorded",
         remove_statements("add_result"),
         "a message that ran on the fast path runs again when it is resent",
         {"calls/one-at-a-time": "at-most-once"},
     ),
     Planted(
-        "lone-call-never-booked",
+        "running-call-never-recorded",
         "runtime.fast_path:IdleFastPath.record_running",
         prepend("return"),
         "a duplicate runs if it arrives while the message is running on the fast path",
         {"calls/one-at-a-time": "at-most-once"},
     ),
     Planted(
-        "lone-call-without-timeout",
+        "call-without-timeout",
         "core.client.fast_path:ClientFastPath.finish_bookkeeping",
         replace_name("start_one", "NEVER_NS"),
         "a message that was sent on the fast path is never resent",
