@@ -17,7 +17,7 @@ from palm.client.middleware import ClientCall
 from palm.errors import BadRequest, HandlerFailed
 from palm.observe.log_ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.results.routing import RefusedResult
 
 try:
     from opentelemetry import context, propagate, trace

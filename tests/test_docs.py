@@ -22,7 +22,7 @@ import palm
 from palm.cli.parser import CommandParser
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.process.palm_command import environment
-from palm.runtime.user_code.signatures import default_name
+from palm.runtime.user_code.declarations.signatures import default_name
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation, simulate

@@ -16,7 +16,7 @@ from palm.cli.ps import format_age
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.client import Client
 from palm.client.connection import dead_letters_in
-from palm.client.dead_letters import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
+from palm.client.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
 

@@ -19,7 +19,7 @@ from palm.errors import BadRequest, PalmError
 
 if TYPE_CHECKING:
     from palm.client.durable.jobs import JobInfo, NamedJobs
-    from palm.client.message_outcomes import Outcome
+    from palm.client.jobs.message_outcomes import Outcome
 
 SUMMARY = SUBCOMMANDS["jobs"]
 MAX_LISTED_FAILURES = 100

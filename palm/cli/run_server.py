@@ -7,7 +7,7 @@ from __future__ import annotations
 import os
 from typing import Sequence
 
-from palm.runtime.user_code.script import current_interceptor
+from palm.runtime.user_code.loading.script import current_interceptor
 
 
 def run_server(server: type[object], name: str | None = None, functions: Sequence[str] | None = None) -> None:

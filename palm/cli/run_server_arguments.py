@@ -12,7 +12,7 @@ from typing import Any, Callable, Iterator, NamedTuple
 
 from palm.errors import BadRequest
 from palm.process.program import Program
-from palm.runtime.user_code.signatures import default_name
+from palm.runtime.user_code.declarations.signatures import default_name
 from palm.server.servers import RegisteredServer
 
 _EXAMPLE = "run_server(SomeServer, 'some_server', ['some_function'])"

@@ -12,7 +12,7 @@ from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_
 from palm.cli.options import name, seconds
 from palm.cli.output import escape_for_terminal, print_notice, write_payload
 from palm.cli.subcommands import SUBCOMMANDS
-from palm.client.store import Change, Store, StoreSession
+from palm.client.store.handles import Change, Store, StoreSession
 from palm.errors import PalmError
 
 SUMMARY = SUBCOMMANDS["store"]

@@ -17,10 +17,10 @@ from typing import (
     overload,
 )
 
-from palm.client.aresults import AsyncResults, running_loop
-from palm.client.async_calls import AsyncCalls
 from palm.client.async_job_methods import AsyncJobMethods
-from palm.client.jobs import runner_of
+from palm.client.calls.async_calls import AsyncCalls
+from palm.client.jobs.async_results import AsyncResults, running_loop
+from palm.client.jobs.job import runner_of
 from palm.client.middleware import acall_within
 from palm.client.options import CallOptions
 from palm.client.remote import AnyRoute, LazyRoute, PlainRoute, remote_function, resolve

@@ -17,14 +17,14 @@ from typing import (
     overload,
 )
 
-from palm.client.caller import Call
-from palm.client.calls import MAX_UNBATCHED
+from palm.client.calls.call_job import MAX_UNBATCHED
+from palm.client.calls.caller import Call
 from palm.client.job_methods import JobMethods
-from palm.client.jobs import runner_of
+from palm.client.jobs.job import runner_of
+from palm.client.jobs.results import Results, run_steps
 from palm.client.middleware import Headers, call_within
 from palm.client.options import CallOptions
 from palm.client.remote import AnyRoute, LazyRoute, PlainRoute, remote_function, resolve
-from palm.client.results import Results, run_steps
 from palm.core.route import RouteText
 from palm.runtime.user_code.middleware import TRACING
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any, Sequence
 
-from palm.client.dead_letters import DeadLetter
+from palm.client.dead_letters.file_store import DeadLetter
 from palm.core.message import DeadLetterPayload, Failure, Payload, Status
 from palm.core.overload import decode_overloaded
 from palm.core.route import Route, RouteText

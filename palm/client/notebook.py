@@ -10,7 +10,7 @@ from palm.core.text.printable import one_line
 from palm.runtime.client.survey import InstanceStatus
 
 if TYPE_CHECKING:
-    from palm.client.job_runner import JobRunner
+    from palm.client.jobs.runner import JobRunner
 
 
 def html_table(title: str, rows: Sequence[Mapping[str, object]]) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 from palm.core.route import Route, branches_after, stage_after
 from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
 from palm.runtime.registry.directory import Directory
-from palm.runtime.user_code.signatures import Hint
+from palm.runtime.user_code.declarations.signatures import Hint
 from palm.wire.declared import StringForm, convert
 from palm.wire.payloads import (
     BadPayload,

@@ -16,10 +16,10 @@ from typing import Any, Protocol, TypeVar, get_args
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
-from palm.runtime.user_code.introspection import defining_class
-from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.signatures import default_name, signature_of
-from palm.runtime.user_code.type_hints import parameters_of
+from palm.runtime.user_code.declarations.introspection import defining_class
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.signatures import default_name, signature_of
+from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.wire.declared import StringForm
 from palm.wire.payloads import codec_of, describe_hint
 

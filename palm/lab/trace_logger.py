@@ -22,7 +22,7 @@ from types import FrameType
 from typing import IO, Any
 
 from palm.errors import HarnessError, PalmError
-from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.declarations.functions import Function
 from palm.scenario.scenario import load
 from palm.sim.user_code.user_files import is_user_file
 

@@ -26,7 +26,7 @@ from palm.process.parent import PARENT
 from palm.process.program import Program
 from palm.process.stopping import SIGNALS
 from palm.process.user_errors import make_server
-from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.server.answers import execute_request
 

@@ -19,11 +19,11 @@ from palm.errors import PalmError
 from palm.net.children.blocking_worker import BlockingWorker, WorkerDied
 from palm.ports.child import ChildMessages
 from palm.process.palm_command import environment
+from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CURRENT, Work, all_current
-from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.outcomes import ForeignError, RetriableForeignError
 from palm.runtime.user_code.process_context import context_of
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.results.outcomes import ForeignError, RetriableForeignError
+from palm.runtime.user_code.results.routing import RefusedResult
 from palm.server.answers import call_result, execute_blocking
 from palm.server.other_languages import server_class
 from palm.server.servers import RegisteredServer

@@ -19,7 +19,7 @@ from types import CodeType, ModuleType
 from typing import TYPE_CHECKING, Iterator
 
 from palm.core.text.source import readable
-from palm.runtime.user_code.packages import enter_package
+from palm.runtime.user_code.loading.packages import enter_package
 
 if TYPE_CHECKING:
     from palm.net.children.external import StartedWorker

@@ -21,7 +21,7 @@ from palm.net.etcd.settings import EtcdSettings
 from palm.ports.child import ChildConfig, Parent
 from palm.real.host import CallPadding
 from palm.real.mark_faults import MarkFaults
-from palm.runtime.user_code.packages import enter_package
+from palm.runtime.user_code.loading.packages import enter_package
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.scenario.actions.processes import MarkFault
 from palm.sim.draws import Distribution, DrawKey

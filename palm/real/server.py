@@ -25,9 +25,9 @@ from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
+from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.envelope import CURRENT
-from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
-from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
 from palm.sim.draws import DrawKey

@@ -23,8 +23,8 @@ from palm.ports.host import Host
 from palm.runtime.driver import Driver
 from palm.runtime.run_queue import CostEstimate, RunQueue
 from palm.runtime.scheduler import Scheduler
-from palm.runtime.user_code.direct_queue import DirectCall, DirectQueue
 from palm.runtime.user_code.function_stats import FunctionStats
+from palm.runtime.user_code.queues.direct_queue import DirectCall, DirectQueue
 
 
 class _Plan(Struct):

@@ -9,7 +9,7 @@ import logging
 from collections.abc import Callable
 
 from palm.client.steps import Steps, Wake
-from palm.client.store import AsyncStore, AsyncStoreSession, Store, Version, changes_in
+from palm.client.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.core.store_data.protocol import parse_counter
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
 from palm.runtime.user_code.envelope import CURRENT

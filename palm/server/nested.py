@@ -15,7 +15,7 @@ from palm.client.client import Client
 from palm.client.client_core import ClientCore
 from palm.client.middleware import Headers
 from palm.client.steps import Steps, Wake
-from palm.client.store import AsyncStore, Store, StoreOperations
+from palm.client.store.handles import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route

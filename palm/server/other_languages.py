@@ -9,7 +9,7 @@ from typing import Any
 
 from palm.core.kinds import KINDS
 from palm.errors import BadRequest
-from palm.runtime.user_code.options import function, options_of, set_options
+from palm.runtime.user_code.declarations.options import function, options_of, set_options
 from palm.server import servers
 from palm.server.servers import RegisteredServer
 from palm.wire.worker_messages import FunctionDescription, ServerDescription

@@ -6,7 +6,7 @@ from collections import OrderedDict
 from hashlib import blake2b
 
 from palm.client.steps import Steps, Wake
-from palm.client.store import StoreOperations
+from palm.client.store.handles import StoreOperations
 from palm.core.delivery.parts import path_of
 from palm.core.store.key_value import MAX_CALLERS
 from palm.core.store_data.protocol import WRITES, Op, Origin, Request

@@ -16,7 +16,7 @@ from typing import Any, cast
 
 from palm.client.client_core import ClientCore
 from palm.client.steps import Steps, Wake
-from palm.client.store import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
+from palm.client.store.handles import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.core.store.key_value import StoreContent

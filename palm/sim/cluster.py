@@ -22,8 +22,8 @@ from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
 from palm.runtime.security.membership import Membership
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
-from palm.runtime.user_code.functions import Function, default_function_names, functions_of, hooks_of
-from palm.runtime.user_code.hooks import lifecycle_of
+from palm.runtime.user_code.declarations.functions import Function, default_function_names, functions_of, hooks_of
+from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind

@@ -15,11 +15,11 @@ from itertools import tee
 from typing import Any, Self
 
 from palm.client.aclient import AsyncClient
-from palm.client.aresults import AsyncJob
 from palm.client.client import Client
 from palm.client.connection import ClientConnection
 from palm.client.durable.run import AsyncRun, Run
-from palm.client.jobs import Job, runner_of
+from palm.client.jobs.async_results import AsyncJob
+from palm.client.jobs.job import Job, runner_of
 from palm.client.remote import route_with_names
 from palm.client.steps import Steps, Value, Wake
 from palm.core.message import JobId

@@ -11,9 +11,9 @@ import math
 from typing import TYPE_CHECKING, Any, Callable, Sequence
 
 from palm.core.kinds import kind_of, traits_of
-from palm.runtime.user_code.fold import ReductionSettings
-from palm.runtime.user_code.functions import default_function_names, functions_of
-from palm.runtime.user_code.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
+from palm.runtime.user_code.declarations.functions import default_function_names, functions_of
+from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
+from palm.runtime.user_code.queues.fold import ReductionSettings
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.payloads import encode_value
 

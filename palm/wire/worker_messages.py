@@ -137,7 +137,7 @@ class Finished(NamedTuple):
 
 
 class StoreChange(Protocol):
-    """The interface of an object that describes one change to the key-value store. `palm.client.store.Change`
+    """The interface of an object that describes one change to the key-value store. `palm.client.store.handles.Change`
     implements this interface.
     """
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from palm import Client, DeadLettered
-from palm.client.dead_letters import DeadLetter, DeadLetterStore
+from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
 from tests.support.cluster import Cluster, cluster, palm
 
 FRAGILE = """

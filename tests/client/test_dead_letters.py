@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from palm.client.dead_letters import DeadLetter, DeadLetterStore, default_folder
+from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore, default_folder
 from palm.errors import BadRequest
 
 ROUTE = ["a.split", {"even": ["b.f"], "odd": ["c.g", "d.h"]}, "e.join"]

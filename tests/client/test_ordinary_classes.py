@@ -14,7 +14,7 @@ import pytest
 import palm
 from palm import Client, RegisteredServer
 from palm.errors import BadRequest
-from palm.runtime.user_code.functions import skipped_methods
+from palm.runtime.user_code.declarations.functions import skipped_methods
 from palm.testing import simulate
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.client.progress import RATE_WINDOW_S, ProgressBar, ResultRate
+from palm.client.jobs.progress import RATE_WINDOW_S, ProgressBar, ResultRate
 
 
 def test_rate_covers_only_the_last_seconds() -> None:

@@ -12,7 +12,7 @@ import pytest
 import palm
 from palm import AsyncClient, Client, MessageFailed, NoSuchFunction, RegisteredServer, ScatterGatherServer
 from palm.errors import BadRequest
-from palm.runtime.user_code.functions import functions_of, skipped_methods
+from palm.runtime.user_code.declarations.functions import functions_of, skipped_methods
 from palm.sim.portal import SimWorld
 from palm.testing import Simulation, simulate
 

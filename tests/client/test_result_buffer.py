@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.client.result_buffer import ResultBuffer
+from palm.client.jobs.result_buffer import ResultBuffer
 from palm.core.message import Failure, Status
 from palm.errors import HandlerFailed
 from tests.core.nodes import FIRST

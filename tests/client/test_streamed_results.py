@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from palm.client.result_buffer import Chunk
-from palm.client.streamed_results import StreamedResults
+from palm.client.jobs.result_buffer import Chunk
+from palm.client.jobs.streamed_results import StreamedResults
 from palm.core.message import Early, Status
 from palm.core.route import parse_route
 

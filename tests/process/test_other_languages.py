@@ -7,8 +7,8 @@ import asyncio
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.message import Peer
 from palm.ports.child import ChildConfig
-from palm.runtime.user_code.functions import functions_of
-from palm.runtime.user_code.outcomes import Outcomes
+from palm.runtime.user_code.declarations.functions import functions_of
+from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.server.answers import execute_request
 from palm.server.other_languages import server_class
 from palm.wire import gateway_pb2, worker_pb2

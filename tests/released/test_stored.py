@@ -9,7 +9,7 @@ from pathlib import Path
 
 import lmdb
 
-from palm.client.dead_letters import FILE, DeadLetter, DeadLetterStore
+from palm.client.dead_letters.file_store import FILE, DeadLetter, DeadLetterStore
 from palm.net.recording import Tape
 from palm.observe.record import read
 from palm.wire.record import decode_instance, encode_instance, instance_key

@@ -18,9 +18,9 @@ from palm.core.reduction.folding import FoldEntry
 from palm.core.route import parse_route
 from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.children.server import ChildServer
-from palm.runtime.user_code.fold import ReductionSettings
-from palm.runtime.user_code.functions import functions_of, hooks_of
+from palm.runtime.user_code.declarations.functions import functions_of, hooks_of
 from palm.runtime.user_code.invoke import Invoker
+from palm.runtime.user_code.queues.fold import ReductionSettings
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.failure import decode_failure, encode_failure
@@ -242,8 +242,8 @@ def test_merging_tables_fails_only_the_bad_keys(kind: Callable[[], ReduceServer]
 @both
 def test_table_respects_its_size_limits(kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch) -> None:
     """This holds for tables built from messages and from other tables. A table exactly at the limit is allowed."""
-    monkeypatch.setattr("palm.runtime.user_code.fold.MAX_KEYS", 2)
-    monkeypatch.setattr("palm.runtime.user_code.fold.PAYLOAD_CEILING_BYTES", Joins.max_payload_bytes)
+    monkeypatch.setattr("palm.runtime.user_code.queues.fold.MAX_KEYS", 2)
+    monkeypatch.setattr("palm.runtime.user_code.queues.fold.PAYLOAD_CEILING_BYTES", Joins.max_payload_bytes)
     scene, most = Scene(kind), Joins.max_payload_bytes
     fits = b"a" * (most + 150 - len(encode_table([FoldEntry(b"a", b"a" * 150, 1)])))
     assert isinstance(scene.outcomes({1: fits})[1], dict)

@@ -15,9 +15,9 @@ from palm.errors import BadRequest
 from palm.net.children import child_main
 from palm.net.threads.executor import ThreadExecutor
 from palm.observe.log_ring import LogRing
+from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.envelope import CURRENT, Work
-from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
-from palm.runtime.user_code.hooks import Lifecycle, lifecycle_of, run_hook
+from palm.runtime.user_code.lifecycle.hooks import Lifecycle, lifecycle_of, run_hook
 from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext, bind_marks
 from palm.sim.user_code import sandbox
 from palm.sim.world import World

@@ -18,8 +18,8 @@ from palm.core.message import Batch, Failure, Header, JobId, Payload, Peer, Stat
 from palm.core.route import parse_route
 from palm.observe.log_ring import LogRing
 from palm.runtime.user_code.envelope import current
-from palm.runtime.user_code.fold import ReductionSettings
 from palm.runtime.user_code.invoke import Invoker
+from palm.runtime.user_code.queues.fold import ReductionSettings
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
@@ -155,7 +155,7 @@ def test_results_come_in_the_order_of_the_messages(function: Callable[[bytes], A
 
 def test_thousands_of_coroutines_start_a_few_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """The host can do other work in between. Each coroutine runs once, and all run concurrently."""
-    monkeypatch.setattr("palm.runtime.user_code.function_queue.MAX_STARTS_AT_ONCE", 2)
+    monkeypatch.setattr("palm.runtime.user_code.queues.function_queue.MAX_STARTS_AT_ONCE", 2)
 
     @palm.function(timeout=5)
     async def slow(payload: bytes) -> bytes:

@@ -13,7 +13,7 @@ import pytest
 
 import palm
 from palm.errors import BadRequest
-from palm.runtime.user_code.functions import default_function_names, functions_of
+from palm.runtime.user_code.declarations.functions import default_function_names, functions_of
 from palm.testing import simulate
 
 USER: ContextVar[str] = ContextVar("user", default="nobody")

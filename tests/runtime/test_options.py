@@ -10,8 +10,8 @@ import pytest
 import palm
 from palm import RegisteredServer, SinkServer, SourceServer
 from palm.errors import BadRequest
-from palm.runtime.user_code.functions import functions_of
-from palm.runtime.user_code.options import DEFAULT_OPTIONS, Options, options_of
+from palm.runtime.user_code.declarations.functions import functions_of
+from palm.runtime.user_code.declarations.options import DEFAULT_OPTIONS, Options, options_of
 
 
 def test_decorator_returns_the_same_function() -> None:

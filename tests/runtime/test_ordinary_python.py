@@ -19,7 +19,7 @@ import palm
 from palm import HandlerFailed, RegisteredServer, StoreRefused, WaitTimeout
 from palm.cli.loading import program_of
 from palm.errors import BadRequest
-from palm.runtime.user_code.decorated import keep_async
+from palm.runtime.user_code.declarations.decorated import keep_async
 from palm.testing import simulate
 from tests.support.cluster import cluster
 

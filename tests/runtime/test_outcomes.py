@@ -10,9 +10,9 @@ from palm.core.effect import Invoke
 from palm.core.message import Header, Split, Status, TaskKind
 from palm.core.route import parse_route
 from palm.ports.child import ChildConfig
-from palm.runtime.user_code.invocation import Invocation
-from palm.runtime.user_code.outcomes import ForeignError, Outcomes
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.results.outcomes import ForeignError, Outcomes
+from palm.runtime.user_code.results.routing import RefusedResult
 from tests.core.nodes import JOB, batch_of, peer_of
 
 TWO = Split(1, ((1, b"a"), (1, b"b")))

@@ -8,7 +8,7 @@ from types import ModuleType
 
 import pytest
 
-from palm.runtime.user_code.packages import enter_package, name_in_package
+from palm.runtime.user_code.loading.packages import enter_package, name_in_package
 
 RELATIVE = b"from palm import RegisteredServer\nfrom .prices import PRICES\n"
 

@@ -6,11 +6,11 @@ import pytest
 
 from palm.core.message import Split, Status
 from palm.core.route import branches_after, parse_route
-from palm.runtime.user_code.results import RefusedResult, ResultRouter
+from palm.runtime.user_code.results.routing import RefusedResult, ResultRouter
 
 
 def test_number_of_results_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.runtime.user_code.results.MAX_PARTS", 2)
+    monkeypatch.setattr("palm.runtime.user_code.results.routing.MAX_PARTS", 2)
     router = ResultRouter([1], (), limit=10, fork=9, max_total_bytes=20)
     assert isinstance(router.collect(iter([b"a", b"b"])), Split)
     with pytest.raises(RefusedResult, match="more than 2 results for one message"):

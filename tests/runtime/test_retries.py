@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import Failure, Retry
+from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.function_stats import FunctionStats
-from palm.runtime.user_code.options import Options
-from palm.runtime.user_code.retries import MAX_BACKOFF_NS, Retries
+from palm.runtime.user_code.queues.retries import MAX_BACKOFF_NS, Retries
 from palm.sim.world import World
 
 S = 1_000_000_000

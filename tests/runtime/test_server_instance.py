@@ -19,9 +19,9 @@ from palm.fake_etcd.values import PutRequest, RangeRequest
 from palm.runtime.instance_setup import InstanceSettings
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import ServerInstance
-from palm.runtime.user_code.functions import default_function_names, functions_of, hooks_of
-from palm.runtime.user_code.hooks import lifecycle_of
-from palm.runtime.user_code.lifecycle import ON_STOP_TIMEOUT_NS
+from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
+from palm.runtime.user_code.lifecycle.hook_runner import ON_STOP_TIMEOUT_NS
+from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS

@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import RegisteredServer
-from palm.runtime.user_code.short_functions import is_short
+from palm.runtime.user_code.declarations.short_functions import is_short
 from palm.sim.user_code.executor import SimExecutor
 from tests.runtime.test_invoker import Scene
 

@@ -21,9 +21,9 @@ from palm import (
 )
 from palm.core.kinds import traits_of
 from palm.errors import BadRequest
-from palm.runtime.user_code.fold import ReductionSettings
-from palm.runtime.user_code.functions import functions_of, hooks_of
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.declarations.functions import functions_of, hooks_of
+from palm.runtime.user_code.queues.fold import ReductionSettings
+from palm.runtime.user_code.results.routing import RefusedResult
 from palm.testing import simulate
 
 

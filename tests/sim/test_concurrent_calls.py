@@ -12,7 +12,7 @@ import pytest
 
 import palm
 from palm import DeadLettered, FateUnknown, HandlerFailed, RegisteredServer
-from palm.runtime.user_code.options import options_of, set_options
+from palm.runtime.user_code.declarations.options import options_of, set_options
 from palm.testing import simulate
 
 

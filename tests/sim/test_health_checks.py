@@ -13,7 +13,7 @@ import pytest
 from palm import ButterflyServer, NoSuchFunction, RegisteredServer, WaitTimeout, health_check
 from palm.core.route import RouteText
 from palm.errors import BadRequest
-from palm.runtime.user_code.health_checks import health_checks_of
+from palm.runtime.user_code.lifecycle.health_checks import health_checks_of
 from palm.testing import Simulation, simulate
 
 ANSWER: dict[str, Callable[[], object]] = {}

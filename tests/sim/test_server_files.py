@@ -13,7 +13,7 @@ import pytest
 from google.protobuf import descriptor_pool
 
 from palm.errors import ScenarioError
-from palm.runtime.user_code.functions import functions_of
+from palm.runtime.user_code.declarations.functions import functions_of
 from palm.sim.user_code import clocks, sandbox
 from palm.sim.user_code.server_files import load_class, load_function
 

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from typing import assert_type
 
 from palm import AsyncClient, HandlerFailed, Job, PalmError, RegisteredServer
-from palm.client.aresults import AsyncJob, AsyncResults
-from palm.client.results import Results
+from palm.client.jobs.async_results import AsyncJob, AsyncResults
+from palm.client.jobs.results import Results
 from palm.testing import simulate
 
 

@@ -8,7 +8,7 @@ import json
 from typing import Any
 
 from palm.client.client_core import ClientCore
-from palm.client.results import run_steps
+from palm.client.jobs.results import run_steps
 from palm.core.route import Stage
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.runtime.user_code.builtins import SCHEMAS_REQUEST

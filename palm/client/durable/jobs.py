@@ -10,7 +10,7 @@ from typing import Any, Iterator, Literal, Sequence
 
 from palm.client.durable.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.client.durable.streams.reading import StreamState
-from palm.client.message_outcomes import Outcome, decode_outcome
+from palm.client.jobs.message_outcomes import Outcome, decode_outcome
 from palm.client.payloads import ResultDecoder
 from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean

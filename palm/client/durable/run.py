@@ -13,7 +13,7 @@ from palm.client.durable.jobs import JobInfo, NamedJobs
 from palm.client.durable.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
 from palm.client.durable.sender import SendOptions
 from palm.client.durable.streams.reading import StreamState
-from palm.client.message_outcomes import Outcome
+from palm.client.jobs.message_outcomes import Outcome
 from palm.client.middleware import Headers
 from palm.client.options import check_seconds
 from palm.client.payloads import ResultDecoder

@@ -22,7 +22,7 @@ from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
 from palm.client.durable.sender_context import Ending, Inputs, JobStopped, Value
 from palm.client.durable.shared_state import OpenChunk, SharedState
 from palm.client.durable.streams.sender import StreamSender
-from palm.client.results import run_steps
+from palm.client.jobs.results import run_steps
 from palm.client.steps import client_closed_error
 from palm.core.kinds import kind_named
 from palm.core.message import Instance

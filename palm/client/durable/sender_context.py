@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Callable, NamedTuple, Protocol, Sequence, TypeVar
 
-from palm.client.result_buffer import Ending as Ending
+from palm.client.jobs.result_buffer import Ending as Ending
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import PalmError

@@ -14,7 +14,7 @@ from functools import partial
 from typing import Callable, Collection, TypeVar
 
 from palm.client.client_core import ClientCore
-from palm.client.results import run_steps
+from palm.client.jobs.results import run_steps
 from palm.client.steps import Steps, Wake
 from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, TaskOutcome
 from palm.client.tasks.records import CANCELLED, Queue, parse_queue, work_channel

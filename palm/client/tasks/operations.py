@@ -12,7 +12,7 @@ from datetime import tzinfo
 from functools import partial
 from typing import Any, Callable, Iterable, Iterator, NamedTuple, Sequence, TypeVar
 
-from palm.client.caller import CALL_TIMEOUT_S
+from palm.client.calls.caller import CALL_TIMEOUT_S
 from palm.client.client_core import ClientCore
 from palm.client.missing_servers import WAIT_WARNING_S
 from palm.client.options import check_seconds

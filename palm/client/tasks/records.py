@@ -10,7 +10,7 @@ from functools import lru_cache
 from typing import Any, Literal, Mapping, NamedTuple
 
 from palm import errors
-from palm.client.dead_letters import route_as_json
+from palm.client.dead_letters.file_store import route_as_json
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.route_text import route_text

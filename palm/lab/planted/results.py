@@ -49,13 +49,13 @@ BUGS = (
     ),
     Planted(
         "nothing-is-no-result",
-        "runtime.user_code.results:ResultRouter.collect",
+        "runtime.user_code.results.routing:ResultRouter.collect",
         replace_name("EMPTY", "Status.CANCELLED"),
         "the client is not told that a function returned no result",
     ),
     Planted(
         "torn-results",
-        "runtime.user_code.results:ResultRouter.collect",
+        "runtime.user_code.results.routing:ResultRouter.collect",
         prepend(
             "def until_it_raises(results):\n"
             "    try:\n"
@@ -70,7 +70,7 @@ BUGS = (
     ),
     Planted(
         "begun-anew-for-the-caller",
-        "client.streamed_results:StreamedResults.filter_partial",
+        "client.jobs.streamed_results:StreamedResults.filter_partial",
         prepend("early = early._replace(first=len(self._delivered))"),
         "a caller gets duplicate results when another instance reruns a generator",
         {"calls/stream": "exactly-once"},
@@ -169,7 +169,7 @@ BUGS = (
     ),
     Planted(
         "no-second-try",
-        "runtime.user_code.retries:Retries.decide",
+        "runtime.user_code.queues.retries:Retries.decide",
         prepend("return failure"),
         "a function with `retries` is not retried",
         {"functions/retries": "exactly-once"},

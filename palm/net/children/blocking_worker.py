@@ -22,7 +22,7 @@ from palm.net.children.process import describe_exit
 from palm.net.children.submitted_work import SubmittedWork
 from palm.ports.child import ChildMessages
 from palm.runtime.user_code.envelope import Work
-from palm.runtime.user_code.results import MAX_RESULTS_BYTES
+from palm.runtime.user_code.results.routing import MAX_RESULTS_BYTES
 from palm.wire import worker
 from palm.wire.worker_messages import AdapterMessage, FunctionRequest, Logged, Native, Outcome, Yielded
 

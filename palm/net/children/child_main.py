@@ -32,7 +32,7 @@ from palm.observe.log_ring import log_to_parent, restore_logging
 from palm.observe.logged_exception import exception_of
 from palm.runtime.children.server import ChildServer
 from palm.runtime.user_code.envelope import CURRENT
-from palm.runtime.user_code.hooks import Hook, lifecycle_of
+from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of
 from palm.wire import worker
 from palm.wire.worker_messages import Native, OutcomesReady, ServerDescription, StartFailure, WorkerReady
 

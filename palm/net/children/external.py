@@ -24,8 +24,8 @@ from palm.net.system import forks
 from palm.net.system.temp_folder import locked_temp_folder
 from palm.ports.child import ChildConfig, ChildMessages, Parent
 from palm.runtime.user_code.envelope import CURRENT, Work
-from palm.runtime.user_code.outcomes import Outcomes
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.results.outcomes import Outcomes
+from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.runner import Raised
 from palm.wire import worker
 from palm.wire.worker_messages import (

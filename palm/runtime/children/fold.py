@@ -16,11 +16,11 @@ from palm.core.reduction.fold_rounds import ListFolds, Row, TreeFold
 from palm.core.reduction.folding import FoldEntry, PartialResult
 from palm.errors import BadFrame
 from palm.runtime.children.queue import ChildQueue
-from palm.runtime.user_code.context import CallContext
-from palm.runtime.user_code.fold import ReductionSettings, RunningFold
-from palm.runtime.user_code.invocation import OwnInvocation
-from palm.runtime.user_code.outcomes import Lost
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.queues.context import CallContext
+from palm.runtime.user_code.queues.fold import ReductionSettings, RunningFold
+from palm.runtime.user_code.queues.invocation import OwnInvocation
+from palm.runtime.user_code.results.outcomes import Lost
+from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
 

@@ -20,7 +20,7 @@ from palm.ports.child import Child, ChildConfig, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.assignment import Assignment
 from palm.runtime.children.concurrent_call import ConcurrentCall
-from palm.runtime.user_code.results import ResultStream
+from palm.runtime.user_code.results.routing import ResultStream
 
 RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
 """The backoff delay before starting another child process when child processes keep dying."""

@@ -21,11 +21,11 @@ from palm.core.message import Retry, Status, metadata_for, select_messages
 from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
 from palm.runtime.children.pool import ChildPool
-from palm.runtime.user_code.context import CallContext
-from palm.runtime.user_code.invocation import Invocation, OwnInvocation
-from palm.runtime.user_code.options import Options
-from palm.runtime.user_code.outcomes import Lost
-from palm.runtime.user_code.retries import Retries
+from palm.runtime.user_code.declarations.options import Options
+from palm.runtime.user_code.queues.context import CallContext
+from palm.runtime.user_code.queues.invocation import Invocation, OwnInvocation
+from palm.runtime.user_code.queues.retries import Retries
+from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.runner import Raised
 
 TARGET_BATCH_NS = 2_000_000
@@ -75,7 +75,7 @@ class MessageGroup:
 class ChildQueue:
     """Queues the messages of one function and passes them to child processes in batches.
 
-    Implements `palm.runtime.user_code.context.CallQueue`.
+    Implements `palm.runtime.user_code.queues.context.CallQueue`.
     """
 
     def __init__(self, context: CallContext, children: ChildPool, name: str, options: Options) -> None:

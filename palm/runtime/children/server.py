@@ -13,11 +13,17 @@ from palm.core.kinds import kind_of
 from palm.core.message import Header
 from palm.observe.log_ring import LogRing
 from palm.ports.child import ChildConfig, ChildMessages
-from palm.runtime.user_code.early_results import MAX_INTERVAL_BYTES
-from palm.runtime.user_code.functions import Function, as_key_function, as_reduce_function, functions_of, hooks_of
-from palm.runtime.user_code.invocation import Invocation
-from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.outcomes import Outcomes
+from palm.runtime.user_code.declarations.functions import (
+    Function,
+    as_key_function,
+    as_reduce_function,
+    functions_of,
+    hooks_of,
+)
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.results.early_results import MAX_INTERVAL_BYTES
+from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
 
 YieldCallback = Callable[[Header, int, int, bytes], None]
@@ -25,7 +31,7 @@ YieldCallback = Callable[[Header, int, int, bytes], None]
 
 class _ParentStream:
     """Sends the results that a function streams from the child process to the parent process, which forwards them to
-    the client. Implements `palm.runtime.user_code.results.ResultStream`.
+    the client. Implements `palm.runtime.user_code.results.routing.ResultStream`.
     """
 
     def __init__(self, yields: YieldCallback, header: Header, sequence: int) -> None:

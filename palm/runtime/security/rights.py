@@ -16,8 +16,8 @@ from palm.core.message import Cancel, Control, Failure, Header, Leave, Payload, 
 from palm.core.store.replica import FUNCTION as COPY
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.runtime.security.membership import Membership
-from palm.runtime.user_code.functions import Function
-from palm.runtime.user_code.options import options_of
+from palm.runtime.user_code.declarations.functions import Function
+from palm.runtime.user_code.declarations.options import options_of
 
 _INTERNAL_FUNCTIONS = (COPY, STORE, "_log_query")
 """The built-in functions that only the server itself and operators may call."""

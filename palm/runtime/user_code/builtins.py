@@ -17,9 +17,9 @@ from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN
 from palm.observe.log_ring import MAX_LINES, LogRing
 from palm.ports.host import Host
-from palm.runtime.user_code.json_schemas import describe_functions
-from palm.runtime.user_code.results import RefusedResult
-from palm.runtime.user_code.signatures import Signature
+from palm.runtime.user_code.declarations.json_schemas import describe_functions
+from palm.runtime.user_code.declarations.signatures import Signature
+from palm.runtime.user_code.results.routing import RefusedResult
 
 BuiltIn = Callable[[bytes], bytes]
 

@@ -19,10 +19,10 @@ from msgspec.structs import replace
 
 from palm.core.delivery.parts import MAX_PARTS
 from palm.errors import BadRequest, Forbidden
+from palm.runtime.user_code.declarations.introspection import marked_methods
+from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
-from palm.runtime.user_code.introspection import marked_methods
-from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.results import RefusedResult
+from palm.runtime.user_code.results.routing import RefusedResult
 from palm.runtime.user_code.scope import Middleware, Scope, complete, is_async, raise_if
 
 _ATTRIBUTE = "_palm_middleware"

@@ -19,10 +19,10 @@ from typing import Any, Literal, Union, get_args, get_origin
 from palm.core.kinds import Traits
 from palm.core.windows import MAX_TIME_S, US_PER_S, WindowSpec
 from palm.errors import BadRequest
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
 from palm.runtime.user_code.envelope import CURRENT
-from palm.runtime.user_code.options import options_of
-from palm.runtime.user_code.results import RefusedResult
-from palm.runtime.user_code.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
+from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire import streams
 from palm.wire.declared import StringForm
 from palm.wire.json_payloads import encode_json

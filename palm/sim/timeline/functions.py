@@ -12,7 +12,7 @@ from functools import wraps
 from types import coroutine
 from typing import Any
 
-from palm.runtime.user_code.functions import Function
+from palm.runtime.user_code.declarations.functions import Function
 from palm.sim.cluster import Cluster
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS

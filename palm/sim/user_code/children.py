@@ -15,7 +15,7 @@ from palm.core.message import Status
 from palm.errors import StartFailed
 from palm.ports.child import CallEnded, CancelCall, ChildMessages, Parent
 from palm.runtime.children.server import ChildServer
-from palm.runtime.user_code.hooks import Hook, lifecycle_of, run_hook
+from palm.runtime.user_code.lifecycle.hooks import Hook, lifecycle_of, run_hook
 from palm.runtime.user_code.runner import RunningMessage
 from palm.sim.host import Host
 

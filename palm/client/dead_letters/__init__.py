@@ -1,0 +1,1 @@
+"""Saves dead letters, in a local file or in the journal."""

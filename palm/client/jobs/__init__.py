@@ -1,0 +1,1 @@
+"""Jobs: reading their payloads, and buffering, ordering and iterating over their results."""

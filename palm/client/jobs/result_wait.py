@@ -1,0 +1,176 @@
+"""Waits for a job's next result or its end, with timeouts and warnings about missing servers. Used by both clients."""
+
+from __future__ import annotations
+
+from typing import Callable
+
+from palm.client.client_core import ClientCore
+from palm.client.jobs.result_buffer import Outcome
+from palm.client.jobs.runner import JobRunner
+from palm.client.missing_servers import WAIT_WARNING_S
+from palm.client.options import check_seconds
+from palm.client.steps import Steps, Value, Wake, client_closed_error
+from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
+from palm.errors import PalmError, WaitTimeout
+from palm.observe.ledger import Ledger
+from palm.runtime.client.engine import ClientEngine
+
+READY_TIMEOUT_S = 30.0
+"""The default time that a job waits for its servers to appear."""
+
+STALL_TIMEOUT_S = 60.0
+"""If the caller has set no timeout, a wait fails once no stage of the route has made progress for this long."""
+
+
+class ResultWait:
+    """Waits for the results or the end of one submitted job. The waiting methods are generators (see
+    `palm.client.steps`).
+    """
+
+    def __init__(self, core: ClientCore, job: JobRunner, timeout: float | None) -> None:
+        self.job = job
+        self._core = core
+        self.timeout = check_seconds("timeout", timeout) or core.timeout
+        """The limit on the wait for each result. If the limit is None, a wait continues for as long as the servers make
+        progress.
+        """
+        self._ready_timeout_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
+        self._has_warned = False
+
+    def should_yield_error(self, error: PalmError) -> bool:
+        """Return whether the result iterator should yield this error. Raises the error if the job has
+        `errors="raise"`.
+        """
+        if self.job.errors == "raise":
+            raise error
+        return self.job.errors == "yield"
+
+    def take_error(self) -> BaseException | None:
+        """Return and clear the error that failed the whole job, if any."""
+        error, self.job.error = self.job.error, None
+        return error
+
+    def wait(self, wake: Wake) -> Steps[Outcome | None]:
+        """Wait for the next outcome. Returns None at the end of the job, and raises WaitTimeout or NoSuchServer."""
+        return self.wait_for(wake, self.job.pop)
+
+    def wait_for(self, wake: Wake, pop: Callable[[], Value | None]) -> Steps[Value | None]:
+        """Like `wait`, but get the next value from the given `pop` function instead of `JobRunner.pop`."""
+        job = self.job
+        engine = job.engine or (yield from self._wait_for_engine(wake))
+        if engine is None:
+            return None
+        job.report_consumed()
+        stopwatch = Stopwatch(engine.host.now)
+        while True:
+            has_ended = job.has_ended  # read before `pop`, as nothing is delivered once it is set
+            outcome = pop()
+            if outcome is not None:
+                return outcome
+            if job.is_abandoned:
+                return None
+            if has_ended:
+                yield from self._finish(wake)
+                return None
+            waited_s = stopwatch.seconds()
+            remaining_s = self._time_left(engine, waited_s)
+            if remaining_s <= 0:
+                raise (yield from self._timeout_error(wake, waited_s))
+            if waited_s >= WAIT_WARNING_S and (yield from self._warn_if_servers_missing(wake, engine, remaining_s)):
+                continue
+            yield min(POLL_INTERVAL_S, remaining_s)
+            if self._core.is_closed and job.number is None:
+                raise client_closed_error()
+
+    def wait_for_end(self, wake: Wake, timeout_s: float | None) -> Steps[Ledger]:
+        """Wait until every message has ended, and return the job's message counts. Results are discarded unless the
+        caller has started iterating over them.
+        """
+        job = self.job
+        job.watch(wake)
+        if not job.has_reader:
+            job.abandon_results()
+        engine = job.engine or (yield from self._wait_for_engine(wake))
+        if engine is None:
+            raise self.take_error() or client_closed_error()
+        stopwatch = Stopwatch(engine.host.now)
+        while not (job.is_closed or (job.has_ended and job.has_reader)):
+            waited_s = stopwatch.seconds()
+            if timeout_s is not None and waited_s >= timeout_s:
+                description = yield from self._core.call_on_io_thread(wake, job.describe)
+                raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {description}")
+            remaining_s = (
+                self._ready_timeout_s - waited_s if not job.is_ready else self._time_to_stall(engine, waited_s)
+            )
+            if remaining_s <= 0:
+                raise (yield from self._timeout_error(wake, waited_s))
+            if waited_s >= WAIT_WARNING_S and (yield from self._warn_if_servers_missing(wake, engine, remaining_s)):
+                continue
+            yield min(POLL_INTERVAL_S, remaining_s, remaining_s if timeout_s is None else timeout_s - waited_s)
+            if self._core.is_closed and job.number is None:
+                raise client_closed_error()
+        error = self.take_error()
+        if error is not None:
+            raise error
+        return job.ledger
+
+    def _wait_for_engine(self, wake: Wake) -> Steps[ClientEngine | None]:
+        """Wait for the client to connect, and return the engine, or None if connecting failed."""
+        while self.job.engine is None and not self.job.has_ended:
+            if self._core.is_closed:
+                raise client_closed_error()
+            yield POLL_INTERVAL_S
+        return self.job.engine
+
+    def _warn_if_servers_missing(self, wake: Wake, engine: ClientEngine, remaining_s: float) -> Steps[bool]:
+        """Warn about missing servers, once per job. Returns whether this call logged the warning."""
+        job = self.job
+        if self._has_warned or job.number is None or job.is_ready:
+            return False
+        self._has_warned = True
+        yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
+        return True
+
+    def _time_left(self, engine: ClientEngine, waited_s: float) -> float:
+        """Return the seconds left before the current wait times out."""
+        job = self.job
+        if not job.is_ready:
+            return min(self._ready_timeout_s, self.timeout or self._ready_timeout_s) - waited_s
+        if self.timeout is not None:
+            return self.timeout - waited_s
+        return self._time_to_stall(engine, waited_s)
+
+    def _time_to_stall(self, engine: ClientEngine, waited_s: float) -> float:
+        job = self.job
+        progress_at = None if job.number is None else engine.progress_at(job.number)
+        if progress_at is None:
+            return POLL_INTERVAL_S
+        return STALL_TIMEOUT_S - min(waited_s, (engine.host.now() - progress_at) / 1e9)
+
+    def _timeout_error(self, wake: Wake, waited_s: float) -> Steps[PalmError]:
+        core, job, number = self._core, self.job, self.job.number
+        engine = job.engine
+        waited_s = round(waited_s, 1)
+        if number is None or engine is None:
+            return WaitTimeout(f"no result within {waited_s:g} s: the client's I/O thread is not responding")
+        missing = yield from core.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
+        if missing and not job.is_ready:
+            job.cancel()
+            return (yield from core.missing_servers.build_error(wake, missing, waited_s))
+        description = yield from core.call_on_io_thread(wake, job.describe)
+        return WaitTimeout(f"no result within {waited_s:g} s: {description}")
+
+    def _finish(self, wake: Wake) -> Steps[None]:
+        """Close the job after the caller has consumed the last outcome, and check that the job's message counts are
+        consistent with each other.
+        """
+        core, job, number = self._core, self.job, self.job.number
+        engine = job.engine
+        job.report_consumed()
+        if job.is_closed or number is None or engine is None:
+            return
+        core.remove_job(job)
+        if not core.is_closed:
+            yield from core.call_on_io_thread(wake, lambda: engine.close(number))
+        job.is_closed = True
+        assert job.ledger.adds_up, f"the ledger does not add up: {job.ledger}"

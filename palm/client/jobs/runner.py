@@ -1,0 +1,448 @@
+"""The implementation of a `Job`: opens the job in the client engine, and buffers its results for the caller."""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from typing import AsyncIterable, Callable, Iterable
+
+from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.client.jobs.failure_log import FailureLog, log_job_error
+from palm.client.jobs.job_input import FeedFactory, JobInput
+from palm.client.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer
+from palm.client.jobs.streamed_results import StreamedResults
+from palm.client.message_errors import dead_letters_of, with_reduction_key
+from palm.client.middleware import JobScope
+from palm.client.options import Errors
+from palm.client.payloads import ResultDecoder
+from palm.core.client.window import WINDOW
+from palm.core.effect import Deliver
+from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
+from palm.core.message import Early, Status, results_bytes
+from palm.core.route import Route, RouteText
+from palm.errors import ClientClosed, PalmError
+from palm.observe.ledger import Ledger
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.world import ClientWorld
+
+CALLER, NO_CONSUMER = "caller", "nobody"
+"""The two possible consumers of a job's results. `CALLER` is the caller's iterator, and `NO_CONSUMER` means that the
+results are discarded.
+"""
+
+MAX_DEAD_LETTERS = 1_000
+"""The number of dead letters that a job keeps in memory."""
+
+
+class JobRunner(JobInput):
+    """Passes a job's results from the client engine, which runs on the I/O thread, to the thread that consumes them.
+
+    Results are buffered until the caller pops them, up to the job's limit on messages in flight. If the caller abandons
+    the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
+    to completion, its results are discarded and its failures are logged.
+
+    Like its base class `JobInput`, this class uses no lock. Where the caller's thread and the I/O thread can race, each
+    sets its own flag before it reads the other thread's flag, so at least one of them sees both flags set.
+    """
+
+    def __init__(
+        self,
+        source: Iterable[bytes] | AsyncIterable[bytes],
+        route: Route,
+        *,
+        ordered: bool = False,
+        errors: Errors = "raise",
+        deadline_s: float | None = None,
+        at_most_once: bool = False,
+        window: int = WINDOW,
+        window_bytes: int = WINDOW_BYTES,
+        max_payload_bytes: int = MAX_PAYLOAD_BYTES,
+        dead_letter_store: DeadLetterStore | None = None,
+        route_text: RouteText | None = None,
+        trace: bytes = b"",
+        priority: int = 0,
+        session: str = "",
+        decoder: ResultDecoder | None = None,
+        metadata: bytes = b"",
+    ) -> None:
+        if errors not in ("raise", "yield", "skip"):
+            raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
+        super().__init__(source, route, window_bytes, max_payload_bytes, decoder)
+        self.ordered = ordered
+        self.errors: Errors = errors
+        self.deadline_s = deadline_s
+        self.at_most_once = at_most_once
+        self.window = window
+        self.trace = trace
+        self.metadata = metadata
+        """The encoded metadata for all messages (see `palm.wire.metadata`). Replace it only before the job is
+        submitted.
+        """
+        self.scope: JobScope | None = None
+        """The middleware that is active for this job, from submission until the result iterator ends."""
+        self.priority = priority
+        self.session = session
+        self._route_text = route_text or [str(stage) for stage in route]
+        self._dead_letter_store = dead_letter_store
+        self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
+        self.is_part_of_named_job = False
+        """Whether this job sends messages on behalf of a named job. If so, the named job runs the middleware and
+        handles the dead letters, and this job does neither.
+        """
+        self.was_submitted = False
+        self.is_ready = False
+        self.is_closed = False
+        """Whether the job has ended and no more results will be consumed."""
+
+        self.client: object = None
+        """A reference that keeps the client alive while the job runs, because a client closes when it is
+        garbage-collected.
+        """
+        self._wake: Callable[[], None] = lambda: None
+        self._watchers: list[Callable[[], None]] = []
+        self._on_closed: Callable[[JobRunner], None] = lambda job: None
+        self._is_reading = False
+        self.is_abandoned = False
+        """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
+        self._is_cancelled = False
+        self._failure_log: FailureLog | None = None
+        self._streamed_results: StreamedResults | None = None
+        self._report_interval = max(1, window >> 2)
+        self.buffer = self._new_buffer()
+        self._last_ledger = Ledger()
+        self._emitted = 0
+
+    # -- setup and consumption ----------------------------------------------------------------------------------------
+
+    def stream_results(self) -> None:
+        """Deliver the results of the job's only message while its function is still running.
+
+        Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
+        not started.
+        """
+        self._streamed_results = StreamedResults()
+        self._consumer["is"] = CALLER
+
+    def attach(
+        self, wake: Callable[[], None], on_closed: Callable[[JobRunner], None], make_feed: FeedFactory | None = None
+    ) -> None:
+        """Set the job's callbacks, before the job is opened.
+
+        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `on_closed`
+        is called when a job whose results are being discarded has finished. `make_feed` replaces the default reader of
+        the payload iterable.
+        """
+        self._wake, self._on_closed, self._make_feed = wake, on_closed, make_feed
+
+    def open(self, world: ClientWorld, engine: ClientEngine) -> None:
+        """Open the job in the engine. Runs on the I/O thread."""
+        self._world, self.engine = world, engine  # set before the flags below are read: see `JobInput`
+        self.number = engine.new_number()
+        if self._length is not None:
+            engine.tally.totals[self.number] = self._length
+        engine.open(
+            self.number,
+            self,
+            self.route,
+            window=self.window,
+            window_bytes=self.window_bytes,
+            deadline=None if self.deadline_s is None else int(self.deadline_s * 1e9),
+            at_most_once=self.at_most_once,
+            trace=self.trace,
+            priority=self.priority,
+            session=self.session,
+            metadata=self.metadata,
+            early=None if self._streamed_results is None else self._deliver_early,
+        )
+        if self._is_cancelled:
+            engine.cancel(self.number)
+        if self._source_error is not None:
+            self._source_ended(self._source_error)
+        if self.is_abandoned:
+            self._start_discarding()
+        self._notify()
+
+    def pop(self) -> Outcome | None:
+        """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
+        if not self._is_reading and not self._claim_results():
+            return None
+        buffer = self.buffer
+        outcome = buffer.pop()
+        if buffer.consumed >= self._report_interval:
+            self.report_consumed()
+        return outcome
+
+    def claim_outcomes(self) -> None:
+        """Keep each payload until the caller has read its outcome. Raises ValueError if results were already read."""
+        if self._is_reading or self._streamed_results is not None:
+            raise ValueError(
+                "outcomes() must be called once, on a job from submit or map whose results you have not read"
+            )
+        self._wants_outcomes = True
+        self._claim_results()
+
+    def pop_chunk(self) -> Chunk | None:
+        """Return the next batch of outcomes in arrival order, or None if there is none yet.
+
+        The caller must then mark the outcomes as consumed with `report_chunk` or `count_message`.
+        """
+        return self.buffer.pop_chunk() if self._is_reading or self._claim_results() else None
+
+    def count_message(self, ending: Ending) -> None:
+        self.buffer.count_message(ending)
+        if self.buffer.consumed >= self._report_interval:
+            self.report_consumed()
+
+    def report_chunk(self, chunk: Chunk) -> None:
+        self.report(*_totals_of(chunk))
+
+    def _new_buffer(self) -> ResultBuffer:
+        return ResultBuffer(self.route, ordered=self.ordered, report_interval=self._report_interval)
+
+    def take_scope(self) -> JobScope | None:
+        """Return the job's active middleware scope. The caller becomes responsible for finishing the middleware. Later
+        calls return None.
+        """
+        scope, self.scope = self.scope, None
+        return scope
+
+    def report_consumed(self) -> None:
+        """Report to the client engine how many results the caller has consumed. Called periodically, and before the
+        caller waits.
+        """
+        self.report(*self.buffer.count())
+
+    def report(self, outcomes: int, results: int, payload_bytes: int) -> None:
+        """Report that the caller has consumed outcomes, so that the job can send more messages. `outcomes` is the
+        number of outcomes consumed. `results` is the number of those outcomes that succeeded, and `payload_bytes` is
+        the total size of their results.
+        """
+        if not outcomes or self._world is None or self.engine is None or self.number is None:
+            return
+        engine, number = self.engine, self.number
+
+        def report() -> None:
+            engine.taken(number, outcomes, results, payload_bytes)
+            self._refresh_ledger()
+            job = engine.node.jobs.get(number)
+            if job is not None:
+                self._report_interval = self.buffer.report_interval = max(1, job.window.size >> 2)
+
+        try:
+            self._world.submit(report)
+        except ClientClosed:
+            pass  # the window no longer matters
+
+    # -- JobSink: called by the engine on the I/O thread --------------------------------------------------------------
+
+    def ready(self) -> None:
+        self.is_ready = True
+        self._wake()
+
+    def deliver(self, outcomes: Deliver) -> None:
+        sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
+        dead_letters = dead_letters_of(sequences, payloads, statuses, self._route_text)
+        if dead_letters and not self.is_part_of_named_job:
+            self._dead_letters.extend(dead_letters)
+            if self._dead_letter_store is not None and self.engine is not None and self.number is not None:
+                self._dead_letter_store.save(self.engine.node.peer, self.number, dead_letters)
+        if self._failure_log is not None:
+            self._discard_chunk((sequences, payloads, statuses))
+            return
+        keys = outcomes.keys
+        if keys and statuses is not None:
+            payloads = [
+                with_reduction_key(payload, keys.get(sequence))
+                for sequence, payload in zip(sequences, payloads, strict=True)
+            ]
+        if outcomes.emitted:
+            sequences = ReducedIndexes(sequences)
+        elif self.reduces:
+            self.payloads.set_aside(sequences)
+        chunk: Chunk = (sequences, payloads, statuses)
+        if self._streamed_results is not None:
+            chunk, error = self._streamed_results.filter_final(chunk, self.route)
+            self.error = self.error or error
+        self._put(chunk, outcomes.in_order)
+
+    def _deliver_early(self, results: Early) -> None:
+        chunk = None if self._streamed_results is None else self._streamed_results.filter_partial(results)
+        if chunk is not None and self._failure_log is None:
+            self._put(chunk)
+
+    def _put(self, chunk: Chunk, in_order: bool = True) -> None:
+        if self.buffer.put(chunk, in_order) and self.engine is not None:
+            # Wake the caller later. If it woke while the I/O thread is still busy, the two would compete for the GIL.
+            self.engine.host.call_soon(self._wake)
+
+    def ended(self, error: PalmError | None) -> None:
+        if self.error is None:
+            self.error = error
+        if self._feed is not None:
+            self._feed.stop()
+            self._feed = None  # breaks a reference cycle, so that a dropped job is freed at once
+        self._refresh_ledger()
+        self.has_ended = True
+        if self._failure_log is not None:
+            self._close()
+        elif self.engine is None and self.is_abandoned:
+            self._log_start_error()
+        self._notify()
+
+    def _notify(self) -> None:
+        self._wake()
+        for watcher in self._watchers:
+            watcher()
+
+    def _refresh_ledger(self) -> None:
+        if self.engine is not None and self.number is not None:
+            self._last_ledger = self.engine.ledger(self.number) or self._last_ledger
+            self._emitted = max(self._emitted, self.engine.emitted(self.number))
+
+    # -- methods for `Job` and the client -----------------------------------------------------------------------------
+
+    @property
+    def ledger(self) -> Ledger:
+        """The job's current message counts. See `Job.ledger`."""
+        self._refresh_ledger()
+        return self._last_ledger
+
+    @property
+    def emitted(self) -> int:
+        """The number of results that the route's reductions have produced. See `Job.emitted`."""
+        self._refresh_ledger()
+        return self._emitted
+
+    @property
+    def dead_letters(self) -> list[DeadLetter]:
+        """The job's most recent dead letters. See `Job.dead_letters`."""
+        return list(self._dead_letters)
+
+    def cancel(self) -> None:
+        """Cancel the job and notify its servers. See `Job.cancel`."""
+        self._is_cancelled = True  # set before `number` is read; `open` does the reverse
+        if self._world is not None and self.engine is not None and self.number is not None and not self.has_ended:
+            engine, number = self.engine, self.number
+            self._world.submit(lambda: engine.cancel(number))
+
+    def describe(self) -> str:
+        """Describe what the job is waiting for, for error messages."""
+        if self.engine is None or self.number is None:
+            return "the job was not submitted"
+        return self.engine.describe(self.number)
+
+    # -- ownership of the results -------------------------------------------------------------------------------------
+
+    @property
+    def has_reader(self) -> bool:
+        """Whether the caller has started consuming the results."""
+        return self._consumer.get("is") == CALLER
+
+    def stop(self) -> None:
+        """Cancel the job and discard its remaining results. Thread-safe."""
+        self._consumer.setdefault("is", CALLER)
+        self.abandon_results()
+        self.cancel()
+
+    def abandon_results(self) -> None:
+        """Discard the remaining results. Thread-safe and idempotent.
+
+        If the caller had started consuming the results, the job is cancelled. Otherwise the job runs to completion.
+        """
+        self._choose_consumer(NO_CONSUMER)
+        if self.is_abandoned or self.is_closed:
+            return
+        self.is_abandoned = True  # set before `_world` is read; `open` does the reverse
+        self._is_reading = False
+        if self.has_reader:
+            self.report_consumed()
+            self.buffer.ready.clear()
+        if self.engine is None and self.has_ended:
+            self._log_start_error()
+        try:
+            if self._world is not None:
+                self._world.submit(self._start_discarding)
+        except ClientClosed:
+            pass  # the job has already stopped
+
+    def _log_start_error(self) -> None:
+        """Log the error of a job that never started, since no caller will see it."""
+        if self.error is not None and not (self.has_reader or self._watchers):
+            error, self.error = self.error, None
+            log_job_error(logging.getLogger("palm.client"), self.route, error)
+
+    def disown_after_fork(self) -> None:
+        """Mark the job as closed in a forked child process, because the job belongs to the parent process."""
+        self.buffer = self._new_buffer()
+        self.is_closed = self.has_ended = True
+        self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
+
+    def watch(self, watcher: Callable[[], None]) -> None:
+        """Call `watcher` on the I/O thread when the job is opened and when it ends."""
+        self._watchers.append(watcher)
+
+    def _start_discarding(self) -> None:
+        """Start discarding the job's results. This method runs on the I/O thread, and only its first call has an
+        effect.
+        """
+        if self._failure_log is not None or self.is_closed or self.engine is None or self.number is None:
+            return
+        # A caller that stops iterating cancels the job on purpose, so its failures are not logged.
+        should_log = not self.has_reader and self.errors != "skip"
+        self._failure_log = FailureLog(self.route, logging.getLogger("palm.client") if should_log else None)
+        buffer, self.buffer = self.buffer, self._new_buffer()
+        if self.has_reader:
+            if not self.has_ended:
+                self.engine.cancel(self.number)
+        else:
+            for chunk in buffer.all_chunks():
+                self._discard_chunk(chunk)
+        if self.has_ended:
+            self._close()
+
+    def _discard_chunk(self, chunk: Chunk) -> None:
+        """Count the outcomes as consumed and log the failures among them."""
+        assert self.engine is not None and self.number is not None and self._failure_log is not None, (
+            "only an open job has results"
+        )
+        sequences, payloads, statuses = chunk
+        count, successes, size = _totals_of(chunk)
+        self.engine.taken(self.number, count, successes, size)
+        if statuses is not None and successes < count:
+            self._failure_log.log_failures(sequences, payloads, statuses, self.engine.host.now())
+
+    def _close(self) -> None:
+        """Finish a job that has ended and whose results are being discarded. The remaining results count as
+        delivered.
+        """
+        if self.is_closed:
+            return
+        ledger = self.ledger
+        self._last_ledger = ledger.all_taken()
+        if self.engine is not None and self.number is not None:
+            self.engine.close(self.number)
+        self.is_closed = True
+        self._on_closed(self)
+        if self._failure_log is not None:
+            self._failure_log.log_totals(self._last_ledger, None if self._watchers else self.error)
+
+    def _claim_results(self) -> bool:
+        """Make the caller the consumer of the job's results. Returns False if the caller has already abandoned the
+        results.
+        """
+        if self._choose_consumer(CALLER) != CALLER:
+            raise PalmError(
+                f"the results of the job to {self.route[0]} were dropped because nothing was iterating over them: "
+                "iterate before closing the client, and do not call job.wait() first"
+            )
+        self._is_reading = not self.is_abandoned
+        return self._is_reading
+
+
+def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
+    """Return the number of outcomes, how many are successful, and the size of their results."""
+    sequences, payloads, statuses = chunk
+    if statuses is None:
+        return len(sequences), len(sequences), sum(map(len, payloads))
+    successes = sum(status in (Status.OK, Status.MANY) for status in statuses)
+    return len(sequences), successes, sum(map(results_bytes, payloads, statuses))

@@ -1,0 +1,1 @@
+"""The handles on a server's key-value store, and the operations that they share."""

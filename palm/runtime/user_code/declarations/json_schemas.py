@@ -1,0 +1,90 @@
+"""Describes the payload and the result of each function in JSON Schema, for OpenAPI and for CSV sources."""
+
+from __future__ import annotations
+
+import types
+from collections.abc import Mapping
+from importlib import import_module
+from typing import Any
+
+import msgspec
+
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.signatures import Hint, Signature
+from palm.runtime.user_code.declarations.type_hints import parameters_of
+from palm.wire.declared import StringForm
+from palm.wire.payloads import form_of, is_json, remove_from_union
+from palm.wire.pydantic_payloads import wants_pydantic
+
+Json = dict[str, Any]
+
+_BINARY = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+
+
+def describe_functions(server: str, signatures: Mapping[str, Signature]) -> Json:
+    """Return a JSON description of each of the server's functions, by function name.
+
+    In each description, `payload` and `result` are OpenAPI content objects, and `schemas` holds the component schemas
+    that those objects refer to.
+    """
+    return {name: _describe(f"{server}.{name}", signature) for name, signature in signatures.items()}
+
+
+def _describe(route: str, signature: Signature) -> Json:
+    schemas: Json = {}
+    if options_of(signature.receiver).rpc:
+        parameters = parameters_of(signature.receiver, route)
+        properties = {name: _schema(hint, f"{route}.{name}", schemas) for name, hint in parameters.hints.items()}
+        schema = {"type": "object", "properties": properties, "required": parameters.required}
+        payload: Json = {"application/json": {"schema": schema | {"additionalProperties": False}}}
+    else:
+        payload = _content(signature.payload, f"{route}.payload", schemas)
+        if "text/plain" in payload:
+            payload |= _BINARY  # some client generators cannot send text
+    result = signature.result._replace(type=remove_from_union(signature.result.type, types.NoneType))
+    return {
+        "payload": payload,
+        "result": _content(result, f"{route}.result", schemas, "serialization"),
+        "optional": signature.declared.is_optional,
+        "streams": signature.streams,
+        "schemas": schemas,
+    }
+
+
+def _content(hint: Hint, prefix: str, schemas: Json, mode: str = "validation") -> Json:
+    if form_of(*hint) is StringForm.TEXT:
+        return {"text/plain": {"schema": {"type": "string"}}}
+    if not is_json(*hint):
+        return _BINARY
+    return {"application/json": {"schema": _schema(Any if hint.type is None else hint.type, prefix, schemas, mode)}}
+
+
+def _schema(hint: Any, prefix: str, schemas: Json, mode: str = "validation") -> Json:
+    """Return the JSON schema of a type hint, and add the schemas of any classes that it uses to `schemas`. Each class
+    name is prefixed with `prefix` to make it unique.
+    """
+    reference = f"#/components/schemas/{prefix}."
+    try:
+        if wants_pydantic(hint):
+            adapter = import_module("pydantic").TypeAdapter(hint)
+            schema: Json = adapter.json_schema(ref_template=reference + "{model}", mode=mode)
+            components = schema.pop("$defs", {})
+        else:
+            [schema], components = msgspec.json.schema_components(
+                [hint], schema_hook=_date_schema, ref_template=reference + "{name}"
+            )
+    except Exception:  # some valid hints have no schema, and users' hooks can raise anything; allow any JSON then
+        return {}
+    for name, component in components.items():
+        schemas[f"{prefix}.{name}"] = component | {"title": f"{prefix}.{name}"}  # generators name classes by title
+    return schema | {"title": prefix} if "title" in schema else schema
+
+
+def _date_schema(hint: type) -> Json:
+    """Return the JSON schema for `date` or `datetime`.
+
+    The simulator replaces these two classes, and msgspec does not recognize the replacements.
+    """
+    if hint.__module__ != "datetime":
+        raise TypeError(f"{hint.__name__} has no JSON schema")
+    return {"type": "string", "format": "date" if hint.__name__ == "date" else "date-time"}

@@ -1,0 +1,1 @@
+"""Runs the methods that do not handle a message: lifecycle hooks and health checks."""

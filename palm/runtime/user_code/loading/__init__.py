@@ -1,0 +1,1 @@
+"""Loads a server file that is run by its path."""

@@ -1,0 +1,99 @@
+"""The queue for a function that has no options, which passes whole batches of messages straight to the executor.
+
+This queue is optimized for functions that take microseconds. For a `def` function, the queue creates no objects per
+message.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from functools import partial
+from typing import Any
+
+from palm.core.effect import Invoke
+from palm.core.message import Status
+from palm.runtime.user_code.envelope import Work
+from palm.runtime.user_code.queues.context import CallContext
+from palm.runtime.user_code.queues.invocation import Invocation
+from palm.runtime.user_code.runner import Runner
+
+
+class DirectQueue:
+    """A `CallQueue` that passes whole batches of messages to the executor."""
+
+    def __init__(self, context: CallContext, name: str, runner: Runner) -> None:
+        self.context = context
+        self.name = name
+        self.runner = runner
+
+    def submit(self, effect: Invoke) -> None:
+        context, indices = self.context, range(len(effect.batch.sequences))
+        call = DirectCall(self, effect)
+        context.reporter.add(self.name, call)
+        if self.runner.awaits:
+            context.executor.execute_async(call.run_async, indices, call.done_async, context.time_limit(effect))
+        else:
+            run_one = partial(self.runner.run_one, call, call.work)
+            run_each = partial(self.runner.run_each, call, call.work) if self.runner.is_short else None
+            context.executor.execute(self.name, run_one, indices, call.done, run_each)
+
+    def withdraw(self, invocations: Sequence[Invocation]) -> None:
+        if not self.runner.awaits:  # coroutines all begin at once
+            for call in invocations:
+                assert isinstance(call, DirectCall), "this queue has no other invocations"
+                call.withdraw()
+
+    def cancel_unstarted(self, invocation: Invocation) -> None:
+        invocation.abandoned = range(len(invocation.effect.batch))
+        self.withdraw([invocation])
+
+
+class DirectCall(Invocation):
+    """One batch of messages that a `DirectQueue` has passed to the executor."""
+
+    __slots__ = ("queue", "_runner", "work", "_reported", "_withdrawn")
+
+    def __init__(self, queue: DirectQueue, effect: Invoke) -> None:
+        outcomes = queue.context.outcomes
+        super().__init__(effect, outcomes)
+        self.queue = queue
+        self._runner = queue.runner
+        self.work = Work(effect.batch, effect.expires, outcomes.now, -1, False, 1, (), self)
+        """The `Work` object that all messages of the batch share if the function is synchronous. `Work.index` is the
+        position of the last message that has started.
+        """
+        self._reported = 0
+        """The number of messages whose outcome the executor has returned."""
+        self._withdrawn: Collection[int] = ()
+        """The messages that were reported as cancelled before the executor had started to run them."""
+
+    def withdraw(self) -> None:
+        # The runner sets the index before it checks `abandoned`, so it skips every message that is withdrawn here.
+        waiting = range(self.work.index + 1, len(self.effect.batch))
+        indices = [index for index in waiting if index in self.abandoned and index not in self._withdrawn]
+        if indices:
+            self._withdrawn = {*self._withdrawn, *indices}
+            self.queue.context.reporter.finish_soon(self, indices, [Status.CANCELLED] * len(indices))
+
+    def done(self, outcomes: list[Any]) -> None:
+        reporter, first = self.queue.context.reporter, self._reported
+        reporter.record_serial_time(self.queue.name, max(self.started_at, self.work.first_called_at))
+        self._reported += len(outcomes)
+        if not self._withdrawn:
+            reporter.finish(self, first, outcomes)
+            return
+        ended = {index: outcome for index, outcome in enumerate(outcomes, first) if index not in self._withdrawn}
+        if ended:
+            reporter.finish_soon(self, [*ended], [*ended.values()])
+
+    def done_async(self, index: int, outcome: Any) -> None:
+        self.queue.context.reporter.finish_soon(self, (index,), (outcome,))
+
+    # -- where user code runs -----------------------------------------------------------------------------------------
+
+    async def run_async(self, index: int) -> Any:
+        now = self.work.now
+        began = now()
+        outcome = await self._runner.run_one_async(self, index, 1)
+        self.queue.context.reporter.stats_of[self.queue.name].run_time_ns += now() - began
+        return outcome

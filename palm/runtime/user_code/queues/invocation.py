@@ -1,0 +1,88 @@
+"""The state of one batch of messages while user code is processing it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Sequence
+from typing import Any
+
+from palm.core.effect import Invoke
+from palm.runtime.user_code.results.outcomes import Outcomes
+from palm.runtime.user_code.results.routing import ResultRouter
+
+
+class Invocation:
+    """Tracks one batch of messages while user code processes it. Each message is identified by its index in the
+    batch.
+    """
+
+    __slots__ = (
+        "effect",
+        "started_at",
+        "unfinished",
+        "abandoned",
+        "unwanted",
+        "timed_out",
+        "max_plain_bytes",
+        "_outcomes",
+        "_router",
+    )
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes) -> None:
+        self.effect = effect
+        self.started_at = outcomes.now()
+        self.unfinished = len(effect.batch.sequences)
+        """The number of messages in the batch that have not finished."""
+        self.abandoned: Collection[int] = ()
+        """Messages that must not start, because they were cancelled or returned to their sender."""
+        self.unwanted: Collection[int] = ()
+        """Messages whose result is no longer needed, even if they have started."""
+        self.timed_out: Collection[int] = ()
+        """Messages whose function has exceeded its timeout."""
+        self.max_plain_bytes = (
+            outcomes.config.max_payload_bytes if outcomes.passes_bytes_through(effect.batch.header) else -1
+        )
+        """The maximum size of a `bytes` result that may be forwarded without further checks. The value is -1 if every
+        result must go through the `ResultRouter`.
+        """
+        self._outcomes = outcomes
+        self._router: ResultRouter | None = None
+
+    @property
+    def router(self) -> ResultRouter:
+        """The `ResultRouter` that decides where this batch's results are sent. The router is created on first use,
+        because most batches do not need one.
+        """
+        if self._router is None:
+            self._router = self._outcomes.router_for(self.effect)
+        return self._router
+
+    def attempt(self, index: int) -> int:
+        attempts = self.effect.batch.attempts
+        return 1 if attempts is None else attempts[index]
+
+    def mark_unwanted(self, indices: Collection[int]) -> None:
+        self.unwanted = {*indices, *self.unwanted} if self.unwanted else indices
+
+    def is_cancelled(self, index: int) -> bool:
+        """Whether the result of this message is no longer needed. Called on the thread that runs user code."""
+        return index in self.unwanted
+
+
+class OwnInvocation(Invocation):
+    """A batch of function calls that PALM makes for its own purposes, such as the steps of a reduction. The `done`
+    callback receives the outcomes once all the calls have finished.
+    """
+
+    __slots__ = ("done", "_results")
+
+    def __init__(self, effect: Invoke, outcomes: Outcomes, done: Callable[[list[Any]], None]) -> None:
+        super().__init__(effect, outcomes)
+        self.done = done
+        self._results: list[Any] = [None] * self.unfinished
+
+    def ended(self, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
+        for index, outcome in zip(indices, outcomes, strict=True):
+            self._results[index] = outcome
+        self.unfinished -= len(outcomes)
+        if not self.unfinished:
+            self.done(self._results)

@@ -1,0 +1,133 @@
+"""Tracks the message batches that user code is processing, and turns their outcomes into `Finished` events and
+statistics.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any
+
+from palm.core.effect import Invoke
+from palm.core.event import Finished
+from palm.core.message import Failure, JobId, Payload, Retry, Split, Status, select_items
+from palm.ports.host import Host
+from palm.runtime.user_code.declarations.functions import method_name_for
+from palm.runtime.user_code.function_stats import FunctionStats
+from palm.runtime.user_code.queues.invocation import Invocation, OwnInvocation
+from palm.runtime.user_code.results.outcomes import Lost
+
+_ONLY_BYTES = {bytes}
+_STATUS_OF = {bytes: Status.OK, Failure: Status.FAILED, Split: Status.MANY, Retry: Status.BUSY}
+
+
+class Reporter:
+    """Reports the outcome of every message that a function's queue has accepted, exactly once. `post` sends the
+    resulting events to the server's state machine.
+    """
+
+    def __init__(self, host: Host, names: Iterable[str], post: Callable[..., None]) -> None:
+        self.stats_of = {name: FunctionStats() for name in names}
+        self.open: dict[JobId, dict[Invocation, None]] = {}
+        """The batches that still have unfinished messages, by job."""
+        self._host = host
+        self._post = post
+        self._pending: dict[Invocation, list[tuple[Sequence[int], Sequence[Any]]]] = {}
+        """For each batch, the outcomes that `finish_soon` has buffered for a later report, together with their message
+        indices.
+        """
+        self._timed_until = 0
+
+    def add(self, name: str, invocation: Invocation) -> None:
+        self.stats_of[name].in_flight += invocation.unfinished
+        self.open.setdefault(invocation.effect.batch.header.job, {})[invocation] = None
+
+    def finish(self, invocation: Invocation, first: int, outcomes: list[Any]) -> None:
+        """Report the outcomes of consecutive messages now, starting at index `first`."""
+        sequences = invocation.effect.batch.sequences[first : first + len(outcomes)]
+        self._post(self._record(invocation, finished(invocation.effect, sequences, outcomes), len(outcomes)))
+
+    def finish_soon(self, invocation: Invocation, indices: Sequence[int], outcomes: Sequence[Any]) -> None:
+        """Buffer outcomes and report them shortly in one batch, because thousands of messages often finish at once."""
+        if not self._pending:
+            self._host.call_soon(self._flush)
+        self._pending.setdefault(invocation, []).append((indices, outcomes))
+
+    def finish_fold(
+        self,
+        invocation: Invocation,
+        sequences: list[int],
+        payloads: list[Payload],
+        statuses: list[int],
+        merge_failures: Iterable[Failure],
+    ) -> None:
+        """Report the outcomes of all messages that a reduction has combined."""
+        stats = self.stats_of[method_name_for(invocation.effect.batch.header)]
+        stats.run_time_ns += (self._host.now() - invocation.started_at) * len(
+            sequences
+        )  # its messages are not timed separately
+        for failure in merge_failures:
+            stats.record_merge_failure(failure, self._host.now())
+        event = Finished(invocation.effect.invoke_id, sequences, payloads, statuses)
+        self._post(self._record(invocation, event, invocation.unfinished))
+
+    def record_serial_time(self, name: str, began: int) -> None:
+        """Increase a function's total run time by the time that has passed since the executor last returned results.
+
+        If the function started later than that, at the time `began`, the run time is counted from `began` instead. The
+        executor runs only one message at a time, so the whole interval was spent in this function. The clock therefore
+        does not have to be read for every message.
+        """
+        now = self._host.now()
+        self.stats_of[name].run_time_ns += now - max(began, self._timed_until)
+        self._timed_until = now
+
+    def _flush(self) -> None:
+        pending, self._pending = self._pending, {}
+        events: list[Finished] = []
+        for invocation, parts in pending.items():
+            indices, outcomes = _concatenate(parts)
+            if isinstance(invocation, OwnInvocation):
+                invocation.ended(indices, outcomes)
+                continue
+            effect = invocation.effect
+            event = finished(effect, select_items(effect.batch.sequences, indices), outcomes)
+            events.append(self._record(invocation, event, len(outcomes)))
+        if events:
+            self._post(*events)
+
+    def _record(self, invocation: Invocation, event: Finished, count: int) -> Finished:
+        effect = invocation.effect
+        header = effect.batch.header
+        invocation.unfinished -= count
+        if invocation.unfinished == 0:
+            invocations = self.open[header.job]
+            del invocations[invocation]
+            if not invocations:
+                del self.open[header.job]
+        now = self._host.now()
+        latency_ns = now - invocation.started_at + effect.queued
+        self.stats_of[method_name_for(header)].record_ends(event.payloads, event.statuses, latency_ns, now)
+        return event
+
+
+def finished(effect: Invoke, sequences: Sequence[int], outcomes: list[Any]) -> Finished:
+    """Return the `Finished` event that reports these outcomes to the server's state machine."""
+    if type(outcomes[0]) is bytes if len(outcomes) == 1 else set(map(type, outcomes)) == _ONLY_BYTES:
+        return Finished(effect.invoke_id, sequences, outcomes, None)
+    payloads: list[Payload] = []
+    statuses: list[int] = []
+    for outcome in outcomes:
+        if type(outcome) is Lost:
+            payloads.append(outcome.evidence)
+            statuses.append(outcome.status)
+            continue
+        status = _STATUS_OF.get(type(outcome))
+        payloads.append(b"" if status is None else outcome)
+        statuses.append(outcome if status is None else status)
+    return Finished(effect.invoke_id, sequences, payloads, statuses)
+
+
+def _concatenate(parts: list[tuple[Sequence[int], Sequence[Any]]]) -> tuple[Sequence[int], list[Any]]:
+    if len(parts) == 1:  # the usual case, in which a range of indices stays a range
+        return parts[0][0], list(parts[0][1])
+    return [index for chunk, _ in parts for index in chunk], [outcome for _, chunk in parts for outcome in chunk]

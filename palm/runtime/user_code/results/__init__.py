@@ -1,0 +1,1 @@
+"""Converts what a function returns, yields or raises into results and failures."""
