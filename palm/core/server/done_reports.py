@@ -29,10 +29,12 @@ class DoneCounter:
     """The number of messages that have arrived and have not yet been reported to the sender as finished."""
     held: int = 0
     """The number of messages that have not been reported to the sender as finished and are still queued or running on
-    this instance.
+    this instance. At a join, this counts the messages that the sender's arrivals have released, so it can exceed
+    `unreported`.
     """
     succeeded: int = 0
     failed: int = 0
+    skipped: int = 0
     largest_report: int = 0
     """The largest number of messages that one report to the sender has covered so far."""
     report_at: int = 0
@@ -107,18 +109,21 @@ class DoneReporter:
         self.deadline = None
         effects: list[Effect] = []
         for counter in list(self.pending):
-            count = counter.unreported - counter.held
+            count = max(0, counter.unreported - counter.held)
             if count and self._is_backed_up(counter.header):
                 continue
-            if may_wait and 0 < count <= counter.largest_report and now < counter.report_at:
+            # Failures do not enlarge the sender's window, so that sender is probably waiting for this report.
+            is_awaited = counter.failed and not counter.held
+            if may_wait and 0 < count <= counter.largest_report and now < counter.report_at and not is_awaited:
                 if self.deadline is None or counter.report_at < self.deadline:
                     self.deadline = counter.report_at
                 continue
             del self.pending[counter]
             if count:
-                done = Done(counter.header.flow, count, counter.succeeded, counter.failed)
+                done = Done(counter.header.flow, count, counter.succeeded, counter.failed, counter.skipped)
                 effects.append(SendControl(counter.sender, done))
-                counter.unreported, counter.succeeded, counter.failed = counter.held, 0, 0
+                counter.unreported = counter.held
+                counter.succeeded = counter.failed = counter.skipped = 0
                 counter.largest_report = max(count, counter.largest_report)
                 counter.report_at = now + REPORT_INTERVAL_NS
         return effects
