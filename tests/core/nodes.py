@@ -16,6 +16,7 @@ from palm.core.event import (
     InstanceDown,
     InstancesListed,
     InstanceUp,
+    JobSpec,
     Offered,
     Opened,
 )
@@ -167,12 +168,14 @@ class Client(WelcomingHarness):
     ) -> None:
         self.post(
             Opened(
-                number=number,
-                route=parse_route(route),
-                window=window,
-                window_bytes=window_bytes,
-                deadline=None if deadline_s is None else round(deadline_s * NS),
-                at_most_once=at_most_once,
+                number,
+                JobSpec(
+                    route=parse_route(route),
+                    window=window,
+                    window_bytes=window_bytes,
+                    deadline=None if deadline_s is None else round(deadline_s * NS),
+                    at_most_once=at_most_once,
+                ),
             )
         )
 

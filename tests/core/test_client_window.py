@@ -7,7 +7,7 @@ import pytest
 from palm.core.client.lifecycle import MAX_WINDOWS_AHEAD
 from palm.core.client.window import MIN_WINDOW, WINDOW, Unset
 from palm.core.effect import Demand, Send
-from palm.core.event import Consumed, ControlReceived, Offered, Opened, SourceEnded
+from palm.core.event import Consumed, ControlReceived, JobSpec, Offered, Opened, SourceEnded
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Pong, Status
 from palm.core.route import parse_route
@@ -69,13 +69,10 @@ def test_source_is_read_only_while_the_job_is_ready_and_the_source_is_open() -> 
     client.open()
     client.post(
         Opened(
-            number=2,
-            route=parse_route("one.f"),
-            window=8,
-            window_bytes=8,
-            deadline=None,
-            at_most_once=False,
-            endless=True,
+            2,
+            JobSpec(
+                route=parse_route("one.f"), window=8, window_bytes=8, deadline=None, at_most_once=False, endless=True
+            ),
         )
     )
     assert client.of(Demand) == []

@@ -5,7 +5,7 @@ from __future__ import annotations
 from palm.core.client.jobs import Flight, JobState
 from palm.core.client.send_queue import Waiting
 from palm.core.client.timeouts import RESEND_AFTER
-from palm.core.client.window import Window
+from palm.core.event import JobSpec
 from palm.core.peers.link import Link
 from tests.core.nodes import CLIENT, FIRST, JOB, instance_of
 
@@ -13,7 +13,7 @@ S = 1_000_000_000
 
 
 def job_with(count: int, *, deadline: int | None = None) -> tuple[JobState, Link]:
-    job = JobState(JOB, FIRST, Window(100, 1 << 20), deadline, False, 0)
+    job = JobState(JOB, JobSpec(route=FIRST, window=100, window_bytes=1 << 20, deadline=deadline), 0)
     job.usage.demanded = count
     job.add_payloads([b"x"] * count, 0)
     return job, Link(instance_of("one"), 0)

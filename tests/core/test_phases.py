@@ -17,6 +17,7 @@ from palm.core.event import (
     ControlReceived,
     InstancesListed,
     InstanceUp,
+    JobSpec,
     Opened,
     SourceEnded,
 )
@@ -203,7 +204,8 @@ def test_reduction_is_rejected_where_it_would_be_wrong() -> None:
     client.post(InstanceUp(replace(instance_of("fork"), kind="SourceServer")))
     client.open(["fork.f", [["one.f"], ["two.g"]]], number=4)  # type: ignore[list-item]
     endless = Opened(
-        number=3, route=parse_route("one.f"), window=1, window_bytes=1, deadline=None, at_most_once=False, endless=True
+        3,
+        JobSpec(route=parse_route("one.f"), window=1, window_bytes=1, deadline=None, at_most_once=False, endless=True),
     )
     client.post(endless)
     texts = {end.number: str(end.error) for end in client.of(Ended)}

@@ -14,7 +14,7 @@ from hypothesis.stateful import initialize, invariant, precondition, rule, run_s
 
 from palm.core.client.node import ClientNode
 from palm.core.effect import Invoke
-from palm.core.event import Consumed, Finished, InstanceUp, Opened, SourceEnded
+from palm.core.event import Consumed, Finished, InstanceUp, JobSpec, Opened, SourceEnded
 from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.folding import Folding, Span, fold_tables
 from palm.core.server.node import ServerNode
@@ -59,7 +59,7 @@ class Reductions(System):
         self.every = every
         for server in SERVERS * 2:
             self.start(server)
-        opened = Opened(number=1, route=ROUTE, window=WINDOW, window_bytes=1 << 20, deadline=None, at_most_once=False)
+        opened = Opened(1, JobSpec(route=ROUTE, window=WINDOW, window_bytes=1 << 20, deadline=None, at_most_once=False))
         self.post(CLIENT, opened)
 
     def start(self, server: str) -> None:

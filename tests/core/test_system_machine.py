@@ -33,6 +33,7 @@ from palm.core.event import (
     InstanceDown,
     InstancesListed,
     InstanceUp,
+    JobSpec,
     Offered,
     Opened,
     SourceEnded,
@@ -88,7 +89,7 @@ class System(RuleBasedStateMachine):
     def begin(self) -> None:
         for server in SERVERS * 2:
             self.start(server)
-        opened = Opened(number=1, route=ROUTE, window=WINDOW, window_bytes=1 << 20, deadline=None, at_most_once=False)
+        opened = Opened(1, JobSpec(route=ROUTE, window=WINDOW, window_bytes=1 << 20, deadline=None, at_most_once=False))
         self.post(CLIENT, opened)
 
     # -- the world ----------------------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ from palm.core.event import (
     Finished,
     InstancesListed,
     InstanceUp,
+    JobSpec,
     Offered,
     Opened,
     SourceEnded,
@@ -78,7 +79,7 @@ class Exchange:
 
     def run(self, until: int) -> list[str]:
         route = parse_route(ROUTE)
-        opened = Opened(number=1, route=route, window=4, window_bytes=1_000, deadline=None, at_most_once=False)
+        opened = Opened(1, JobSpec(route=route, window=4, window_bytes=1_000, deadline=None, at_most_once=False))
         self._post(CLIENT, opened)
         while (at := self._next_at()) <= until:
             self.now = at
@@ -196,7 +197,7 @@ def describe_event(event: Event) -> str | None:
         case InstancesListed(server):
             return f"all instances of {server} are listed"
         case Opened():
-            return f"job {event.number} opened: {' -> '.join(map(str, event.route))}, window {event.window}"
+            return f"job {event.number} opened: {' -> '.join(map(str, event.spec.route))}, window {event.spec.window}"
         case Offered(_, payloads):
             return f"offered {len(payloads)} payloads"
         case SourceEnded():

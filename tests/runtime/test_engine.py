@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from palm.core.effect import Deliver
+from palm.core.event import JobSpec
 from palm.core.route import parse_route
 from palm.errors import PalmError
 from palm.runtime.client.engine import ClientEngine
@@ -23,7 +24,7 @@ class Sink:
         self.engine, self.last = engine, last
         self.notifications = list[str]()
         self.number = engine.new_number()
-        engine.open(self.number, self, parse_route("one.f"), window=1, window_bytes=1000)
+        engine.open(self.number, self, JobSpec(route=parse_route("one.f"), window=1, window_bytes=1000))
 
     def on_notification(self, notification: str) -> None:
         self.notifications.append(notification)

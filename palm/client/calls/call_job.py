@@ -15,6 +15,7 @@ from typing import Callable, Iterator
 from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.client.message_errors import dead_letters_of, error_of
 from palm.core.effect import Deliver
+from palm.core.event import JobSpec
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Status, results_bytes
 from palm.core.route import Route, RouteText
@@ -109,10 +110,8 @@ class CallJob:
         self.number = engine.new_number()
         engine.tally.queues[self.number] = self._unsent
         engine.calls.receivers[self.number] = self._deliver_one
-        engine.open(
-            self.number,
-            self,
-            route,
+        spec = JobSpec(
+            route=route,
             window=WINDOW,
             window_bytes=1 << 62,
             endless=True,
@@ -120,6 +119,7 @@ class CallJob:
             trace=trace,
             priority=priority,
         )
+        engine.open(self.number, self, spec)
 
     @property
     def is_idle(self) -> bool:

@@ -8,7 +8,7 @@ from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 from palm.client.jobs.list_feed import ListFeed
 from palm.client.jobs.retained_payloads import RetainedPayloads
 from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
-from palm.core.route import Route
+from palm.core.event import JobSpec
 from palm.errors import ClientClosed, PalmError
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.tally import length_of
@@ -32,16 +32,15 @@ class JobInput:
     def __init__(
         self,
         source: Iterable[bytes] | AsyncIterable[bytes],
-        route: Route,
-        window_bytes: int,
+        spec: JobSpec,
         max_payload_bytes: int,
         decoder: ResultDecoder | None,
     ) -> None:
         self.source = source
         self.payloads = RetainedPayloads(source)
         self._length = length_of(source)
-        self.route = route
-        self.window_bytes = window_bytes
+        self.spec = spec
+        self.route = spec.route
         self.max_payload_bytes = max_payload_bytes
         self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
         """An optional callback that returns the encoded metadata of individual messages, given their sequence numbers.
@@ -74,7 +73,7 @@ class JobInput:
             return
         if self.reduces and self.engine is not None and self.number is not None:
             self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
-        elif self._offered_bytes > self.window_bytes and not self._consumer:
+        elif self._offered_bytes > self.spec.window_bytes and not self._consumer:
             # Until the caller starts reading, payloads are kept in case it calls `outcomes()`. Pause the source to
             # limit the memory that they use.
             self._deferred_demand.append((count, until_bytes))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import AsyncIterable, Callable, Iterable
+from typing import Any, AsyncIterable, Callable, Iterable
 
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.client.jobs.failure_log import FailureLog, log_job_error
@@ -15,11 +15,10 @@ from palm.client.message_errors import dead_letters_of, with_reduction_key
 from palm.client.middleware import JobScope
 from palm.client.options import Errors
 from palm.client.payloads import ResultDecoder
-from palm.core.client.window import WINDOW
 from palm.core.effect import Deliver
-from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
+from palm.core.event import JobSpec
 from palm.core.message import Early, Status, results_bytes
-from palm.core.route import Route, RouteText
+from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
@@ -48,41 +47,23 @@ class JobRunner(JobInput):
     def __init__(
         self,
         source: Iterable[bytes] | AsyncIterable[bytes],
-        route: Route,
+        spec: JobSpec,
+        route_text: RouteText,
         *,
-        ordered: bool = False,
-        errors: Errors = "raise",
-        deadline_s: float | None = None,
-        at_most_once: bool = False,
-        window: int = WINDOW,
-        window_bytes: int = WINDOW_BYTES,
-        max_payload_bytes: int = MAX_PAYLOAD_BYTES,
-        dead_letter_store: DeadLetterStore | None = None,
-        route_text: RouteText | None = None,
-        trace: bytes = b"",
-        priority: int = 0,
-        session: str = "",
-        decoder: ResultDecoder | None = None,
-        metadata: bytes = b"",
+        ordered: bool,
+        errors: Errors,
+        returns: Any,
+        max_payload_bytes: int,
+        dead_letter_store: DeadLetterStore | None,
     ) -> None:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
-        super().__init__(source, route, window_bytes, max_payload_bytes, decoder)
+        super().__init__(source, spec, max_payload_bytes, None if returns is None else ResultDecoder(returns))
         self.ordered = ordered
         self.errors: Errors = errors
-        self.deadline_s = deadline_s
-        self.at_most_once = at_most_once
-        self.window = window
-        self.trace = trace
-        self.metadata = metadata
-        """The encoded metadata for all messages (see `palm.wire.metadata`). Replace it only before the job is
-        submitted.
-        """
         self.scope: JobScope | None = None
         """The middleware that is active for this job, from submission until the result iterator ends."""
-        self.priority = priority
-        self.session = session
-        self._route_text = route_text or [str(stage) for stage in route]
+        self._route_text = route_text
         self._dead_letter_store = dead_letter_store
         self._dead_letters: deque[DeadLetter] = deque(maxlen=MAX_DEAD_LETTERS)
         self.is_part_of_named_job = False
@@ -107,7 +88,7 @@ class JobRunner(JobInput):
         self._is_cancelled = False
         self._failure_log: FailureLog | None = None
         self._streamed_results: StreamedResults | None = None
-        self._report_interval = max(1, window >> 2)
+        self._report_interval = max(1, spec.window >> 2)
         self.buffer = self._new_buffer()
         self._last_ledger = Ledger()
         self._emitted = 0
@@ -120,7 +101,7 @@ class JobRunner(JobInput):
         Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
         not started.
         """
-        self._streamed_results = StreamedResults()
+        self._streamed_results, self.spec.early = StreamedResults(), True
         self._consumer["is"] = CALLER
 
     def attach(
@@ -140,20 +121,7 @@ class JobRunner(JobInput):
         self.number = engine.new_number()
         if self._length is not None:
             engine.tally.totals[self.number] = self._length
-        engine.open(
-            self.number,
-            self,
-            self.route,
-            window=self.window,
-            window_bytes=self.window_bytes,
-            deadline=None if self.deadline_s is None else int(self.deadline_s * 1e9),
-            at_most_once=self.at_most_once,
-            trace=self.trace,
-            priority=self.priority,
-            session=self.session,
-            metadata=self.metadata,
-            early=None if self._streamed_results is None else self._deliver_early,
-        )
+        engine.open(self.number, self, self.spec, self._deliver_early if self.spec.early else None)
         if self._is_cancelled:
             engine.cancel(self.number)
         if self._source_error is not None:
