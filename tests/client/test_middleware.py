@@ -100,3 +100,20 @@ def test_unusable_middleware_is_refused() -> None:
             sim.client(middleware=Login())  # type: ignore[arg-type]  # the mistake under test
         with pytest.raises(BadRequest, match="'slowly' is async"):
             sim.client(middleware=[Login().slowly]).call(Identity.user, "")
+
+
+@pytest.mark.parametrize("error", [StopIteration, StopAsyncIteration])
+def test_middleware_that_finds_no_token_sends_nothing(error: type[Exception]) -> None:
+    def sign(call: palm.ClientCall) -> None:
+        raise error
+
+    with simulate(Identity, name="identity", seed=1) as sim:
+        client, async_client = sim.client(middleware=[sign]), sim.async_client(middleware=[sign])
+        for send in (
+            lambda: client.call("identity.user", ""),
+            lambda: list(client.map([""], "identity.user")),
+            lambda: list(client.stream("identity.user", "")),
+            lambda: sim.complete(async_client.call("identity.user", "")),
+        ):
+            with pytest.raises(RuntimeError, match=f"a middleware raised {error.__name__}"):
+                send()

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
+from functools import partial, partialmethod, wraps
+from itertools import product
 from typing import Any
 
 import pytest
@@ -14,6 +16,7 @@ import pytest
 import palm
 from palm.errors import BadRequest
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of
+from palm.runtime.user_code.declarations.options import options_of
 from palm.testing import simulate
 
 USER: ContextVar[str] = ContextVar("user", default="nobody")
@@ -259,3 +262,194 @@ def test_middleware_that_could_not_run_is_refused_at_startup() -> None:
         functions_of(Mixed(), ["blocking"])
     with pytest.raises(BadRequest, match="put the middleware on an earlier stage"):
         functions_of(Total(), ["add"])
+
+
+# -- access checks fail closed -----------------------------------------------------------------------------------------
+
+
+class Functions(palm.RegisteredServer):
+    def plain(self, payload: bytes) -> bytes:
+        return b"secret"
+
+    async def coroutine(self, payload: bytes) -> bytes:
+        return b"secret"
+
+    def generator(self, payload: bytes) -> Iterator[bytes]:
+        yield b"secret"
+
+    async def async_generator(self, payload: bytes) -> AsyncIterator[bytes]:
+        yield b"secret"
+
+    @palm.function(batch=4)
+    def batch(self, payloads: list[bytes]) -> list[bytes]:
+        return [b"secret"] * len(payloads)
+
+    @palm.function(process=True)
+    def child(self, payload: bytes) -> bytes:
+        return b"secret"
+
+
+class NoErrors(Exception):
+    def __len__(self) -> int:
+        return 0
+
+
+RAISED = [StopIteration, StopAsyncIteration, GeneratorExit, SystemExit, asyncio.CancelledError, NoErrors]
+
+
+def raise_at(point: str, call: palm.ServerCall) -> None:
+    if point in call.headers:
+        raise RAISED[int(call.headers[point])]
+
+
+class Raising(Functions):
+    @palm.middleware
+    def without_yield(self, call: palm.ServerCall) -> None:
+        raise_at("plain", call)
+
+    @palm.middleware
+    def with_yield(self, call: palm.ServerCall) -> Any:
+        raise_at("before", call)
+        if "verdict" in call.headers:
+            return False
+        yield
+        raise_at("after", call)
+
+
+def test_any_exception_of_a_middleware_fails_the_message() -> None:
+    with simulate(Raising, name="vault", seed=1) as sim:
+        client = sim.client()
+        for name in default_function_names(Functions()):
+            assert client.call(f"vault.{name}", b"") == b"secret"
+            for point, index in [*product(("plain", "before", "after"), range(len(RAISED))), ("verdict", 0)]:
+                with pytest.raises(palm.HandlerFailed):
+                    client.call(f"vault.{name}", b"", headers={point: str(index)})
+
+
+def closure(method: Any) -> Any:
+    return lambda *arguments: method(*arguments)
+
+
+def default_argument(method: Any) -> Any:
+    return lambda self, call, method=method: method(self, call)
+
+
+class Descriptor:
+    def __init__(self, method: Any) -> None:
+        self.method = method
+
+    def __get__(self, server: object, owner: type) -> Any:
+        return partial(self.method, server)
+
+
+DECORATORS = [closure, default_argument, Descriptor, partialmethod, lambda method: closure(closure(method))]
+
+
+@pytest.mark.parametrize("decorator", DECORATORS)
+def test_middleware_guards_its_server_under_any_decorator(decorator: Any) -> None:
+    class Mixin:
+        @decorator
+        @palm.middleware
+        @closure
+        def authorize(self, call: palm.ServerCall) -> Iterator[None]:
+            if "user" not in call.headers:
+                raise palm.Forbidden("no user")
+            yield
+
+    class Vault(Mixin, palm.RegisteredServer):
+        def read(self, payload: bytes) -> bytes:
+            return payload
+
+    assert default_function_names(Vault()) == ["read"]
+    with simulate(Vault, name="vault", seed=1) as sim:
+        assert sim.client().call("vault.read", b"x", headers=ANN) == b"x"
+        with pytest.raises(palm.Forbidden):
+            sim.client().call("vault.read", b"x")
+
+
+@pytest.mark.parametrize("decorator", [*DECORATORS, palm.function(timeout=1)])
+def test_callers_option_survives_any_decorator(decorator: Any) -> None:
+    class Ledger(palm.RegisteredServer):
+        @decorator
+        @palm.function(callers=["billing"])
+        def post(self, payload: bytes) -> bytes:
+            return payload
+
+    [post] = functions_of(Ledger(), ["post"]).values()
+    assert options_of(post).callers == ("billing",) and post(b"x") == b"x"
+
+
+def test_decorator_that_discards_a_generator_middleware_is_refused() -> None:
+    def forgetful(method: Any) -> Any:
+        @wraps(method)
+        def wrapper(*arguments: Any) -> None:
+            method(*arguments)
+
+        return wrapper
+
+    class Vault(Functions):
+        @forgetful
+        @palm.middleware
+        def authorize(self, call: palm.ServerCall) -> Iterator[None]:
+            yield
+
+    with pytest.raises(BadRequest, match="'authorize' of class Vault would never run"):
+        functions_of(Vault(), ["plain"])
+
+
+class Failing(palm.RegisteredServer):
+    max_payload_bytes = 1_000
+
+    def __init__(self) -> None:
+        self.ends: list[str] = []
+
+    @palm.middleware
+    def transaction(self, call: palm.ServerCall) -> Iterator[None]:
+        try:
+            yield
+        except BaseException as error:  # recorded
+            self.ends.append("timeout" if isinstance(error, TimeoutError) else "rollback")
+        else:
+            self.ends.append("commit")
+
+    def _result(self, problem: bytes) -> Any:
+        time.sleep(2 if problem == b"late" else 0)
+        return {b"large": bytes(2_000), b"object": object(), b"branch": ("unknown", b"")}.get(problem, b"ok")
+
+    @palm.function(timeout=1)
+    def plain(self, problem):
+        return self._result(problem)
+
+    @palm.function(timeout=1)
+    def generator(self, problem):
+        yield b"ok" if problem == b"late" else self._result(problem)
+        self._result(problem)
+
+    @palm.function(timeout=1, batch=2)
+    def batch(self, problems):
+        return list(map(self._result, problems))
+
+    @palm.function(timeout=1)
+    async def coroutine(self, problem):
+        with suppress(asyncio.CancelledError):
+            await asyncio.sleep(2 if problem == b"late" else 0)
+        return self._result(problem.replace(b"late", b""))
+
+    @palm.function(timeout=1)
+    async def async_generator(self, problem):
+        yield self._result(problem.replace(b"late", b""))
+        await self.coroutine(problem)
+
+    def history(self, payload: bytes) -> list[str]:
+        return self.ends
+
+
+@pytest.mark.parametrize("name", ["plain", "generator", "batch", "coroutine", "async_generator"])
+def test_middleware_sees_every_failure_that_follows_the_function(name: str) -> None:
+    with simulate(Failing, name="failing", seed=1) as sim:
+        client = sim.client()
+        assert client.call(f"failing.{name}", b"") == b"ok"
+        for problem, text in {b"large": "limit", b"object": "bytes", b"branch": "unknown", b"late": "timeout"}.items():
+            with pytest.raises(palm.PalmError, match=text):
+                client.call(f"failing.{name}", problem)
+        assert client.call(Failing.history, b"") == ["commit", "rollback", "rollback", "rollback", "timeout"]

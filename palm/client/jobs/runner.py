@@ -230,7 +230,7 @@ class JobRunner(JobInput):
         chunk: Chunk = (sequences, payloads, statuses)
         if self._streamed_results is not None:
             chunk, error = self._streamed_results.filter_final(chunk, self.route)
-            self.error = self.error or error
+            self.error = error if self.error is None else self.error
         self._put(chunk, outcomes.in_order)
 
     def _deliver_early(self, results: Early) -> None:

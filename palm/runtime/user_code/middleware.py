@@ -5,27 +5,33 @@ Functions are wrapped once at startup, and are left unwrapped if the server has 
 
 from __future__ import annotations
 
+import dis
 import inspect
 from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, aclosing, nullcontext
+from contextlib import AbstractContextManager, aclosing, closing, nullcontext
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import wraps
-from itertools import islice
+from itertools import pairwise
 from types import MappingProxyType
-from typing import Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
 
 from msgspec.structs import replace
 
-from palm.core.delivery.parts import MAX_PARTS
 from palm.errors import BadRequest, Forbidden
-from palm.runtime.user_code.declarations.introspection import marked_methods
+from palm.runtime.user_code.declarations.introspection import functions_behind, marked_methods
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
-from palm.runtime.user_code.results.routing import RefusedResult
+from palm.runtime.user_code.results.routing import RefusedResult, ResultCollector
 from palm.runtime.user_code.scope import Middleware, Scope, complete, is_async, raise_if
 
+if TYPE_CHECKING:
+    from palm.runtime.user_code.queues.invocation import Invocation
+
 _ATTRIBUTE = "_palm_middleware"
+
+_LAZY = inspect.CO_GENERATOR | inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
+"""The flags of a function whose body does not run when the function is called."""
 
 F = TypeVar("F", bound=Callable[..., Any])
 Function = Callable[[Any], Any]
@@ -35,10 +41,11 @@ def middleware(method: F, /) -> F:
     """Mark a method as middleware, which runs around every function of its server for each message.
 
     The middleware method receives a `ServerCall`. Code before the middleware's `yield` runs before the server function,
-    and code after the `yield` runs when the function has finished. If the function raises an exception, that exception
-    is raised at the `yield`. A middleware method without a `yield` only runs before the function. To reject a message,
-    raise `palm.Forbidden`. Middleware methods run in order of definition, base classes first. A middleware method may
-    be `async def` only if all functions of the server are async too.
+    and code after the `yield` runs when the function has finished. If the function raises, exceeds its timeout or
+    returns a result that cannot be sent, the `yield` raises an exception. A middleware method without a `yield` only
+    runs before the function. To reject a message, raise `palm.Forbidden`. Middleware methods run in order of
+    definition, base classes first. A middleware method may be `async def` only if all functions of the server are async
+    too.
 
     Args:
         method: The method to use as middleware. Clients cannot call this method.
@@ -126,6 +133,7 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
             raise BadRequest(
                 f"{subject} must take one argument ({error}): def {middleware_name}(self, call)"
             ) from error
+        _check_decorators(functions_behind(type(server), middleware_name), middleware_name, subject)
         if is_async(method) and not awaits:
             raise BadRequest(
                 f"{subject} is async, so it cannot run around the plain function {name!r}: make the function "
@@ -139,6 +147,54 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
     return wraps(function)(chain.for_coroutine() if awaits else chain.for_plain())
 
 
+def _check_decorators(functions: Sequence[Callable[..., Any]], name: str, subject: str) -> None:
+    """Raise BadRequest if a decorator never returns a value, and so would discard the generator or coroutine of the
+    middleware `name` without running it. `functions` are the decorators' wrappers and the method, outermost first.
+    """
+    codes = [function.__code__ for function in functions]
+    method = next((code for code in codes if code.co_name == name), None)
+    for code in codes[: codes.index(method)] if method is not None and method.co_flags & _LAZY else ():
+        returns_value = any(
+            step.opname == "RETURN_VALUE" and (before.opname != "LOAD_CONST" or before.argval is not None)
+            for before, step in pairwise(dis.get_instructions(code))
+        )
+        if code.co_freevars and not (returns_value or code.co_flags & _LAZY):
+            raise BadRequest(f"{subject} would never run: its decorator {code.co_qualname} must return its result")
+
+
+class TimedOut(TimeoutError):
+    """Raised in middleware when the function has returned after its timeout."""
+
+
+class _ResultCheck:
+    """Raises, before the middleware finishes, the errors with which a message would fail after its function returns."""
+
+    def __init__(self, work: Work | None, timeout_ns: int | None) -> None:
+        assert work is not None, "functions run only for messages"
+        self._work = work
+        self._invocation = cast("Invocation", work.invocation)
+        self._ends_at = None if timeout_ns is None else work.now() + timeout_ns
+        self._collector = ResultCollector(self._invocation.router)
+
+    def add(self, value: Any) -> Any:
+        """Check one result of a generator, and return it."""
+        self._collector.add(value)
+        return value
+
+    def finish(self, result: Any = None) -> Any:
+        """Check the function's return value, and return it. An iterator is consumed, so that its code runs too."""
+        if isinstance(result, Iterator):
+            result = iter(list(map(self.add, result)))
+        elif result is not None:
+            self.add(result)
+        self._invocation.validate(self._collector.outcome())
+        # The clock matters too, because the timer cannot fire while a function blocks the event loop or holds the GIL.
+        is_late = self._ends_at is not None and self._work.now() >= self._ends_at
+        if is_late or self._work.index in self._invocation.timed_out:
+            raise TimedOut("the function ran longer than its timeout")
+        return result
+
+
 class _Chain:
     """Wraps one server function in its middleware. There is a `for_*` method that builds the wrapper for each kind of
     function, such as `for_coroutine`.
@@ -147,6 +203,7 @@ class _Chain:
     def __init__(self, name: str, function: Function, tracing: Tracing | None, methods: list[Middleware]) -> None:
         self._name = name
         self._function = function
+        self._timeout_ns = options_of(function).timeout_ns
         self._tracing = tracing
         self._middleware = methods if tracing is None else [tracing.around_function, *methods]
 
@@ -160,14 +217,15 @@ class _Chain:
 
     def for_plain(self) -> Function:
         def run(payload: Any) -> Any:
-            scope = Scope()
+            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns)
             raise_if(complete(self._enter(scope, CURRENT.get())))
             try:
                 result = self._function(payload)
+                if isinstance(result, Iterator):
+                    return _results_within(scope, check, result)
+                check.finish(result)
             except BaseException as error:  # raised again, unless a middleware replaces it
                 raise_if(complete(scope.leave(error)))
-            if isinstance(result, Iterator):
-                return _results_within(scope, result)
             raise_if(complete(scope.leave(None)))
             return result
 
@@ -175,10 +233,10 @@ class _Chain:
 
     def for_coroutine(self) -> Function:
         async def run(payload: Any) -> Any:
-            scope = Scope()
+            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns)
             raise_if(await self._enter(scope, CURRENT.get()))
             try:
-                result = _consume_iterator(await self._function(payload))
+                result = check.finish(await self._function(payload))
             except BaseException as error:  # raised again, unless a middleware replaces it
                 raise_if(await scope.leave(error))
             raise_if(await scope.leave(None))
@@ -188,12 +246,13 @@ class _Chain:
 
     def for_async_generator(self) -> Function:
         async def run(payload: Any) -> AsyncIterator[Any]:
-            scope = Scope()
+            scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns)
             raise_if(await self._enter(scope, CURRENT.get()))
             try:
                 async with aclosing(self._function(payload)) as results:
                     async for result in results:
-                        yield result
+                        yield check.add(result)
+                check.finish()
             except BaseException as error:  # raised again, unless a middleware replaces it
                 raise_if(await scope.leave(error))
             raise_if(await scope.leave(None))
@@ -214,6 +273,7 @@ class _Chain:
         assert first is not None, "functions run only for messages"
         works, contexts = first.together, [copy_context() for _ in payloads]
         scopes = [Scope(context) for context in contexts]
+        checks = [_ResultCheck(work, self._timeout_ns) for work in works]
         outcomes: list[Any] = []
         for work, context, scope in zip(works, contexts, scopes, strict=True):
             single = replace(work, together=())
@@ -238,11 +298,17 @@ class _Chain:
                     results = self._function([payloads[index] for index in admitted])
                     results = await results if awaits else results
             check_batch(results, len(admitted))
-            results = [_consume_iterator(result) for result in results]
         except BaseException as error:  # becomes the outcome of each message
             results = [error] * len(admitted)
         for index, result in zip(admitted, results, strict=True):
-            outcomes[index] = await scopes[index].leave(result if isinstance(result, BaseException) else None) or result
+            try:
+                raise_if(result if isinstance(result, BaseException) else None)
+                outcomes[index] = checks[index].finish(iter(result) if isinstance(result, list) else result)
+            except BaseException as error:  # becomes the outcome of this message
+                outcomes[index] = await scopes[index].leave(error)
+            else:
+                if (raised := await scopes[index].leave(None)) is not None:
+                    outcomes[index] = raised
         return outcomes
 
 
@@ -260,16 +326,11 @@ def check_batch(results: object, count: int) -> None:
         )
 
 
-def _results_within(scope: Scope, results: Iterator[Any]) -> Generator[Any, None, None]:
+def _results_within(scope: Scope, check: _ResultCheck, results: Iterator[Any]) -> Generator[Any, None, None]:
     try:
-        yield from results
+        with closing(results) if isinstance(results, Generator) else nullcontext():
+            yield from map(check.add, results)
+        check.finish()
     except BaseException as error:  # raised again, unless a middleware replaces it
         raise_if(complete(scope.leave(error)))
     raise_if(complete(scope.leave(None)))
-
-
-def _consume_iterator(result: Any) -> Any:
-    """If a function has returned an iterator, consume the iterator now so that its code runs before the middleware
-    finishes.
-    """
-    return iter(list(islice(result, MAX_PARTS + 1))) if isinstance(result, Iterator) else result

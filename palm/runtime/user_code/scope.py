@@ -24,6 +24,8 @@ Middleware = Callable[[Any], object]
 the wrapped call should run, or it may return a context manager.
 """
 
+_Started = Generator[object, None, object] | AsyncGenerator[object, None]
+
 
 class Scope:
     """The stack of middleware that has started for one call and has not finished yet.
@@ -34,7 +36,7 @@ class Scope:
 
     def __init__(self, context: Context | None = None) -> None:
         self.context = context
-        self._entered: list[Generator[object, None, object] | AsyncGenerator[object, None]] = []
+        self._entered: list[_Started] = []
 
     async def enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
         """Run each middleware up to its `yield`. If one of them raises an exception, finish those that have already
@@ -60,18 +62,12 @@ class Scope:
                     returned = _entering(returned)
                 elif isinstance(returned, AbstractAsyncContextManager):
                     returned = _entering_async(returned)
-                if isinstance(returned, Generator):
-                    next(returned)
-                elif isinstance(returned, AsyncGenerator):
-                    await anext(returned)
-                else:
+                if not isinstance(returned, Generator | AsyncGenerator):
                     _check_returned(method, await returned if inspect.isawaitable(returned) else returned)
-                    continue
-                self._entered.append(returned)
-            except (StopIteration, StopAsyncIteration):
-                pass  # the middleware returned before its `yield`, to skip this call
+                elif await _resume(returned, None):  # a middleware skips a call by returning before its `yield`
+                    self._entered.append(returned)
             except BaseException as error:  # returned to the caller, which raises it
-                return await self._leave(error)
+                return await self._leave(_as_failure(error))
         return None
 
     async def _leave(self, error: BaseException | None) -> BaseException | None:
@@ -79,18 +75,37 @@ class Scope:
         while self._entered:
             generator = self._entered.pop()
             try:
-                if isinstance(generator, Generator):
-                    next(generator) if error is None else generator.throw(error)
-                    generator.close()
-                else:
-                    await (anext(generator) if error is None else generator.athrow(error))
-                    await generator.aclose()
-                error = RuntimeError(f"middleware {getattr(generator, '__name__', generator)!r} must yield only once")
-            except (StopIteration, StopAsyncIteration):
-                pass
+                if await _resume(generator, error, is_leaving=True):
+                    generator.close() if isinstance(generator, Generator) else await generator.aclose()
+                    error = RuntimeError(f"middleware {_name_of(generator)!r} must yield only once")
             except BaseException as raised:  # returned to the caller, which raises it
-                error = raised
+                error = raised if raised is error else _as_failure(raised)
         return error.with_traceback(frames) if error is not None and error is original else error
+
+
+async def _resume(generator: _Started, error: BaseException | None, *, is_leaving: bool = False) -> bool:
+    """Run a middleware up to its next `yield`, and return False if it returns instead."""
+    if isinstance(generator, Generator):
+        try:
+            next(generator) if error is None else generator.throw(error)
+        except StopIteration as end:
+            _check_returned(generator, None if is_leaving else end.value)
+            return False
+    else:
+        try:
+            await (anext(generator) if error is None else generator.athrow(error))
+        except StopAsyncIteration:
+            return False
+    return True
+
+
+def _as_failure(error: BaseException) -> BaseException:
+    """Replace an exception that would silently end the caller's loop with a RuntimeError, as generators do."""
+    if not isinstance(error, StopIteration | StopAsyncIteration):
+        return error
+    failure = RuntimeError(f"a middleware raised {type(error).__name__}")
+    failure.__cause__ = error
+    return failure
 
 
 def is_async(function: Callable[..., object]) -> bool:
@@ -119,13 +134,17 @@ def raise_if(error: BaseException | None) -> None:
         raise error
 
 
-def _check_returned(middleware: Middleware, value: object) -> None:
+def _check_returned(middleware: object, value: object) -> None:
     """Raise TypeError if a middleware has returned a value. If return values were ignored, an authorization check that
     used `return False` to reject a call would silently let the call through.
     """
     if value is not None:
-        name = getattr(middleware, "__name__", middleware)
+        name = _name_of(middleware)
         raise TypeError(f"middleware {name!r} returned {type(value).__name__}: to reject a call, raise palm.Forbidden")
+
+
+def _name_of(middleware: object) -> object:
+    return getattr(middleware, "__name__", middleware)
 
 
 def _entering(manager: AbstractContextManager[object]) -> Generator[None, None, None]:

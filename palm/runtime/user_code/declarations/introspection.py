@@ -6,6 +6,7 @@ same class.
 
 from __future__ import annotations
 
+import gc
 import inspect
 from collections.abc import Callable, Mapping
 from functools import lru_cache, reduce
@@ -15,6 +16,9 @@ from typing import Any, get_type_hints
 from palm.wire.payloads import CodecName, ValueCodec, codec_of
 
 MAX_CACHED_METHODS = 256
+
+MAX_WRAPPED_OBJECTS = 1_000
+"""How many callables are searched for a wrapped method. A class attribute may be a large object, such as a model."""
 
 
 def call_signature(function: Callable[..., Any]) -> inspect.Signature:
@@ -57,11 +61,29 @@ def cached_codec(hint: Any, name: CodecName | None) -> ValueCodec | None:
 
 
 def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
-    """Find the server's methods on which a decorator has set the attribute named by `attribute`.
+    """Find the server's methods on which a decorator has set the attribute named by `attribute`, even if
+    other decorators hide it.
 
     Returns a mapping from each such method's name to the attribute's value. Methods of base classes come first.
     """
     return _marked_methods(type(server).__mro__, attribute)
+
+
+def functions_behind(owner: type, name: str) -> list[FunctionType]:
+    """Return the function that a class attribute is, or the functions that it wraps, outermost first.
+
+    This finds a method under any decorator, including a class or a closure without `functools.wraps`. Other methods of
+    the class are left out, because a decorator may refer to them too.
+    """
+    member = inspect.getattr_static(owner, name, None)
+    found = [member] if _can_wrap(member) else []
+    seen = {id(member)}
+    for wrapper in found:  # grows while it is read
+        for value in filter(_can_wrap, _held_by(wrapper)):
+            if id(value) not in seen and not _is_other_method(value, owner, name) and len(seen) < MAX_WRAPPED_OBJECTS:
+                seen.add(id(value))
+                found.append(value)
+    return [value for value in found if type(value) is FunctionType]
 
 
 def clear_caches() -> None:
@@ -78,11 +100,32 @@ def clear_caches() -> None:
 def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
     marks = {}
     for base in reversed(mro):
-        for name, member in vars(base).items():
-            function = getattr(member, "__func__", member)
-            if inspect.isfunction(function) and hasattr(function, attribute):
-                marks[name] = getattr(function, attribute)
+        for name in vars(base):
+            for function in functions_behind(base, name):
+                if hasattr(function, attribute):
+                    marks[name] = getattr(function, attribute)
+                    break
     return marks
+
+
+def _held_by(wrapper: object) -> list[object]:
+    """Return the objects that a function or another callable holds, directly or in a container."""
+    if type(wrapper) is FunctionType:
+        held = [*gc.get_referents(*wrapper.__closure__ or ()), wrapper.__defaults__, wrapper.__kwdefaults__]
+        held.append(vars(wrapper))
+    else:
+        held = gc.get_referents(wrapper)
+    return held + gc.get_referents(*(value for value in held if type(value) in (dict, list, tuple)))
+
+
+def _is_other_method(value: object, owner: type, name: str) -> bool:
+    if type(value) is not FunctionType or value.__qualname__.rpartition(".")[0].endswith("<locals>"):
+        return False  # a decorator's wrapper can have any name
+    return value.__name__ != name and hasattr(owner, value.__name__)
+
+
+def _can_wrap(value: object) -> bool:
+    return (callable(value) or hasattr(type(value), "__get__")) and not issubclass(type(value), type)
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)

@@ -191,7 +191,11 @@ def function(
             batch=batch,
             codec=codec,
             process=process,
-            callers=None if callers is None else tuple(check_name("caller", caller) for caller in callers),
+            callers=(
+                options_of(decorated).callers  # a second decorator must not lift the restriction
+                if callers is None
+                else tuple(check_name("caller", caller) for caller in callers)
+            ),
             rate=0.0 if rate is None else calls_per_second(name, rate),
             rpc=options_of(decorated).rpc,
         )

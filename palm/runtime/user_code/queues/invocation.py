@@ -6,6 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from palm.core.effect import Invoke
+from palm.core.message import Split, Status
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import ResultRouter
 
@@ -55,6 +56,10 @@ class Invocation:
         if self._router is None:
             self._router = self._outcomes.router_for(self.effect)
         return self._router
+
+    def validate(self, outcome: bytes | Status | Split) -> None:
+        """Raise RefusedResult if this kind of server does not allow the outcome."""
+        self._outcomes.validate_result(self.effect, outcome, self.router)
 
     def attempt(self, index: int) -> int:
         attempts = self.effect.batch.attempts
