@@ -21,7 +21,14 @@ from hypothesis import Phase, settings
 from xdist.scheduler import LoadScopeScheduling
 
 from tests.support.cluster import fork_server
-from tests.support.services import kafka_servers, postgres_server, postgres_url, redis_url  # noqa: F401  # fixtures
+from tests.support.services import (  # noqa: F401  # fixtures
+    kafka_servers,
+    pgbouncer_url,
+    postgres_server,
+    postgres_url,
+    redis_url,
+    replicated_postgres,
+)
 
 settings.register_profile("palm", deadline=None, derandomize=True)
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])

@@ -14,6 +14,7 @@ SUBCOMMANDS: Final = {
     "job": "send each line of a file to a function or pipeline and print the results, one per line",
     "jobs": "list, show, retry or delete the named jobs in a journal",
     "tasks": "enqueue, inspect, cancel and replay background tasks, and list their cron schedules",
+    "journal": "create or upgrade the tables of a journal (`palm journal migrate`)",
     "store": "read, write and watch keys in a server's store",
     "ps": "list live instances with their functions, host, uptime, messages in flight and rate",
     "top": "show live throughput, errors and latency for all functions and jobs (prints once if piped)",

@@ -5,25 +5,32 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from typing import Callable, Iterator, Protocol, Sequence
 
 from palm.errors import JournalError
+from palm.journal.forks import postponing_forks
 from palm.journal.schema import MIGRATIONS, Migration, is_current, migrate
 from palm.journal.subscriptions import Listener, Subscriptions
-from palm.ports.journal import Dialect, Transaction
+from palm.ports.journal import TIMEOUT_S, Dialect, Transaction
 
 MAX_CONNECTIONS = 8
-"""The maximum number of concurrent transactions in one process. Any further transaction waits for a free connection.
+"""The maximum number of concurrent transactions of one client. Any further transaction waits for a free connection.
 PostgreSQL allows only 100 connections in total by default.
 """
 
 ACQUIRE_TIMEOUT_S = 30.0
 
+TRIM_DELAY_S = 5.0
+"""How long after a burst of concurrent transactions all idle connections but one are closed."""
+
 
 class Connection(Transaction, Protocol):
     """One connection to a database. Its methods raise only JournalError."""
+
+    is_reusable: bool
+    """False if the server is read-only. After a failover, a new connection may reach the new primary."""
 
     def begin(self, read_only: bool) -> None: ...
     def commit(self) -> None: ...
@@ -36,7 +43,7 @@ class Database(Protocol):
     dialect: Dialect
 
     def connect(self) -> Connection: ...
-    def listen(self, channel: str) -> Listener: ...
+    def listen(self, channel: str) -> Listener | None: ...
 
 
 class PooledJournal:
@@ -48,6 +55,8 @@ class PooledJournal:
         self._database = database
         self._migrations = migrations
         self._is_migrated = False
+        self._fork_guard = postponing_forks if self.dialect == "sqlite" else nullcontext
+        self._trim_timers: dict[int, threading.Timer] = {}
         self._idle: dict[int, list[Connection]] = {}
         """The idle connections by process id. A forked child must neither use nor close the connections that its parent
         opened.
@@ -71,13 +80,15 @@ class PooledJournal:
         semaphore = self._semaphores.get(key) or self._semaphores.setdefault(
             key, threading.Semaphore(1 if key[1] else MAX_CONNECTIONS)
         )
-        if not semaphore.acquire(timeout=ACQUIRE_TIMEOUT_S):
-            raise JournalError(f"the journal {self.url} has been busy for {ACQUIRE_TIMEOUT_S:g} s", "unavailable")
+        timeout_s = min(ACQUIRE_TIMEOUT_S, TIMEOUT_S.get())
+        if not semaphore.acquire(timeout=timeout_s):
+            raise JournalError(f"the journal {self.url} has been busy for {timeout_s:.3g} s", "unavailable")
         try:
-            if not self._is_migrated:
-                self._migrate()
-            with self._transaction(read_only) as tx:
-                yield tx
+            with self._fork_guard():
+                if not self._is_migrated:
+                    self._migrate()
+                with self._transaction(read_only) as tx:
+                    yield tx
         finally:
             semaphore.release()
 
@@ -88,15 +99,28 @@ class PooledJournal:
     def close(self) -> None:
         for subscriptions in self._subscriptions.pop(os.getpid(), {}).values():
             subscriptions.close()
-        for connection in self._idle.pop(os.getpid(), []):
-            connection.close()
+        self._trim(keep=0)
+
+    def _trim(self, keep: int) -> None:
+        """Close the idle connections, except for the `keep` most recently used ones."""
+        if timer := self._trim_timers.pop(os.getpid(), None):
+            timer.cancel()
+        idle = self._idle.get(os.getpid(), [])
+        with self._fork_guard(), suppress(IndexError):  # another thread may take the last connection
+            while len(idle) > keep:
+                idle.pop(0).close()
 
     def _migrate(self) -> None:
         with self._transaction(read_only=True) as tx:
             is_needed = not is_current(tx, self.dialect, self.url, self._migrations)
         if is_needed:
-            with self._transaction(read_only=False) as tx:
-                migrate(tx, self.dialect, self.url, self._migrations)
+            try:
+                with self._transaction(read_only=False) as tx:
+                    migrate(tx, self.dialect, self.url, self._migrations)
+            except JournalError as error:
+                if error.reason == "refused":
+                    error.args = (f"{error} (run `palm journal migrate` as a role that may create and alter tables)",)
+                raise
         self._is_migrated = True
 
     @contextmanager
@@ -110,6 +134,7 @@ class PooledJournal:
                 connection.rollback()
             except JournalError:
                 connection.close()
+                self._trim(keep=0)  # they probably lead to the same failed or demoted server
             else:
                 self._release(connection)
             raise
@@ -124,11 +149,20 @@ class PooledJournal:
             try:
                 connection.begin(read_only)
                 return connection
-            except JournalError:
+            except JournalError as error:
                 connection.close()
-                # Otherwise try another connection, because the database server may have closed this idle one.
-                if is_new or self.dialect == "sqlite":
+                # Otherwise try another connection, because the server or a fork may have closed this idle one.
+                if is_new or (self.dialect == "sqlite" and error.reason == "unavailable"):
                     raise
 
     def _release(self, connection: Connection) -> None:
-        self._idle.setdefault(os.getpid(), []).append(connection)
+        if not connection.is_reusable:
+            connection.close()
+            return
+        pid = os.getpid()
+        idle = self._idle.setdefault(pid, [])
+        idle.append(connection)
+        if len(idle) > 1 and pid not in self._trim_timers:
+            timer = self._trim_timers[pid] = threading.Timer(TRIM_DELAY_S, self._trim, [1])
+            timer.name, timer.daemon = "palm-journal-trim", True
+            timer.start()

@@ -213,7 +213,10 @@ _SERIAL_KEY = {
 }
 _HAS_VERSION = {
     "sqlite": "SELECT 1 FROM sqlite_master WHERE name = 'palm_schema'",
-    "postgresql": "SELECT 1 FROM pg_tables WHERE tablename = 'palm_schema' AND schemaname = current_schema()",
+    # Find the first journal on the search path, and make its schema the one in which this transaction creates tables.
+    "postgresql": "SELECT set_config('search_path', quote_ident(schemaname), true) FROM (SELECT schemaname "
+    "FROM pg_tables WHERE tablename = 'palm_schema' AND schemaname = ANY(current_schemas(false)) "
+    "ORDER BY array_position(current_schemas(false), schemaname) LIMIT 1) AS first",
 }
 _MIGRATION_LOCK = int.from_bytes(b"palm")
 

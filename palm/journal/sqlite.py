@@ -9,8 +9,8 @@ from functools import partial
 from typing import Any, Callable, Iterable, Sequence
 
 from palm.errors import JournalError
-from palm.journal import named_pipes
-from palm.ports.journal import Dialect, Row
+from palm.journal import forks, named_pipes
+from palm.ports.journal import TIMEOUT_S, Dialect, Row
 
 LOCK_TIMEOUT_S = 10.0
 """How long a transaction waits for another writer. A writer normally holds the database lock for only milliseconds, but
@@ -33,11 +33,13 @@ class SqliteDatabase:
     def connect(self) -> SqliteConnection:
         try:
             os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)  # payloads may be private
-            raw = sqlite3.connect(self.path, LOCK_TIMEOUT_S, isolation_level=None, check_same_thread=False)
+            raw = sqlite3.connect(self.path, _lock_timeout_s(), isolation_level=None, check_same_thread=False)
         except (OSError, sqlite3.Error) as error:
             raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
-        connection = SqliteConnection(raw, self.url, partial(named_pipes.notify, os.path.realpath(self.path)))
+        path = os.path.realpath(self.path)
+        connection = SqliteConnection(raw, self.url, partial(named_pipes.notify, path))
         try:
+            forks.register(connection, path)
             # Retry, because SQLite ignores its busy timeout when several processes switch a new file to WAL mode at
             # once.
             _execute_when_unlocked(connection, "PRAGMA journal_mode = WAL")
@@ -52,12 +54,17 @@ class SqliteDatabase:
         return connection
 
     def listen(self, channel: str) -> named_pipes.PipeListener:
-        self.connect().close()  # Create the database file first, because the named pipe copies its permissions.
+        with forks.postponing_forks():
+            self.connect().close()  # Create the database file first, because the named pipe copies its permissions.
         return named_pipes.PipeListener(os.path.realpath(self.path), channel)
 
 
+def _lock_timeout_s() -> float:
+    return min(LOCK_TIMEOUT_S, TIMEOUT_S.get())
+
+
 def _execute_when_unlocked(connection: SqliteConnection, sql: str) -> None:
-    deadline = time.monotonic() + LOCK_TIMEOUT_S
+    deadline = time.monotonic() + _lock_timeout_s()
     while True:
         try:
             connection.execute(sql)
@@ -71,6 +78,8 @@ def _execute_when_unlocked(connection: SqliteConnection, sql: str) -> None:
 class SqliteConnection:
     """Implements `palm.journal.pool.Connection` for a connection in autocommit mode."""
 
+    is_reusable = True
+
     def __init__(self, raw: sqlite3.Connection, url: str, publish: Callable[[str, str], None]) -> None:
         """Wrap a connection. After a commit, `publish` is called with the channel and text of each notification."""
         self._publish = publish
@@ -78,6 +87,7 @@ class SqliteConnection:
         self._raw = raw
         self._url = url
         self._is_read_only = False
+        self.is_open = True
 
     @property
     def changes(self) -> int:
@@ -126,6 +136,7 @@ class SqliteConnection:
 
     def close(self) -> None:
         self._raw.close()
+        self.is_open = False
 
     def _journal_error(self, error: Exception) -> JournalError:
         journal = f"the journal {self._url}"

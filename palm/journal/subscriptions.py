@@ -37,7 +37,8 @@ class Subscriptions:
     The listening thread starts with the first subscriber and runs until `close`, even if no subscriber is left.
     """
 
-    def __init__(self, listen: Callable[[], Listener]) -> None:
+    def __init__(self, listen: Callable[[], Listener | None]) -> None:
+        """`listen` returns None if the database cannot deliver notifications."""
         self._listen = listen
         self._callbacks: dict[object, Callable[[str], None]] = {}
         self._stop_read_fd = self._stop_write_fd = -1
@@ -60,7 +61,10 @@ class Subscriptions:
             selector.register(self._stop_read_fd, selectors.EVENT_READ)
             while not selector.select(0):
                 try:
-                    self._relay(self._listen(), selector)
+                    if (listener := self._listen()) is None:
+                        selector.select()
+                    else:
+                        self._relay(listener, selector)
                 except JournalError:  # safe to ignore: subscribers also poll the journal, and see the error then
                     selector.select(RECONNECT_DELAY_S)
         os.close(self._stop_read_fd)

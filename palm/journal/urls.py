@@ -13,6 +13,13 @@ from palm.journal.sqlite import SqliteDatabase
 from palm.ports.journal import Journal
 
 _URL = re.compile(r"([A-Za-z][A-Za-z0-9]*)(?:\+\w+)?://(.*)", re.DOTALL)
+_KEYWORDS = re.compile(r"\s*\w+\s*=")
+_NEAR_MISS = re.compile(
+    r"""^[\s"'`$<{]|[\s"'`]$|://|^(postgres(ql)?(\+\w+)?(:|//)|(sqlite|jdbc):)|^[^/]*(:.*@|@.*/|:\d+/)|password\s*=""",
+    re.IGNORECASE,
+)
+"""Matches text that was probably meant as a URL, such as one that an environment file has left in quotes."""
+
 _URL_ADVICE = "use sqlite:///relative/path.db, sqlite:////absolute/path.db or postgresql://user@host/database"
 
 
@@ -30,19 +37,28 @@ def default_path() -> str:
 
 
 def database_at(url: str) -> Database:
-    """Return the database adapter for a URL or path, without connecting. Raises BadRequest for an unsupported URL."""
+    """Return the database adapter for a URL, a path or libpq's keywords, without connecting.
+
+    Raises BadRequest for anything else. The error does not quote the text, which may contain a password.
+    """
     parts = _URL.fullmatch(url)
+    if parts is None and _KEYWORDS.match(url):
+        return _postgres_database(url)
+    if parts is None and _NEAR_MISS.search(url):
+        raise BadRequest(f"the journal looks like a mistyped URL, or has quotes or spaces around it: {_URL_ADVICE}")
     scheme, rest = (parts[1].lower(), parts[2]) if parts else ("sqlite", f"/{url}")
     if scheme == "sqlite":
-        if not rest.startswith("/") or rest[1:] in ("", ":memory:") or rest.startswith("/sqlite:"):
-            raise BadRequest(f"the journal {url!r} does not name a file: {_URL_ADVICE}")
+        if not rest.startswith("/") or rest[1:] in ("", ":memory:") or "://" in rest or rest.startswith("/sqlite:"):
+            raise BadRequest(f"the journal does not name a SQLite file: {_URL_ADVICE}")
         return SqliteDatabase(rest[1:])
     if scheme not in ("postgresql", "postgres"):
         raise BadRequest(f"a journal cannot be a {scheme}:// URL: {_URL_ADVICE}")
+    return _postgres_database(f"postgresql://{rest}")
+
+
+def _postgres_database(connection_string: str) -> Database:
     try:
         from palm.journal.postgres import PostgresDatabase
     except ImportError as error:
-        raise BadRequest(
-            f"a PostgreSQL journal needs psycopg: pip install 'palm-cluster[postgres]' ({error})"
-        ) from error
-    return PostgresDatabase(f"postgresql://{rest}")
+        raise BadRequest(f"a PostgreSQL journal needs psycopg: pip install 'psycopg[binary]' ({error})") from error
+    return PostgresDatabase(connection_string)

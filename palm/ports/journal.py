@@ -7,10 +7,28 @@ loop.
 
 from __future__ import annotations
 
-from typing import Any, Callable, ContextManager, Iterable, Literal, Protocol, Sequence
+from contextlib import contextmanager
+from contextvars import ContextVar
+from typing import Any, Callable, ContextManager, Iterable, Iterator, Literal, Protocol, Sequence
 
 Dialect = Literal["sqlite", "postgresql"]
 Row = tuple[Any, ...]
+
+TIMEOUT_S: ContextVar[float] = ContextVar("journal_timeout_s", default=float("inf"))
+"""The current thread's limit on each wait for the database. Set it with `journal_timeout`."""
+
+MIN_TIMEOUT_S = 2.0
+"""The lowest limit, which is libpq's for connecting. A healthy database can need a good part of it under load."""
+
+
+@contextmanager
+def journal_timeout(seconds: float) -> Iterator[None]:
+    """Within the block, raise an "unavailable" JournalError if a connection, a lock or an answer takes this long."""
+    token = TIMEOUT_S.set(max(seconds, MIN_TIMEOUT_S))
+    try:
+        yield
+    finally:
+        TIMEOUT_S.reset(token)
 
 
 class Transaction(Protocol):
@@ -26,7 +44,9 @@ class Transaction(Protocol):
         ...
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
-        """Run one statement for each row of parameters."""
+        """Run one statement for each row of parameters. Until the transaction has called `execute`, the statement may
+        be buffered, in which case a later statement or the commit raises its error.
+        """
         ...
 
     def notify(self, channel: str, text: str = "") -> None:

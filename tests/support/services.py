@@ -1,4 +1,4 @@
-"""Fixtures for real PostgreSQL, Redis and Kafka servers on free loopback ports.
+"""Fixtures for real PostgreSQL, PgBouncer, Redis and Kafka servers on free loopback ports.
 
 PostgreSQL and Kafka are slow to start, so all test processes of a run share one of each. The first test that needs a
 server starts it, and it stops when pytest exits. A test is skipped if its server is not installed, except in CI.
@@ -14,7 +14,9 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from urllib.parse import urlsplit
 
 import psutil
 import pytest
@@ -51,19 +53,42 @@ def postgres_url(postgres_server: str) -> str:
 
 
 @pytest.fixture
+def pgbouncer_url(postgres_url: str) -> Iterator[str]:
+    """The URL of the database `postgres_url` behind a PgBouncer in transaction mode."""
+    found = shutil.which("pgbouncer", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
+    program = _installed(found, "PgBouncer is not installed (apt-get install pgbouncer)")
+    [port], direct = free_ports(1), urlsplit(postgres_url).port
+    folder = Path(tempfile.mkdtemp(prefix="palm-pgbouncer-", dir="/tmp"))
+    (folder / "users").write_text('"palm" ""\n')
+    (folder / "ini").write_text(
+        f"[databases]\n* = host=127.0.0.1 port={direct}\n[pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\n"
+        "unix_socket_dir =\nauth_type = trust\nauth_file = users\npool_mode = transaction\n"
+    )
+    with _running([*_as_postgres(folder), program, "ini"], folder, "process up"):
+        yield postgres_url.replace(f":{direct}/", f":{port}/")
+
+
+@pytest.fixture
+def replicated_postgres() -> Iterator[tuple[int, int]]:
+    """The ports of a new PostgreSQL server and of its streaming standby, which `SELECT pg_promote()` promotes."""
+    ports = free_ports(2)
+    primary, standby = (Path(tempfile.mkdtemp(prefix="palm-postgres-", dir="/tmp")) for _ in ports)
+    _initdb(primary)
+    with _running(_postgres_command(primary, ports[0]), primary, "ready to accept"):
+        source = ["--dbname", f"postgresql://palm@127.0.0.1:{ports[0]}", "--checkpoint=fast", "--no-sync"]
+        _run([*_postgres_program("pg_basebackup", standby), *source, "--write-recovery-conf", "-D", "data"], standby)
+        with _running(_postgres_command(standby, ports[1]), standby, "ready to accept"):
+            yield ports[0], ports[1]
+
+
+@pytest.fixture
 def redis_url(tmp_path: Path) -> Iterator[str]:
     """The URL of an empty Redis server that belongs to this test alone."""
     program = _installed(shutil.which("redis-server"), "Redis is not installed (apt-get install redis-server)")
     [port] = free_ports(1)
     folder = Path(tempfile.mkdtemp(prefix="palm-redis-"))
-    watchdog = _spawn([program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""], folder, "KILL")
-    try:
-        _wait_for(folder, "Ready to accept connections")
+    with _running([program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""], folder, "Ready to accept"):
         yield f"redis://127.0.0.1:{port}"
-    finally:
-        os.killpg(watchdog.pid, 9)
-        watchdog.wait()
-        shutil.rmtree(folder)
 
 
 @pytest.fixture(scope="session")
@@ -73,23 +98,50 @@ def kafka_servers() -> str:
 
 
 def _start_postgres(folder: Path) -> int:
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    found = shutil.which("initdb", path=os.pathsep.join([*map(str, debian), *os.get_exec_path()]))
-    initdb = Path(_installed(found, "PostgreSQL is not installed (apt-get install postgresql)"))
-    as_user = []
-    if os.geteuid() == 0:  # PostgreSQL refuses to run as root
-        shutil.chown(folder, "postgres")
-        as_user = ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
-    options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
-    _run([*as_user, str(initdb), *options, "data"], folder)
+    _initdb(folder)
     [port] = free_ports(1)
-    settings = ["listen_addresses=127.0.0.1", f"port={port}", "unix_socket_directories=", "max_connections=200"]
-    settings += ["fsync=off", "full_page_writes=off", "autovacuum=off"]
-    _spawn(
-        [*as_user, str(initdb.with_name("postgres")), "-D", "data", *(f"--{one}" for one in settings)], folder, "QUIT"
-    )
+    _spawn(_postgres_command(folder, port), folder, "QUIT")
     _wait_for(folder, "ready to accept connections")
     return port
+
+
+def _initdb(folder: Path) -> None:
+    options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
+    _run([*_postgres_program("initdb", folder), *options, "data"], folder)
+
+
+def _postgres_command(folder: Path, port: int) -> list[str]:
+    settings = ["listen_addresses=127.0.0.1", f"port={port}", "unix_socket_directories=", "max_connections=200"]
+    settings += ["fsync=off", "full_page_writes=off", "autovacuum=off"]
+    return [*_postgres_program("postgres", folder), "-D", "data", *(f"--{one}" for one in settings)]
+
+
+def _postgres_program(name: str, folder: Path) -> list[str]:
+    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
+    found = shutil.which(name, path=os.pathsep.join([*map(str, debian), *os.get_exec_path()]))
+    program = _installed(found, "PostgreSQL is not installed (apt-get install postgresql)")
+    return [*_as_postgres(folder), program]
+
+
+def _as_postgres(folder: Path) -> list[str]:
+    """Return the prefix of a command that refuses to run as root, and give the folder to the user who runs it."""
+    if os.geteuid() != 0:
+        return []
+    shutil.chown(folder, "postgres")
+    return ["setpriv", "--reuid=postgres", "--regid=postgres", "--clear-groups"]
+
+
+@contextmanager
+def _running(command: list[str], folder: Path, ready_line: str) -> Iterator[None]:
+    """Run a server for the duration of the block, and then remove its folder."""
+    watchdog = _spawn(command, folder, "KILL")
+    try:
+        _wait_for(folder, ready_line)
+        yield
+    finally:
+        os.killpg(watchdog.pid, 9)  # PostgreSQL's other processes exit when they notice
+        watchdog.wait()
+        shutil.rmtree(folder, ignore_errors=True)
 
 
 def _start_kafka(folder: Path) -> int:

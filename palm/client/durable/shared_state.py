@@ -14,7 +14,7 @@ from palm.client.durable.records import results_of
 from palm.client.durable.sender_context import Inputs, JobStopped, Progress
 from palm.core.backoff import Backoff
 from palm.errors import JournalError, PalmError
-from palm.ports.journal import Transaction
+from palm.ports.journal import Transaction, journal_timeout
 
 Value = TypeVar("Value")
 Role = Literal["reader", "sender", "outbox"]
@@ -183,7 +183,10 @@ class SharedState:
         deadline, failures = None, 0
         while True:
             try:
-                with self.core.journal.transaction(read_only=read_only) as tx:
+                with (
+                    journal_timeout(self.core.timeout or JOURNAL_RETRY_S),
+                    self.core.journal.transaction(read_only=read_only) as tx,
+                ):
                     return work(tx)
             except JournalError as error:
                 if error.reason != "unavailable" or self.is_stopping or self.core.is_closed:

@@ -24,6 +24,7 @@ from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_ch
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
+from palm.ports.journal import MIN_TIMEOUT_S, journal_timeout
 
 POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
@@ -52,6 +53,7 @@ class TaskOperations:
         self._core = core
         self._is_async = is_async
         self._threads = 0
+        self._answered_at = 0.0
         self._has_listened = False
         self._waiting_for_thread: deque[Wake] = deque()
         self._unnamed_schedules: dict[str, tuple[str, str]] = {}
@@ -66,24 +68,32 @@ class TaskOperations:
     def schedules(self) -> Schedules:
         return Schedules(self._core.journal, self._core.namespace)
 
-    def run(self, work: Callable[[], Value], wake: Wake) -> Steps[Value]:
+    def run(self, work: Callable[[], Value], wake: Wake, timeout_s: float | None = None) -> Steps[Value]:
         """Call a blocking function in the client's process. If the caller must not block, the function runs on another
-        thread.
+        thread. Raises JournalError if the journal does not answer for `timeout_s`, by default the client's timeout.
         """
         core = self._core
+        timeout_s = max(MIN_TIMEOUT_S, (core.timeout or CALL_TIMEOUT_S) if timeout_s is None else timeout_s)
+        work = journal_timeout(timeout_s)(work)
         if not self._is_async:
             return work() if core.world.can_block and not core.is_closed else (yield from core.offload(wake, work))
+        queued_at = time.monotonic()
         try:
             while self._threads >= MAX_THREADS:
+                if time.monotonic() - max(queued_at, self._answered_at) >= timeout_s:
+                    message = f"the journal {core.journal.url} has been busy for {timeout_s:.3g} s"
+                    raise JournalError(message, "unavailable")
                 self._waiting_for_thread.append(wake)
                 try:
-                    yield None
+                    yield timeout_s
                 finally:
                     if wake in self._waiting_for_thread:
                         self._waiting_for_thread.remove(wake)
             self._threads += 1
             try:
-                return (yield from core.offload(wake, work))
+                value = yield from core.offload(wake, work)
+                self._answered_at = time.monotonic()
+                return value
             finally:
                 self._threads -= 1
         finally:  # Wake the next waiter even if this caller was cancelled just after being woken.
@@ -176,11 +186,12 @@ class TaskOperations:
         # Subscribing costs a thread and a connection, so do not subscribe until this client has had to wait for a task.
         unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
         started_at: float | None = None
+        remaining_s = timeout_s
         try:
             while True:
                 is_stale = False
-                stored, now = yield from self.run(partial(_try_read, table, id), wake)
-                started_at = now if started_at is None else started_at
+                read_at, stored, now = yield from self.run(partial(_try_read, table, id), wake, remaining_s)
+                started_at = read_at if started_at is None else started_at
                 remaining_s = started_at + timeout_s - now
                 if isinstance(stored, JournalError):
                     if remaining_s <= 0:
@@ -188,12 +199,12 @@ class TaskOperations:
                 elif stored.info.finished_at is not None:
                     return stored
                 elif remaining_s <= 0:
-                    reason = yield from self.run(partial(table.explain, stored.info), wake)
+                    reason = yield from self.run(partial(table.explain, stored.info), wake, 0)
                     raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
                 else:
                     number = stored.number
                     if warn is not None and now - started_at >= WAIT_WARNING_S:
-                        yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake)
+                        yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake, 0)
                         warn = None
                 # After subscribing, read the task again, because it may have finished in the meantime.
                 if unsubscribe is None:
@@ -205,14 +216,15 @@ class TaskOperations:
                 unsubscribe()
 
 
-def _try_read(table: TaskTable, id: str) -> tuple[StoredTask | JournalError, float]:
-    """Return the task, or the error if the journal is unavailable, together with the current monotonic time."""
+def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalError, float]:
+    """Return the task, or the error if the journal is unavailable, between the monotonic times before and after."""
+    read_at = time.monotonic()
     try:
-        return table.read(id), time.monotonic()
+        return read_at, table.read(id), time.monotonic()
     except JournalError as error:
         if error.reason != "unavailable":
             raise
-        return error, time.monotonic()
+        return read_at, error, time.monotonic()
 
 
 def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str], None]) -> None:
