@@ -4,8 +4,7 @@ registry.
 
 from __future__ import annotations
 
-from palm.client.engine_handle import EngineHandle
-from palm.client.steps import Steps, Wake
+from palm.client.steps import EngineHandle, Steps, Wake
 from palm.errors import NoSuchServer, PalmError, did_you_mean
 from palm.runtime.client.engine import ClientEngine
 

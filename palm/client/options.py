@@ -7,6 +7,9 @@ from typing import Literal, Mapping, TypedDict
 from palm.core.limits import MAX_PRIORITY
 from palm.errors import BadRequest
 
+MAX_LISTED = 1_000_000
+"""The largest `limit` that `tasks` accepts."""
+
 Errors = Literal["raise", "yield", "skip"]
 """How a job reports failed messages: see `Client.job`."""
 

@@ -9,13 +9,29 @@ The generator's return value or exception goes to the user. `Client` performs th
 
 from __future__ import annotations
 
-from typing import Callable, Generator, TypeVar
+from typing import Awaitable, Callable, Generator, Protocol, TypeVar
 
 from palm.errors import ClientClosed
+from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.world import ClientWorld
 
 Value = TypeVar("Value")
 Wake = Callable[[], None]
 Steps = Generator["float | None", bool, Value]
+
+
+class EngineHandle(Protocol):
+    """The methods of `ClientCore` through which its own components reach the engine on the I/O thread."""
+
+    world: ClientWorld
+
+    def connect(self, wake: Wake, timeout: float | None = None) -> Steps[ClientEngine]: ...
+
+    def call_on_io_thread(self, wake: Wake, function: Callable[[], Value]) -> Steps[Value]: ...
+
+    def await_on_io_thread(
+        self, wake: Wake, make_coroutine: Callable[[], Awaitable[Value]], timeout_s: float = ...
+    ) -> Steps[Value]: ...
 
 
 def client_closed_error() -> ClientClosed:

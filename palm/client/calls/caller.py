@@ -10,11 +10,10 @@ from msgspec import Struct
 
 from palm.client.calls.call_job import CallJob, PendingCall, not_one_result
 from palm.client.dead_letters.file_store import DeadLetterStore
-from palm.client.engine_handle import EngineHandle
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
 from palm.client.options import check_priority, check_seconds, check_trace
 from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
-from palm.client.steps import Steps, Wake
+from palm.client.steps import EngineHandle, Steps, Wake
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout

@@ -9,10 +9,9 @@ from threading import get_ident
 from typing import TYPE_CHECKING, Any, AsyncIterable, AsyncIterator, Callable, Self, TypeVar
 
 from palm.client.jobs.job import Job, Result
-from palm.client.jobs.job_input import FeedFactory
 from palm.client.jobs.message_outcomes import Outcome, OutcomeReader
 from palm.client.jobs.result_wait import ResultWait
-from palm.client.jobs.runner import JobRunner
+from palm.client.jobs.runner import FeedFactory, JobRunner
 from palm.client.steps import Steps, Wake
 from palm.errors import ClientClosed
 from palm.observe.ledger import Ledger

@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from typing import Any, AsyncIterable, Callable, Iterable
+from contextlib import suppress
+from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.client.jobs.failure_log import FailureLog, log_job_error
-from palm.client.jobs.job_input import FeedFactory, JobInput
+from palm.client.jobs.list_feed import ListFeed
 from palm.client.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer
+from palm.client.jobs.retained_payloads import RetainedPayloads
 from palm.client.jobs.streamed_results import StreamedResults
 from palm.client.message_errors import dead_letters_of, with_reduction_key
 from palm.client.middleware import JobScope
 from palm.client.options import Errors
-from palm.client.payloads import ResultDecoder
+from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.message import Early, Status, results_bytes
@@ -22,7 +24,9 @@ from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.world import ClientWorld
+from palm.runtime.client.tally import length_of
+from palm.runtime.client.world import ClientWorld, Feed, Offer
+from palm.wire.declared import StringForm
 
 CALLER, NO_CONSUMER = "caller", "nobody"
 """The two possible consumers of a job's results. `CALLER` is the caller's iterator, and `NO_CONSUMER` means that the
@@ -33,15 +37,22 @@ MAX_DEAD_LETTERS = 1_000
 """The number of dead letters that a job keeps in memory."""
 
 
-class JobRunner(JobInput):
-    """Passes a job's results from the client engine, which runs on the I/O thread, to the thread that consumes them.
+FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
+"""A factory for the object that reads a job's payload iterable. The factory is called on the I/O thread with two
+callbacks: one for payloads and one for the end of the iterable.
+"""
+
+
+class JobRunner:
+    """Passes a job's payloads from the user's iterable to the client engine, which runs on the I/O thread, and the
+    results from the engine to the thread that consumes them.
 
     Results are buffered until the caller pops them, up to the job's limit on messages in flight. If the caller abandons
     the results after the first `pop`, the job is cancelled. If the caller abandons them before any `pop`, the job runs
     to completion, its results are discarded and its failures are logged.
 
-    Like its base class `JobInput`, this class uses no lock. Where the caller's thread and the I/O thread can race, each
-    sets its own flag before it reads the other thread's flag, so at least one of them sees both flags set.
+    This class uses no lock. Where the caller's thread and the I/O thread can race, each sets its own flag before it
+    reads the other thread's flag, so at least one of them sees both flags set.
     """
 
     def __init__(
@@ -58,7 +69,37 @@ class JobRunner(JobInput):
     ) -> None:
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
-        super().__init__(source, spec, max_payload_bytes, None if returns is None else ResultDecoder(returns))
+        self.source = source
+        self.payloads = RetainedPayloads(source)
+        self._length = length_of(source)
+        self.spec = spec
+        self.route = spec.route
+        self.max_payload_bytes = max_payload_bytes
+        self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
+        """An optional callback that returns the encoded metadata of individual messages, given their sequence numbers.
+        The callback runs on the I/O thread, once for each group of payloads that has been read, and must not block or
+        raise.
+        """
+        self._offered = self._offered_bytes = 0
+        self._deferred_demand: list[tuple[int, int]] = []
+        self._wants_outcomes = False
+        self.reduces = False
+        """Whether the route has a reduction. This is set before the first payload is read."""
+        self.decoder = None if returns is None else ResultDecoder(returns)
+        self._form = StringForm.OTHER
+        self.number: int | None = None
+        self.has_ended = False
+        self.error: BaseException | None = None
+        """The error that made the whole job fail. Either the job was refused, or its payload iterable raised an
+        exception. The error is raised after the last result.
+        """
+        self.engine: ClientEngine | None = None
+        self._world: ClientWorld | None = None
+        self._feed: Feed | None = None
+        self._make_feed: FeedFactory | None = None
+        self._consumer: dict[str, str] = {}  # holds one entry, so that `setdefault` decides atomically between threads
+        self._source_has_ended = False
+        self._source_error: PalmError | None = None
         self.ordered = ordered
         self.errors: Errors = errors
         self.scope: JobScope | None = None
@@ -117,7 +158,7 @@ class JobRunner(JobInput):
 
     def open(self, world: ClientWorld, engine: ClientEngine) -> None:
         """Open the job in the engine. Runs on the I/O thread."""
-        self._world, self.engine = world, engine  # set before the flags below are read: see `JobInput`
+        self._world, self.engine = world, engine  # set before the flags below are read: see the class docstring
         self.number = engine.new_number()
         if self._length is not None:
             engine.tally.totals[self.number] = self._length
@@ -200,6 +241,112 @@ class JobRunner(JobInput):
             self._world.submit(report)
         except ClientClosed:
             pass  # the window no longer matters
+
+    # -- reading and encoding the payloads ----------------------------------------------------------------------------
+
+    def demand(self, count: int, until_bytes: int) -> None:
+        if self.has_ended:
+            return
+        if self.reduces and self.engine is not None and self.number is not None:
+            self.payloads.discard_below(self.engine.node.jobs[self.number].watermark)
+        elif self._offered_bytes > self.spec.window_bytes and not self._consumer:
+            # Until the caller starts reading, payloads are kept in case it calls `outcomes()`. Pause the source to
+            # limit the memory that they use.
+            self._deferred_demand.append((count, until_bytes))
+            if self._consumer:  # read again after the append: see the class docstring
+                self._resume_demand()
+            return
+        if self._feed is None:
+            assert self._world is not None
+            self._read_declarations()
+            if self._make_feed is not None:
+                self._feed = self._make_feed(self._offer, self._source_ended)
+            elif self._is_source_in_memory and self.engine is not None:
+                call_soon = self.engine.host.call_soon
+                self._feed = ListFeed(self._encoded_payloads(), self._offer, self._source_ended, call_soon)
+            else:
+                self._feed = self._world.feed(self._encoded_payloads(), self._offer, self._source_ended)
+        self._feed.demand(count, until_bytes)
+
+    def _resume_demand(self) -> None:
+        deferred, self._deferred_demand = self._deferred_demand, []
+        if deferred:
+            self.demand(sum(count for count, _ in deferred), deferred[-1][1])
+
+    def _read_declarations(self) -> None:
+        if self.engine is not None and self.number is not None:
+            self.reduces = self.engine.reduces(self.number)
+            self._form = self.engine.directory.declared(self.route[0]).argument
+            if self.decoder is not None:
+                self.decoder.source_form = form_of_results(self.engine.directory, self.route)
+
+    def _offer(self, payloads: list[bytes], withheld: int) -> None:
+        if self.engine is not None and self.number is not None:
+            sequences = range(self._offered, self._offered + len(payloads))
+            self._offered = sequences.stop
+            if not self._consumer and self.payloads.by_sequence is not None:
+                self._offered_bytes += sum(map(len, payloads))
+            metadata = None if self.message_metadata is None else self.message_metadata(sequences)
+            self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
+
+    def _source_ended(self, error: BaseException | None) -> None:
+        if self._source_has_ended:
+            return
+        self._source_has_ended = True
+        if self.engine is not None and self.number is not None:
+            if error is not None and not self.has_ended:
+                self.error = error
+            self.engine.source_ended(self.number)
+
+    def fail_source(self, error: PalmError) -> None:
+        """Stop reading the job's payload iterable, and report `error` as the reason."""
+        self._source_error = error  # set before `_world` is read; `open` does the reverse
+        if self._world is not None:
+            self._world.submit(lambda: self._source_ended(error))
+
+    def stop_source(self) -> None:
+        if self._feed is not None:
+            self._feed.stop()
+
+    def _choose_consumer(self, consumer: str) -> str:
+        """Set the consumer of the job's results if no consumer has been set yet. Returns the consumer that is now in
+        effect.
+        """
+        consumer = self._consumer.setdefault("is", consumer)
+        if not self._wants_outcomes:
+            self.payloads.discard_all()
+        if self._deferred_demand and self._world is not None:
+            with suppress(ClientClosed):
+                self._world.submit(self._resume_demand)
+        return consumer
+
+    @property
+    def _is_source_in_memory(self) -> bool:
+        """Whether the job's payloads can be read without blocking and need no encoding. This is true of a list or tuple
+        that holds either bytes objects or at most one payload.
+
+        Only the first element's type is checked.
+        """
+        source: Any = self.source
+        return type(source) in (list, tuple) and (len(source) < 2 or type(source[0]) is bytes)
+
+    def _encoded_payloads(self) -> Iterator[bytes]:
+        """Iterate over the source, encoding each payload and checking its size."""
+        limit, kept_payloads = self.max_payload_bytes, self.payloads
+        assert isinstance(self.source, Iterable), "AsyncClient supplies the feed for async sources"
+        for index, payload in enumerate(self.source):
+            if type(payload) is not bytes or len(payload) > limit:  # fast path: skip the call to `encode`
+                payload = self.encode(index, payload)
+            elif (by_sequence := kept_payloads.by_sequence) is not None:
+                by_sequence[index] = payload
+            yield payload
+
+    def encode(self, index: int, payload: object) -> bytes:
+        """Encode the payload with index `index`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
+        description = f"message {index} of the job to {self.route[0]}"
+        if (by_sequence := self.payloads.by_sequence) is not None:
+            by_sequence[index] = payload
+        return encoded_payload(payload, self.max_payload_bytes, description, self._form)
 
     # -- JobSink: called by the engine on the I/O thread --------------------------------------------------------------
 
