@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Literal, Mapping, TypedDict
+from typing import Any, Literal, Mapping, TypedDict
+
+from msgspec import Struct
 
 from palm.core.limits import MAX_PRIORITY
 from palm.errors import BadRequest
@@ -45,6 +47,28 @@ class CallOptions(TypedDict, total=False):
     trace: bytes
     priority: int
     headers: Mapping[str, str] | None
+
+
+class CallSpec(Struct, frozen=True):
+    """The validated options of one call, which travel as one value to the job that carries it. See `Client.call`."""
+
+    timeout: float | None = None
+    deadline: float | None = None
+    trace: bytes = b""
+    priority: int = 0
+    headers: Mapping[str, str] | None = None
+    returns: Any = None
+
+    def __post_init__(self) -> None:
+        # This code delays every call, so it skips the options that have their default values.
+        if self.timeout is not None:
+            check_seconds("timeout", self.timeout)
+        if self.deadline is not None:
+            check_seconds("deadline", self.deadline)
+        if type(self.trace) is not bytes or self.trace:
+            check_trace(self.trace)
+        if self.priority or type(self.priority) is not int:
+            check_priority(self.priority)
 
 
 def check_seconds(name: str, value: float | None) -> float | None:

@@ -10,10 +10,11 @@ import asyncio
 from collections import deque
 from contextlib import suppress
 from threading import get_ident
-from typing import Any, Mapping
+from typing import Any
 
 from palm.client.calls.caller import Call
 from palm.client.client_core import ClientCore
+from palm.client.options import CallSpec
 from palm.client.steps import Steps
 from palm.core.route import RouteText
 
@@ -40,18 +41,7 @@ class AsyncCalls:
         """The calls whose timeouts share the most recently created timer."""
         self._timer_at = 0.0
 
-    async def call(
-        self,
-        route: RouteText,
-        payload: object,
-        timeout: float | None,
-        deadline: float | None,
-        trace: bytes,
-        returns: Any,
-        priority: int,
-        headers: Mapping[str, str] | None,
-    ) -> Any:
-        """Make a call. See `Client.call` for the arguments."""
+    async def call(self, route: RouteText, payload: object, spec: CallSpec) -> Any:
         core, waiter = self._core, _Waiter(self)
         engine, caller = core.engine, core.caller
         # If other calls are in flight, more will probably start in this loop iteration, so send them as a batch.
@@ -59,9 +49,8 @@ class AsyncCalls:
         self._in_flight += 1
         try:
             if engine is None or core.is_closed or caller.is_intercepted:
-                arguments = route, payload, timeout, deadline, trace, returns, priority, headers, max_unbatched
-                return await self._run_steps(core.call(waiter.wake, *arguments), waiter)
-            call = Call(caller, route, payload, timeout, deadline, trace, returns, priority, headers)
+                return await self._run_steps(core.call(waiter.wake, route, payload, spec, max_unbatched), waiter)
+            call = Call(caller, route, payload, spec)
             # On the engine's own loop, the first call of an iteration would otherwise take a frame for itself.
             call.send(engine, waiter.wake, 0 if max_unbatched and caller.world.can_use_engine() else max_unbatched)
             future = waiter.future = self.loop.create_future()
@@ -76,7 +65,7 @@ class AsyncCalls:
             finally:
                 del timed[waiter]
             if type(answer := call.answer) is bytes:
-                return answer if returns is None else call.result(answer)
+                return answer if spec.returns is None else call.result(answer)
             waiter.is_woken = False
             return await self._run_steps(call.finish(), waiter)
         finally:

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from functools import partial
 from math import inf
-from typing import Any, Mapping
+from typing import Any
 
 from msgspec import Struct
 
 from palm.client.calls.call_job import CallJob, PendingCall, not_one_result
 from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
-from palm.client.options import check_priority, check_seconds, check_trace
+from palm.client.options import CallSpec
 from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
 from palm.client.steps import EngineHandle, Steps, Wake
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
@@ -78,22 +78,10 @@ class Caller:
         """Discard the calls in a forked child, because they belong to the parent."""
         self.jobs = {}
 
-    def call(
-        self,
-        wake: Wake,
-        route: RouteText,
-        payload: object,
-        timeout: float | None,
-        deadline: float | None = None,
-        trace: bytes = b"",
-        returns: Any = None,
-        priority: int = 0,
-        headers: Mapping[str, str] | None = None,
-        max_unbatched: int = 1,
-    ) -> Steps[Any]:
+    def call(self, wake: Wake, route: RouteText, payload: object, spec: CallSpec, max_unbatched: int = 1) -> Steps[Any]:
         """Connect if necessary, send one message, and return its result or raise its error."""
-        call = Call(self, route, payload, timeout, deadline, trace, returns, priority, headers)
-        engine = yield from self.handle.connect(wake, timeout)
+        call = Call(self, route, payload, spec)
+        engine = yield from self.handle.connect(wake, spec.timeout)
         try:
             call.send(engine, wake, max_unbatched)
             if not call.is_answered:
@@ -104,9 +92,9 @@ class Caller:
         return (yield from call.finish())
 
     def limits_for(self, timeout: float | None, deadline: float | None) -> _Limits:
-        timeout_s = self._timeout_s if timeout is None else check_seconds("timeout", timeout) or self._timeout_s
+        timeout_s = timeout or self._timeout_s
         deadline_s, waits_for_deadline = DEADLINE_FACTOR * timeout_s, False
-        if deadline is not None and check_seconds("deadline", deadline) and deadline <= deadline_s:
+        if deadline is not None and deadline <= deadline_s:
             timeout_s, deadline_s, waits_for_deadline = DEADLINE_FACTOR * deadline + POLL_INTERVAL_S, deadline, True
         ready_timeout_s = self._ready_timeout_s if self._ready_timeout_s < timeout_s else timeout_s
         first_wait_s = POLL_INTERVAL_S if ready_timeout_s > POLL_INTERVAL_S else ready_timeout_s
@@ -136,7 +124,7 @@ class Caller:
 
 
 class Call(PendingCall):
-    """One call, as the calling thread sees it. See `Client.call` for the arguments.
+    """One call, as the calling thread sees it.
 
     To use this object, call `send` and then wait up to `limits.first_wait_s` seconds for the answer. If the wait raises
     an exception, call `cancel`. If the attribute `answer` holds bytes after the wait, call `result` to decode them.
@@ -145,38 +133,24 @@ class Call(PendingCall):
 
     __slots__ = ("limits", "_caller", "_route", "_route_text", "_decoder", "_trace", "_priority", "_engine", "_job")
 
-    def __init__(
-        self,
-        caller: Caller,
-        route: RouteText,
-        payload: object,
-        timeout: float | None,
-        deadline: float | None,
-        trace: bytes,
-        returns: Any,
-        priority: int,
-        headers: Mapping[str, str] | None,
-    ) -> None:
-        # This code delays every call, so it skips validating arguments that have their default values.
+    def __init__(self, caller: Caller, route: RouteText, payload: object, spec: CallSpec) -> None:
         self._route = parse_route(route)
-        self._decoder = None if returns is None else ResultDecoder(returns)
+        self._decoder = None if spec.returns is None else ResultDecoder(spec.returns)
         if type(payload) is bytes and len(payload) <= caller.max_payload_bytes:
             self.payload, self.form = payload, _OTHER
         else:
             what = f"the payload of a call to {self._route[0]}"
             self.payload = encoded_payload(payload, caller.max_payload_bytes, what)
             self.form = form_of_value(payload, self.payload)
-        if type(trace) is not bytes or len(trace) not in (0, 16):
-            check_trace(trace)
-        self.metadata = b"" if headers is None and not trace else encode_call_metadata(headers, trace)
-        if priority or type(priority) is not int:
-            check_priority(priority)
-        is_default = timeout is None and deadline is None
-        self.limits = caller.default_limits if is_default else caller.limits_for(timeout, deadline)
+        self.metadata = (
+            b"" if spec.headers is None and not spec.trace else encode_call_metadata(spec.headers, spec.trace)
+        )
+        is_default = spec.timeout is None and spec.deadline is None
+        self.limits = caller.default_limits if is_default else caller.limits_for(spec.timeout, spec.deadline)
         self._caller = caller
         self._route_text = route
-        self._trace = trace
-        self._priority = priority
+        self._trace = spec.trace
+        self._priority = spec.priority
         self._job: CallJob | None = None
         self.sequence, self.answer, self.is_answered = -1, None, False
 

@@ -9,6 +9,7 @@ from typing import Any
 
 from palm.client.client_core import ClientCore
 from palm.client.jobs.results import run_steps
+from palm.client.options import CallSpec
 from palm.core.route import Stage
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
@@ -27,7 +28,7 @@ def fetch_field_types(core: ClientCore, stage: Stage) -> dict[str, Any] | None:
     """
     signal = core.world.create_signal()
     try:
-        answer = run_steps(core.call(signal.set, f"{stage.server}._stats", SCHEMAS_REQUEST, None), signal)
+        answer = run_steps(core.call(signal.set, f"{stage.server}._stats", SCHEMAS_REQUEST, CallSpec()), signal)
     except (MessageFailed, NoSuchFunction):
         return None
     function = json.loads(answer).get("schemas", {}).get(stage.function)

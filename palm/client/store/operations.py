@@ -10,7 +10,7 @@ from typing import Callable, Literal, NamedTuple, SupportsIndex
 
 from palm.client.calls.caller import CALL_TIMEOUT_S
 from palm.client.client_core import ClientCore
-from palm.client.options import check_seconds
+from palm.client.options import CallSpec, check_seconds
 from palm.client.steps import Steps, Wake
 from palm.core.store_data.protocol import (
     COUNTER_RANGE,
@@ -214,7 +214,7 @@ class StoreOperations:
             try:
                 # Reserve part of a write's timeout for asking why it was not answered.
                 call_s = max(0.75 * remaining_s, remaining_s - DIAGNOSIS_TIMEOUT_S) if is_write else remaining_s
-                encoded_reply = yield from self.core.call(wake, self._route, payload, call_s)
+                encoded_reply = yield from self.core.call(wake, self._route, payload, CallSpec(call_s))
             except WaitTimeout as error:
                 reason = (yield from self._diagnose(wake, remaining_s - call_s)) if is_write else unavailable_reason
                 if reason:
@@ -236,7 +236,7 @@ class StoreOperations:
         """Ask the store why a write timed out. Returns "" if the store gives no reason."""
         probe = write_request(Request(Op.WATCH))
         try:
-            reply = read_reply((yield from self.core.call(wake, self._route, probe, remaining_s)))
+            reply = read_reply((yield from self.core.call(wake, self._route, probe, CallSpec(remaining_s))))
         except PalmError:
             return ""
         return f"{reply.text}; the write may still take effect" if reply.code == Code.WAITING else ""
