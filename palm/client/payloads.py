@@ -64,7 +64,7 @@ class ResultDecoder:
         except BadPayload as error:
             failure = MessageFailed(
                 f"the result of message {sequence} from {stage} is not the {self._codec.kind} that `returns` asks for: "
-                f"{error} (it is {result!r:.80})"
+                f"{error}"
             )
             failure.sequence = sequence
             raise failure from error

@@ -8,6 +8,9 @@ from __future__ import annotations
 
 import math
 import os
+import re
+from dataclasses import fields, is_dataclass
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -15,7 +18,7 @@ import msgspec.inspect
 
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.pydantic_payloads import encode_model, is_model
-from palm.wire.values import BadPayload, ValueCodec, check_finite
+from palm.wire.values import BadPayload, ValueCodec, check_finite, nested_hints
 
 _SCALARS = (bool, int, float, str)
 
@@ -31,12 +34,16 @@ def json_codec(hint: Any, name: str) -> ValueCodec:
         raise TypeError(f"msgspec cannot represent {name} in JSON: {error}") from error
     if unsupported is not None:
         raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
+    has_defaults = any(_class_defaults(item) for item in nested_hints(hint) if isinstance(item, type))
 
     def decode(payload: bytes) -> Any:
         try:
-            return decoder.decode(payload)
+            value = decoder.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
-            raise BadPayload(str(error)) from error
+            raise BadPayload(_describe_error(error)) from None
+        if has_defaults:
+            _set_defaults(value)
+        return value
 
     def encode(value: Any) -> bytes:
         # Python treats True == 1 and 3.0 == 3, but JSON validation does not, so convert to the hinted type.
@@ -49,7 +56,7 @@ def json_codec(hint: Any, name: str) -> ValueCodec:
             try:
                 decoder.decode(raw)
             except msgspec.DecodeError as error:
-                raise TypeError(str(error)) from error
+                raise TypeError(_describe_error(error)) from None
         return raw
 
     return ValueCodec(name, decode, encode)
@@ -66,6 +73,42 @@ def encode_json(value: Any) -> bytes:
     return raw
 
 
+def _describe_error(error: Exception) -> str:
+    """Return the text of a msgspec error without the value that it quotes for an enum, a literal or a tag."""
+    return re.sub(r"(?s)^(Invalid (?:enum )?value) .*?( - at `[^`]*`(?: in `[^`]*`)?)?$", r"\1\2", str(error))
+
+
+@lru_cache(maxsize=256)
+def _field_names(kind: Any) -> tuple[str, ...]:
+    """Return the field names of a dataclass, Struct or attrs class, and an empty tuple for any other class."""
+    if is_dataclass(kind):
+        return tuple(field.name for field in fields(kind))
+    return getattr(kind, "__struct_fields__", ()) or tuple(item.name for item in getattr(kind, "__attrs_attrs__", ()))
+
+
+@lru_cache(maxsize=256)
+def _class_defaults(kind: Any) -> dict[str, Any]:
+    """Return the defaults that a dataclass keeps as class attributes."""
+    declared = fields(kind) if is_dataclass(kind) else ()
+    return {field.name: field.default for field in declared if getattr(kind, field.name, declared) is field.default}
+
+
+def _set_defaults(value: Any) -> None:
+    """Store the defaults of decoded dataclasses in the instances, as `__init__` does. msgspec leaves them on the class,
+    where neither its own encoder nor `vars` finds them.
+    """
+    kind: Any = type(value)
+    for name, default in _class_defaults(kind).items():
+        vars(value).setdefault(name, default)
+    if isinstance(value, list | tuple | set | frozenset | dict):
+        children = value.values() if isinstance(value, dict) else value
+    else:
+        children = [getattr(value, name, None) for name in _field_names(kind)]
+    for child in children:
+        if type(child) not in _SCALARS:
+            _set_defaults(child)
+
+
 def _to_encodable(value: Any) -> Any:
     """Convert a value that msgspec cannot encode directly into one that it can.
 
@@ -77,7 +120,7 @@ def _to_encodable(value: Any) -> Any:
     if isinstance(value, float | int):
         return float(value) if isinstance(value, float) else int(value)
     if isinstance(value, str):
-        return str(value)
+        return str.__str__(value)  # `str(value)` may return the subclass again
     if (holds_array(value) or type(value).__module__.partition(".")[0] == "numpy") and hasattr(value, "tolist"):
         if getattr(getattr(value, "dtype", None), "str", "").endswith(("[ns]", "[ps]", "[fs]", "[as]")):
             raise TypeError(f"{value.dtype} would become a plain integer: convert it to microseconds")

@@ -7,6 +7,7 @@ numpy is imported only when a type hint or a value needs it.
 from __future__ import annotations
 
 import io
+import re
 import sys
 from typing import Any, get_args, get_origin
 
@@ -68,7 +69,8 @@ def array_codec(hint: Any = None) -> ValueCodec:
         try:
             array = check(numpy.lib.format.read_array(buffer, allow_pickle=False))
         except Exception as error:  # a bad header can make numpy raise anything, even MemoryError
-            raise BadPayload(f"{type(error).__name__}: {error}") from error
+            reason = re.split("[:;] (?:expected )?b?['\"{]", str(error))[0]  # numpy goes on to quote the payload
+            raise BadPayload(f"{type(error).__name__}: {reason}") from None
         if buffer.tell() != len(payload):
             raise BadPayload(f"{len(payload) - buffer.tell()} extra bytes follow the array")
         return array

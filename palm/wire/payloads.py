@@ -328,7 +328,8 @@ def _decode_pickle(payload: bytes) -> Any:
     try:
         return pickle.loads(payload)
     except Exception as error:  # unpickling can raise any exception
-        raise BadPayload(f"{type(error).__name__}: {error}") from error
+        is_missing_class = isinstance(error, ImportError | AttributeError)  # other errors may quote the payload
+        raise BadPayload(f"{type(error).__name__}: {error if is_missing_class else 'cannot unpickle it'}") from None
 
 
 def _decode_json_or_bytes(payload: bytes) -> Any:

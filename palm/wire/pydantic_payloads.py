@@ -8,6 +8,7 @@ only if a type hint uses it.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 from dataclasses import fields, is_dataclass
 from enum import Enum
@@ -16,7 +17,10 @@ from typing import Any, get_args
 
 import msgspec
 
-from palm.wire.values import BadPayload, ValueCodec, check_finite, check_subclasses, nested_hints
+from palm.wire.values import BadPayload, ValueCodec, check_finite, nested_hints
+
+MAX_PROBLEMS = 10
+"""The number of invalid fields that one error lists."""
 
 _LIBRARIES = ("pydantic", "annotated_types")
 
@@ -41,20 +45,27 @@ def is_model(value: object) -> bool:
 def pydantic_check(hint: Any) -> Callable[[Any], Any]:
     """Return a function that validates a Python value against the hint and raises ValueError if it does not match."""
     adapter = _adapter(hint)
-    return lambda value: adapter.validate_python(value, strict=True)
+
+    def check(value: Any) -> Any:
+        try:
+            return adapter.validate_python(value, strict=True)
+        except ValueError as error:
+            raise ValueError(describe_error(error)) from None
+
+    return check
 
 
 def pydantic_codec(hint: Any, name: str) -> ValueCodec:
-    adapter = _adapter(hint)
+    adapter, check = _adapter(hint), pydantic_check(hint)
 
     def decode(payload: bytes) -> Any:
         try:
             return adapter.validate_json(payload)
         except ValueError as error:
-            raise BadPayload(str(error)) from error
+            raise BadPayload(describe_error(error)) from None
 
     def encode(value: Any, round_trip: bool = False) -> bytes:
-        checked = adapter.validate_python(value, strict=True)
+        checked = check(value)
         raw: bytes = adapter.dump_json(checked, by_alias=True, round_trip=round_trip)
         if b"null" in raw:
             check_finite(adapter.dump_python(checked, mode="json", by_alias=True))
@@ -74,7 +85,6 @@ def pydantic_codec(hint: Any, name: str) -> ValueCodec:
                 return encode(value, round_trip=True)
             except _UnreadableError:
                 return raw  # a receiver with this hint rejects it with a reason; one in another language may accept it
-        check_subclasses(checked, decoded)
         if not _is_untyped(hint) or is_model(checked):
             _check_same(checked, decoded, "$")
         return aliased
@@ -147,13 +157,34 @@ def _check_same(sent: Any, received: Any, path: str) -> None:
             _check_same(sent[key], received[key], f"{path}.{key}")
     elif type(sent) is type(received) and (_has_no_equality(type(sent)) or hasattr(sent, "__array__")):
         return  # a custom type that cannot be compared
-    elif sent != received:
+    elif sent != received and not _is_same_time(sent, received):
         if hasattr(sent, "get_secret_value"):
             raise ValueError(
                 f"the secret at {path} would arrive as asterisks: to send it, add a field_serializer that returns "
                 "get_secret_value(); to leave it out, use Field(exclude=True)"
             )
         raise ValueError(f"the {type(sent).__name__} at {path} would arrive as a different {type(received).__name__}")
+
+
+def _is_same_time(sent: Any, received: Any) -> bool:
+    """Python treats a time in the hour that daylight saving repeats as unequal to every time in another zone."""
+    return hasattr(sent, "fold") and hasattr(received, "fold") and sent.isoformat() == received.isoformat()
+
+
+def describe_error(error: ValueError) -> str:
+    """Return the fields and reasons of a validation error. pydantic's own text would quote the input."""
+    if not hasattr(error, "errors"):
+        return str(error)
+    problems = []
+    for item in error.errors()[:MAX_PROBLEMS]:
+        path = "".join(f"[{step}]" if isinstance(step, int) else f".{step:.80}" for step in item["loc"])
+        reason = item["msg"]
+        if item["type"] == "union_tag_invalid":
+            reason = "{discriminator} should be one of {expected_tags}".format_map(item["ctx"])
+        elif item["type"] in ("uuid_parsing", "bytes_invalid_encoding", "base64_decode"):
+            reason = re.split("[,:]", reason)[0]
+        problems.append(f"{reason} - at `${path}`")
+    return "; ".join(problems)
 
 
 def _may_serialization_change(model: object, name: str, field: Any) -> bool:

@@ -9,6 +9,7 @@ import sys
 from importlib import import_module
 from typing import Any
 
+from palm.wire.arrow_size import check_expanded_size
 from palm.wire.values import BadPayload, ValueCodec
 
 
@@ -25,6 +26,8 @@ def table_codec(kind: type) -> ValueCodec:
         arrow = import_module("pyarrow")
     except ImportError as error:
         raise TypeError("sending a DataFrame needs pyarrow: pip install pyarrow") from error
+    if "pandas" in sys.modules:  # pandas registers its period and interval types with Arrow only on first use
+        import_module("pandas.core.arrays.arrow.extension_types")
 
     def encode(value: Any) -> bytes:
         if not is_table(type(value)):
@@ -43,9 +46,12 @@ def table_codec(kind: type) -> ValueCodec:
 
     def decode(payload: bytes) -> Any:
         try:
+            check_expanded_size(arrow, payload)
             table = arrow.ipc.open_stream(payload, options=arrow.ipc.IpcReadOptions(use_threads=False)).read_all()
             table.validate(full=True)  # Arrow trusts offsets, so bad ones would crash the process later
             return table if kind is arrow.Table else _to_frame(table)
+        except BadPayload:
+            raise
         except Exception as error:  # bad metadata can make pandas raise anything
             raise BadPayload(f"the payload is not an Arrow IPC stream: {type(error).__name__}: {error}") from error
 
@@ -64,7 +70,9 @@ def _to_table(arrow: Any, frame: Any) -> Any:
         table = arrow.Table.from_pandas(frame, nthreads=1)
         restored = _to_frame(table)
     except (arrow.ArrowException, OverflowError) as error:
-        raise TypeError(f"Arrow cannot represent this DataFrame: {error}") from error
+        # Arrow's first argument quotes the value, and its second names the column.
+        reason = error.args[1] if len(error.args) > 1 else type(error).__name__
+        raise TypeError(f"Arrow cannot represent this DataFrame: {reason}") from None
     if not restored.columns.equals(frame.columns) and len(frame.columns):
         raise ValueError("Arrow would change the column names: make them all strings")
     if not restored.index.equals(frame.index):

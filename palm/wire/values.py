@@ -6,10 +6,8 @@ from __future__ import annotations
 
 import math
 import re
-from collections import deque
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, fields, is_dataclass
-from functools import lru_cache
+from dataclasses import dataclass, is_dataclass
 from typing import Any, get_args, get_type_hints
 
 import msgspec
@@ -48,52 +46,6 @@ def nested_hints(hint: Any) -> Iterator[Any]:
         pending += [*get_args(item), *getattr(item, "__metadata__", ())]
         if isinstance(item, type) and (is_dataclass(item) or hasattr(item, "__struct_fields__")):
             pending += get_type_hints(item, include_extras=True).values()
-
-
-def check_subclasses(sent: Any, received: Any, path: str = "$") -> None:
-    """Raise TypeError if encoding a value has dropped the extra fields of a subclass instance. `sent` is the original
-    value, and `received` is its decoded copy. Objects nested in the value are checked too.
-    """
-    kind: Any = type(sent)
-    base: Any = type(received)
-    if isinstance(sent, list | tuple | deque) and isinstance(received, list | tuple | deque):
-        for index, (item, other) in enumerate(zip(sent, received, strict=False)):
-            check_subclasses(item, other, f"{path}[{index}]")
-    elif isinstance(sent, dict) and isinstance(received, dict):
-        for key, item in sent.items():
-            check_subclasses(item, received.get(key), f"{path}.{key}")
-    elif isinstance(sent, set | frozenset) and isinstance(received, set | frozenset):
-        for item in sent - received:
-            check_subclasses(item, next(iter(received - sent), None), f"{path}[*]")
-    elif issubclass(kind, base) and (names := _field_names(kind)):
-        kept_names = {*_field_names(base), *(getattr(received, "__pydantic_extra__", None) or ())}
-        if lost := [name for name in names if name not in kept_names]:
-            raise TypeError(
-                f"the {kind.__name__} at {path} would arrive as its base class {base.__name__}, without "
-                f"{', '.join(map(repr, lost))}: name {kind.__name__} in the type hint, or convert the value to "
-                f"{base.__name__}"
-            )
-        for name in names:
-            check_subclasses(getattr(sent, name, None), getattr(received, name, None), f"{path}.{name}")
-
-
-@lru_cache(maxsize=256)
-def _field_names(kind: Any) -> list[str]:
-    """Return the field names of a dataclass, Struct or pydantic model, or an empty list for any other class.
-
-    The list omits the fields that a pydantic model excludes from serialization, and the fields that are marked with
-    `SerializeAsAny`.
-    """
-    if declared := getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None):
-        return [
-            name
-            for name, field in declared.items()
-            if not field.exclude
-            and all(
-                type(item).__name__ != "SerializeAsAny" for item in (*field.metadata, *nested_hints(field.annotation))
-            )
-        ]
-    return [item.name for item in fields(kind)] if is_dataclass(kind) else list(getattr(kind, "__struct_fields__", ()))
 
 
 def check_finite(value: Any, to_encodable: Callable[[Any], Any] | None = None) -> None:

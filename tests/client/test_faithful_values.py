@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Iterator
-from typing import Any
+from datetime import datetime
+from zoneinfo import ZoneInfo
 
 import msgspec
 import numpy
@@ -102,17 +103,9 @@ def client() -> Iterator[Client]:
         yield sim.client()
 
 
-@pytest.mark.parametrize(
-    ("hint", "value", "reason"),
-    [
-        (tuple[User, Any], (Admin(name="a"), 1), r"Admin at \$\[0\] .* User, without 'level'"),
-        (Team, Team(users={"a": Admin(name="a")}), r"Admin at \$.users.a"),
-        (tuple[User, Pet], (User(name="a"), Dog("b")), "without 'breed'"),
-    ],
-)
-def test_subclass_that_would_lose_fields_is_refused(hint: Any, value: Any, reason: str) -> None:
-    with pytest.raises(TypeError, match=reason):
-        codec_of(hint).encode(value)
+def test_subclass_is_sent_with_the_fields_of_the_hinted_model() -> None:
+    assert codec_of(User).encode(Admin(name="a")) == b'{"name":"a"}'
+    assert encode_value(Team(users={"a": Admin(name="a")})) == b'{"users":{"a":{"name":"a"}}}'
 
 
 def test_subclass_that_loses_nothing_is_sent() -> None:
@@ -122,9 +115,8 @@ def test_subclass_that_loses_nothing_is_sent() -> None:
     assert encode_value(OpenTeam(user=Admin(name="a"))) == b'{"user":{"name":"a","level":1}}'
 
 
-def test_subclass_is_refused_by_the_side_that_knows_the_hint(client: Client) -> None:
-    with pytest.raises(TypeError, match="argument 'user'.*without 'level'"):
-        client.remote(Shop.enrol)(Admin(name="a"))
+def test_subclass_is_accepted_as_an_argument(client: Client) -> None:
+    assert client.remote(Shop.enrol)(Admin(name="a")) == "a"
 
 
 def test_subclass_of_a_dataclass_is_sent_with_all_its_fields(client: Client) -> None:
@@ -150,3 +142,17 @@ def test_list_of_bytes_fails_with_a_remedy_that_works(client: Client) -> None:
         with pytest.raises(HandlerFailed, match='no default encoding.*yield each.*codec="json"'):
             client.call("shop.split", line)
     assert client.remote(Shop.pieces)(2) == [b"\xff", b"\xff"]
+
+
+def test_dataclass_defaults_are_in_results() -> None:
+    codec = codec_of(dict[str, list[Dog]])
+    value = codec.decode(b'{"dogs": [{"name": "a"}]}')
+    assert vars(value["dogs"][0]) == {"name": "a", "breed": "pug"}
+    assert codec.encode(value) == b'{"dogs":[{"name":"a","breed":"pug"}]}'
+
+
+@pytest.mark.parametrize("fold", [0, 1])
+def test_time_in_the_repeated_hour_keeps_its_offset(fold: int) -> None:
+    reading = pydantic.create_model("Reading", at=datetime)
+    at = datetime(2025, 10, 26, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
+    assert codec_of(reading).decode(encode_value(reading(at=at))).at.timestamp() == at.timestamp()

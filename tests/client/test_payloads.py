@@ -81,7 +81,7 @@ def test_without_a_type_results_are_bytes(client: Client) -> None:
 
 def test_undecodable_result_fails_only_its_message(client: Client) -> None:
     """It is reported according to `errors`, and the other messages continue."""
-    with pytest.raises(MessageFailed, match=r"message 0 from shop.shout is not the int .*\(it is b'X'\)"):
+    with pytest.raises(MessageFailed, match=r"message 0 from shop.shout is not the int .*JSON is malformed"):
         client.call("shop.shout", "x", returns=int)
     sent: dict[str, Any] = {"payloads": ["1", "x", "3"], "route": "shop.shout", "returns": int, "ordered": True}
     one, error, three = client.map(**sent, errors="yield")
