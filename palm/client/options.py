@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, Mapping, TypedDict
+from functools import lru_cache
+from inspect import signature
+from typing import Any, Callable, Container, Literal, Mapping, TypedDict
 
 from msgspec import Struct
 
@@ -69,6 +71,22 @@ class CallSpec(Struct, frozen=True):
             check_trace(self.trace)
         if self.priority or type(self.priority) is not int:
             check_priority(self.priority)
+
+
+def accepted_options(method: Callable[..., Any], **options: Any) -> dict[str, Any]:
+    """Return `options` without those that are unset and that `method` does not accept.
+
+    `method` may be a subclass's override, written before these options existed.
+    """
+    names = _parameter_names(getattr(method, "__func__", method))
+    return {name: value for name, value in options.items() if value or names is None or name in names}
+
+
+@lru_cache(maxsize=64)
+def _parameter_names(function: Callable[..., Any]) -> Container[str] | None:
+    """Return None if the function accepts any keyword."""
+    parameters = signature(function).parameters
+    return None if any(one.kind is one.VAR_KEYWORD for one in parameters.values()) else parameters
 
 
 def check_seconds(name: str, value: float | None) -> float | None:

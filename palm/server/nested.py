@@ -117,14 +117,14 @@ def store(server: object) -> Store:
     def run_steps(steps: Callable[[Wake], Steps[object]]) -> object:
         if is_on_event_loop(CURRENT.get()):
             raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
-        return client.run_steps_inline(steps)
+        return client._palm_run_steps_inline(steps)
 
     return Store(_store_operations(server), run_steps)
 
 
 def astore(server: object) -> AsyncStore:
     """Return an asyncio handle on the server's own store."""
-    return AsyncStore(_store_operations(server), nested(server).aclient.run_steps)
+    return AsyncStore(_store_operations(server), nested(server).aclient._palm_run_steps)
 
 
 def _store_operations(server: object) -> StoreOperations:

@@ -62,8 +62,8 @@ class ClientProcess(SimWorld):
 
         def reset_client() -> None:
             self.kills += 1
-            jobs = client._core.jobs
-            client._core.reset_after_fork()
+            jobs = client._palm_core.jobs
+            client._palm_core.reset_after_fork()
             for job in jobs:
                 job.error = self.killed_error()
 
@@ -210,8 +210,5 @@ class RecordedAsyncClient(AsyncClient):
             with suppress(ClientKilled):
                 return await super().run(name, next(sources), route, **options)
 
-    async def offload(self, work: Callable[[], Value]) -> Value:
-        return await self.process.unless_killed(super().offload(work))
-
-    async def run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        return await self.process.unless_killed(super().run_steps(steps))
+    async def _palm_run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
+        return await self.process.unless_killed(super()._palm_run_steps(steps))

@@ -133,7 +133,7 @@ def test_abandoned_jobs_leak_nothing(client: Client) -> None:
         for _ in client.map(numbers(), "letters.echo"):
             break
     wait_until(lambda: threading.active_count() <= before, 60, lambda: str(threading.enumerate()))
-    assert not client._core.jobs
+    assert not client._palm_core.jobs
 
 
 @in_loop
@@ -157,7 +157,7 @@ async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
         await asyncio.wait([reading])
         del reading
         async with asyncio.timeout(60):
-            while client._core.jobs:
+            while client._palm_core.jobs:
                 await asyncio.sleep(0.01)
 
 
@@ -263,7 +263,7 @@ def test_call_timeout_applies_while_the_registry_is_down() -> None:
     with pytest.raises(WaitTimeout, match=r"no answer from the registry within 0\.2 s"):
         client.call("letters.echo", b"x", timeout=0.2)
     errors: list[PalmError | None] = []
-    client._core.when_connected(lambda engine, error: errors.append(error))
+    client._palm_core.when_connected(lambda engine, error: errors.append(error))
     client.close()
     assert [type(error) for error in errors] == [ClientClosed]
 

@@ -16,7 +16,7 @@ def test_client_job_and_cluster_are_displayed() -> None:
     with cluster() as real_cluster:
         real_cluster.serve()
         client = Client(real_cluster.endpoint)
-        assert "<p>client: not connected yet" in client._repr_html_() and not client._core.is_connected
+        assert "<p>client: not connected yet" in client._repr_html_() and not client._palm_core.is_connected
         with client:
             job = client.job([b"0", b"600"], ["letters.echo", "letters.doze"])
             assert "<td>letters.echo → letters.doze</td><td>not submitted</td><td>0</td>" in job._repr_html_()

@@ -79,7 +79,7 @@ def test_rolling_restart_keeps_an_in_memory_store() -> None:
 
 def replica_set(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:
     """Return the replica set recorded in the registry."""
-    record = decode_store(client.run_steps(lambda open: _record(client, server, open)))
+    record = decode_store(client._palm_run_steps(lambda open: _record(client, server, open)))
     return () if record is None else record.members
 
 
@@ -90,4 +90,4 @@ def _record(client: Client, server: str, open: Wake) -> Steps[bytes]:
         listing = await engine.host.registry.get(store_key("palm", server))
         return listing.records[0].value if listing.records else b""
 
-    return (yield from client._core.await_on_io_thread(open, read))
+    return (yield from client._palm_core.await_on_io_thread(open, read))

@@ -94,7 +94,7 @@ def test_schedule_is_replaced_by_name_and_distinguished_by_payload(sim: Simulati
 
 def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) -> None:
     client, warnings = sim.client(), list[str]()
-    client._core.world.warn = warnings.append
+    client._palm_core.world.warn = warnings.append
     with pytest.raises(BadRequest):
         client.every("61 * * * *", "mail.clean")
     client.every("@daily", "mail.clean")
