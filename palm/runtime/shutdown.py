@@ -72,13 +72,14 @@ class Shutdown:
         self._warn = warn
         self._request_time_left_ns = DEREGISTER_TIMEOUT_NS
 
-    async def drain(self, record: InstanceRecord | None, timeout_s: float) -> bool:
+    async def drain(self, record: InstanceRecord | None, timeout_s: float, extend: Callable[[], bool]) -> bool:
         """Announce the shutdown in the registry record `record`, and wait for the instance's messages to finish.
 
         Returns False if some messages were still unfinished after `timeout_s` seconds. If this instance is the leader,
         it gives up the leadership as soon as its workers are idle, or after `HANDOVER_TIMEOUT_NS`. If the leader has
         the only replica of the key-value store and another instance can copy it, the leader first waits for that copy,
-        for at most `timeout_s` seconds.
+        for at most `timeout_s` seconds. While messages are unfinished, the timeout restarts whenever `extend` returns
+        True.
         """
         host = self._host
         if (election := self._election()) is not None:
@@ -90,7 +91,9 @@ class Shutdown:
             await host.sleep(POLL_INTERVAL_NS)
         started_at = host.now()
         until = started_at + int(timeout_s * 1e9)
-        while host.now() < until:
+        while (is_extended := not self.is_drained and extend()) or host.now() < until:
+            if is_extended:
+                until = host.now() + int(timeout_s * 1e9)
             if not self._store.is_being_copied:
                 if self.is_drained:
                     break

@@ -87,9 +87,11 @@ def test_hung_worker_is_replaced_with_its_store(made: Cluster, script: str) -> N
     running = made.serve("--workers", "1", script=script)
     with Client(made.endpoint) as client:
         client.store("pages").put("colour", b"red")
+        first = client.call("pages.fetch", b"")
+        assert first != b"%d" % running.pid, "--workers 1 starts a supervisor"
         with pytest.raises(HandlerFailed, match="timeout"):
             client.call("pages.fetch", b"silent")
-        assert client.call("pages.fetch", b"") != b"%d" % running.pid
+        assert client.call("pages.fetch", b"") != first
         assert client.store("pages").get("colour") == b"red"
     assert "fetch has not returned 5 s after its timeout of 1 s" in running.output
     wait_until(lambda: palm("health").returncode == 0, 30, lambda: running.output)

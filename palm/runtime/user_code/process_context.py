@@ -103,17 +103,24 @@ class ProcessContext:
         assert isinstance(resource, kind), "each resource is stored under its own type"
         return resource
 
-    async def drain(self, host: Host, drain_instance: Callable[[], Awaitable[bool]], drain_s: float) -> bool:
+    async def drain(
+        self,
+        host: Host,
+        drain_instance: Callable[[], Awaitable[bool]],
+        drain_s: float,
+        extend: Callable[[], bool] = lambda: False,
+    ) -> bool:
         """Drain the instance, and wait for the tasks that this process has sent to other instances.
 
-        Returns False if draining and waiting took longer than `drain_s` seconds.
+        Returns False if draining and waiting took longer than `drain_s` seconds. The wait for the tasks continues for
+        as long as `extend` returns True.
         """
         dispatcher, until = self.dispatcher, host.now() + int(drain_s * 1e9)
         if dispatcher is None:
             return await drain_instance()
         dispatcher.drain()
         is_drained = await drain_instance()
-        while dispatcher.is_busy and host.now() < until:
+        while dispatcher.is_busy and (extend() or host.now() < until):
             await host.sleep(POLL_INTERVAL_NS)
         return is_drained and not dispatcher.is_busy
 
