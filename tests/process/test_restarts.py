@@ -6,22 +6,24 @@ import json
 import os
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
 import pytest
 
-from palm import Client
+from palm import Client, PalmError
 from palm.process.launch import own_launch
 from palm.process.options import ServerOptions
-from palm.process.reload import watched_files
+from palm.process.reload import _changes, watched_files
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_gone, wait_until
 
 SERVER = """
-import signal, time, palm
+import asyncio, os, signal, time, palm
 
 class App(palm.RegisteredServer):
     def __init__(self):
@@ -31,6 +33,13 @@ class App(palm.RegisteredServer):
     def version(self, message):
         time.sleep(0.02)
         return b"{version}"
+
+    @palm.function(at_most_once=True)
+    async def export(self, path):
+        open(path, "w").close()
+        while os.path.exists(path):
+            await asyncio.sleep(0.02)
+        return os.environ["GREETING"].encode()
 
     def leak(self, message):
         self.leaked.append(b"x" * (200 << 20))
@@ -225,6 +234,56 @@ def test_worker_is_recycled_at_its_message_limit(made: Cluster, client: Client, 
     stop_cleanly(running)
 
 
+@pytest.mark.parametrize("is_stopped", [False, pytest.param(True, marks=pytest.mark.long)])
+def test_recycled_worker_finishes_a_message_that_outlasts_the_drain_unless_stopped(
+    made: Cluster, client: Client, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_stopped: bool
+) -> None:
+    """Workers get the environment of the original command, too."""
+    monkeypatch.setenv("GREETING", "hello")
+    name, marker = f"patient{is_stopped}", tmp_path / "running"
+    running = made.serve("--name", name, "--max-messages", "2", "--drain", "0.2", script=write_server(tmp_path, "one"))
+    with ThreadPoolExecutor() as threads:
+        export = threads.submit(client.call, f"{name}.export", bytes(marker), timeout=30)
+        wait_until(marker.exists, 30, lambda: running.output)
+        list(client.map([b""] * 2, f"{name}.version"))
+        running.wait_for("drains: 1 in flight")
+        with pytest.raises(TimeoutError):
+            export.result(1.5)
+        assert "gave up" not in running.output
+        if is_stopped:
+            running.process.send_signal(signal.SIGTERM)
+            assert running.wait() == 1 and isinstance(export.exception(), PalmError)
+        else:
+            marker.unlink()
+            assert export.result() == b"hello"
+
+
+@pytest.mark.long
+def test_worker_without_a_replacement_keeps_serving_and_keeps_its_store(
+    made: Cluster, client: Client, tmp_path: Path
+) -> None:
+    """Recycling is tried again. `palm drain` does not drop the only replica of the store, but SIGTERM does."""
+    running = made.serve("--name", "alone", "--max-messages", "1", script=write_server(tmp_path, "old"))
+    client.store("alone").put("colour", b"red")
+    write_server(tmp_path, "broken", init="{}['weights']")
+    client.call("alone.version", b"")
+    running.wait_for("was not replaced", times=2)
+    client.drain("alone", timeout=1)
+    running.wait_for("is not draining")
+    assert client.call("alone.version", b"") == b"old" and client.store("alone").get("colour") == b"red"
+    stop_cleanly(running)
+
+
+@pytest.mark.long
+def test_last_instance_without_stored_data_drains_even_if_it_is_not_replaced(
+    made: Cluster, client: Client, tmp_path: Path
+) -> None:
+    running = made.serve("--name", "empty", "--workers", "1", script=write_server(tmp_path, "old"))
+    write_server(tmp_path, "broken", init="{}['weights']")
+    assert all(one.left for one in client.drain("empty"))
+    assert running.output.index("was not replaced") < running.output.index("empty drains")
+
+
 @pytest.mark.long
 def test_workers_are_recycled_one_at_a_time_at_their_memory_limit(
     made: Cluster, client: Client, tmp_path: Path
@@ -255,6 +314,38 @@ def test_reload_survives_a_broken_edit(made: Cluster, client: Client, tmp_path: 
     running.wait_for("is drained")
     assert client.call("edited.version", b"") == b"new"
     stop_cleanly(running)
+
+
+@pytest.mark.long
+def test_reload_on_a_fixed_port_stops_the_old_worker_first(made: Cluster, client: Client, tmp_path: Path) -> None:
+    with socket.socket() as probe:
+        probe.bind(("127.0.0.1", 0))
+        port = str(probe.getsockname()[1])
+    running = made.serve("--name", "ported", "--reload", "--port", port, script=write_server(tmp_path, "old"))
+    write_server(tmp_path, "new")
+    output = running.wait_for("serves at", times=2)
+    assert output.index("is drained") < output.rindex("serves at") and client.call("ported.version", b"") == b"new"
+
+
+@pytest.mark.parametrize("suffix", [".py", ".js", ".mjs", ".cjs", ".jar"])
+def test_reload_notices_only_source_files(tmp_path: Path, suffix: str) -> None:
+    """The watcher reports the first changed path in alphabetical order, which would be one of the ignored files."""
+    ignored = [f"{folder}/a{suffix}" for folder in (".hidden", "node_modules", "site-packages")]
+    paths, stop = [tmp_path / name for name in (*ignored, "a.txt", f"z/z{suffix}")], threading.Event()
+    for path in paths:
+        path.parent.mkdir(exist_ok=True)
+
+    def edit() -> None:
+        while not stop.wait(0.25):  # the watcher may miss the first round
+            for path in paths:
+                path.write_text("edited")
+
+    with ThreadPoolExecutor() as threads:
+        threads.submit(edit)
+        try:
+            assert next(_changes(watched_files(str(tmp_path), []), stop)) == str(paths[-1])
+        finally:
+            stop.set()
 
 
 CONFIG_MAP = """
@@ -309,6 +400,16 @@ def test_reload_watches_the_project_and_never_the_whole_disk(tmp_path: Path) -> 
     file = write_server(tmp_path / "app", "one")
     assert watched_files(str(tmp_path), ["app/server.py"]).folders == (str(tmp_path),)
     assert watched_files("/", ["node", file]).folders == (str(tmp_path / "app"),)
+
+
+def test_launch_runs_the_palm_script_through_its_symlink(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The script's first line then selects the virtual environment of the new release."""
+    (tmp_path / "release").mkdir()
+    (tmp_path / "release" / "palm").touch(0o755)
+    (tmp_path / "current").symlink_to("release")
+    command = (str(tmp_path / "current" / "palm"), "run", "server.py")
+    monkeypatch.setattr(sys, "orig_argv", ["/release/bin/python", *command])
+    assert own_launch(str(tmp_path)).command == command
 
 
 def test_launch_ignores_a_stale_pwd(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
