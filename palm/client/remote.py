@@ -20,8 +20,8 @@ from palm.runtime.user_code.declarations.introspection import defining_class
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import default_name, signature_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
-from palm.wire.declared import StringForm
-from palm.wire.payloads import codec_of, describe_hint
+from palm.wire.declared import StringForm, convert
+from palm.wire.payloads import BadPayload, codec_of, describe_hint
 
 Value = TypeVar("Value")
 _Item = TypeVar("_Item", covariant=True)
@@ -101,6 +101,15 @@ class RemoteMethod:
         except (TypeError, ValueError) as error:
             raise TypeError(f"cannot call {self.route()}: {error}") from error
 
+    def check_payload(self, payload: bytes, form: StringForm) -> None:
+        """Raise TypeError if the server would reject this encoded payload because it does not fit the method."""
+        codec = self._parameters or _codec(*self.signature.payload)
+        if codec is not None and self.signature.payload.codec_name != "pickle":
+            try:
+                codec.decode(convert(payload, form, self.signature.declared.argument))
+            except BadPayload as error:
+                raise TypeError(f"the payload does not fit {self.route()}: {error}") from error
+
 
 _codec = lru_cache(maxsize=256)(codec_of)
 _remote_method = lru_cache(maxsize=256)(RemoteMethod)
@@ -114,7 +123,7 @@ def remote_function(
     options: Mapping[str, object],
 ) -> Callable[..., Any]:
     """Return a function that passes its arguments to `call`, or to `stream` if the method is a generator."""
-    remote = _inspect_method(method)
+    remote = inspect_method(method)
     route, returns = remote.route(server), remote.signature.result
     send = stream if remote.signature.streams else call
 
@@ -134,10 +143,10 @@ def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
     if isinstance(route, list | tuple):
         for first, second in pairwise(route):
             if callable(first) and callable(second):
-                _check_string_forms(_inspect_method(first), _inspect_method(second))
+                _check_string_forms(inspect_method(first), inspect_method(second))
     last = route[-1] if isinstance(route, list | tuple) and route else route
     if returns is None and callable(last):
-        returns = _inspect_method(last).signature.result
+        returns = inspect_method(last).signature.result
     return route_with_names(route), returns
 
 
@@ -159,13 +168,13 @@ def _check_string_forms(first: RemoteMethod, second: RemoteMethod) -> None:
 def route_with_names(route: Any) -> Any:
     """Return the route with `"server.function"` in place of each method."""
     if callable(route):
-        return _inspect_method(route).route()
+        return inspect_method(route).route()
     if isinstance(route, Mapping):
         return {name: route_with_names(branch) for name, branch in route.items()}
     return [route_with_names(stage) for stage in route] if isinstance(route, list | tuple) else route
 
 
-def _inspect_method(method: Callable[..., Any]) -> RemoteMethod:
+def inspect_method(method: Callable[..., Any]) -> RemoteMethod:
     # Bound methods are not cached, because the cache would keep their objects alive.
     return RemoteMethod(method) if inspect.ismethod(method) else _remote_method(method)
 

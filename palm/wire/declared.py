@@ -32,15 +32,16 @@ class DeclaredTypes(NamedTuple):
     """Says whether one function's strings are encoded as plain text or as JSON. The field `argument` applies to the
     function's argument, and the field `result` to its result.
 
-    `is_optional` is true if the function's return type hint allows None.
+    `is_optional` is true if the function's return type hint allows None, and `is_none` if it allows nothing else.
     """
 
     argument: StringForm = StringForm.OTHER
     result: StringForm = StringForm.OTHER
     is_optional: bool = False
+    is_none: bool = False
 
     def __str__(self) -> str:
-        return f"{self.argument}{self.result}{'?' * self.is_optional}"
+        return f"{self.argument}{self.result}{'?' * self.is_optional}{'!' * self.is_none}"
 
 
 UNDECLARED = DeclaredTypes()
@@ -51,7 +52,7 @@ def parse_declared(text: str) -> DeclaredTypes:
     `UNDECLARED`, as if the function had no type hints.
     """
     try:
-        return DeclaredTypes(StringForm(text[:1]), StringForm(text[1:2]), text[2:3] == "?")
+        return DeclaredTypes(StringForm(text[:1]), StringForm(text[1:2]), text[2:3] == "?", text[3:4] == "!")
     except ValueError:
         return UNDECLARED
 

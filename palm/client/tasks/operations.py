@@ -19,12 +19,13 @@ from palm.client.options import check_seconds
 from palm.client.payloads import ResultDecoder
 from palm.client.remote import resolve
 from palm.client.steps import Steps, Wake
+from palm.client.tasks.checks import MethodChecks
 from palm.client.tasks.records import FINISHED_CHANNEL
 from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, new_task, request_for
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
-from palm.ports.journal import MIN_TIMEOUT_S, journal_timeout
+from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
 
 POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
@@ -54,7 +55,7 @@ class TaskOperations:
         self._is_async = is_async
         self._threads = 0
         self._answered_at = 0.0
-        self._has_listened = False
+        self._has_listened = self._has_warned = False
         self._waiting_for_thread: deque[Wake] = deque()
         self._unnamed_schedules: dict[str, tuple[str, str]] = {}
         self.has_tables = False
@@ -111,8 +112,9 @@ class TaskOperations:
         connection = options.pop("connection", None)
         request = request_for(names, **options)
         pairs = ((None, payload) for payload in payloads) if ids is None else _zip_ids(ids, payloads)
-        limit = self._core.max_payload_bytes
-        tasks = (new_task(id, payload, request.queue, limit) for id, payload in pairs)
+        limit, checks = self._core.max_payload_bytes, MethodChecks(route, request.queue.route)
+        self._warn_if_no_journal()
+        tasks = (checks.checked(new_task(id, payload, request.queue, limit)) for id, payload in pairs)
         chunks = in_chunks(tasks)
         if isinstance(payloads, Sequence):  # already in memory, so reject a bad payload before anything is committed
             chunks = iter(list(chunks))
@@ -136,6 +138,8 @@ class TaskOperations:
     ) -> Steps[Schedule]:
         request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
         task = new_task(None, payload, request.queue, self._core.max_payload_bytes)
+        MethodChecks(route, request.queue.route).checked(task)
+        self._warn_if_no_journal()
         is_unnamed = name is None
         if name is None:
             name = request.queue.text.replace(" -> ", ",")
@@ -149,6 +153,12 @@ class TaskOperations:
             if before not in (None, (cron, zone)) and self._core.world.warn is not None:
                 self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
         return schedule
+
+    def _warn_if_no_journal(self) -> None:
+        core = self._core
+        if not (core.journal_url or self._has_warned) and core.journal.url.startswith("sqlite:") and core.world.warn:
+            self._has_warned = True
+            core.world.warn(no_journal_message(core.journal))
 
     # -- waiting ------------------------------------------------------------------------------------------------------
 
@@ -214,6 +224,13 @@ class TaskOperations:
         finally:
             if unsubscribe is not None:
                 unsubscribe()
+
+
+def no_journal_message(journal: Journal) -> str:
+    return (
+        f"no journal is configured, so tasks go to {journal.url}, which servers do not read by default: "
+        "give the sender and `palm run` the same journal, with journal=, --journal or PALM_JOURNAL"
+    )
 
 
 def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalError, float]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 import time
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
 
@@ -24,6 +25,9 @@ task's id.
 
 RETRY_DELAY_S = 60.0
 """How long to postpone a schedule if this machine lacks the time zone data to compute its next run."""
+
+CLOCK_TOLERANCE_S = 5.0
+"""How far ahead a clock may have been without its schedules being corrected. It exceeds the heartbeat interval."""
 
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -75,6 +79,7 @@ class Schedules:
         """
         queue, next_at = request.queue, next_firing(cron, timezone, time.time())
         with self._journal.transaction() as tx:
+            correct_schedules(tx, self._namespace, queue.server, time.time())
             [(next_at,)] = tx.execute(
                 "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, "
                 "keep_s, payload_form, payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, name) "
@@ -118,6 +123,28 @@ def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: flo
         else:
             insert(tx, namespace, Request(parse_queue(queue), keep_s), [NewTask(_task_id(name, due_at), form, payload)])
         tx.execute("UPDATE palm_schedules SET next_at = ? WHERE namespace = ? AND name = ?", [next_at, namespace, name])
+
+
+def correct_schedules(tx: Transaction, namespace: str, server: str, now: float) -> None:
+    """Move back each schedule that would skip a firing, because its next one was computed on a clock that was ahead.
+
+    The latest heartbeat counts as the time if it is ahead of `now`. Otherwise a machine whose clock is behind would
+    make the others repeat their firings.
+    """
+    where, key = "namespace = ? AND server = ?", [namespace, server]
+    for cron, timezone, next_at, seen_at in tx.execute(
+        f"SELECT cron, timezone, MAX(next_at), (SELECT MAX(seen_at) FROM palm_dispatchers WHERE {where}) "
+        f"FROM palm_schedules WHERE {where} GROUP BY cron, timezone ORDER BY cron, timezone",
+        key * 2,
+    ):
+        now = max(now, seen_at or 0)
+        with suppress(BadRequest):  # `enqueue_due_schedules` logs it
+            if next_at > (latest := next_firing(cron, timezone, now + CLOCK_TOLERANCE_S)):
+                tx.execute(
+                    f"UPDATE palm_schedules SET next_at = ? WHERE {where} "
+                    "AND cron = ? AND timezone = ? AND next_at > ?",
+                    [next_firing(cron, timezone, now), *key, cron, timezone, latest],
+                )
 
 
 def next_firing(cron: str, timezone: str, after: float) -> float:

@@ -1,0 +1,109 @@
+"""Tasks that could never do all of their work are refused, or their sender is warned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+import palm
+from palm.cli.main import main
+from palm.errors import BadRequest
+from palm.testing import simulate
+from tests.support.aio import in_loop
+from tests.support.etcd import free_ports
+
+
+@dataclass
+class Order:
+    number: int
+
+
+class Shop(palm.RegisteredServer):
+    def charge(self, order: int) -> None:
+        pass
+
+    def check(self, order: int) -> int | None:
+        return order or None
+
+    def ship(self, order: int) -> int:
+        return order
+
+    def pack(self, order: Order) -> None:
+        pass
+
+    @palm.rpc
+    def remind(self, user_id: int, by_mail: bool = True) -> None:
+        pass
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[palm.Client]:
+    """A client, in a `with` block, whose registry is not running."""
+    with palm.Client(f"127.0.0.1:{free_ports(1)[0]}", journal=tmp_path / "journal.db") as client:
+        yield client
+
+
+@pytest.mark.parametrize(
+    ("method", "payload", "complaint"),
+    [
+        (Shop.remind, {"userid": 7}, "did you mean 'user_id'"),
+        (Shop.remind, {"user_id": 7, "bymail": False}, "did you mean 'by_mail'"),
+        (Shop.remind, {"user_id": "seven"}, "argument 'user_id'"),
+        (Shop.remind, b"", "missing argument 'user_id'"),
+        (Shop.pack, {"numbr": 7}, "number"),
+        ((Shop.ship, "shop.charge"), "seven", "shop.ship"),
+    ],
+)
+def test_payload_that_does_not_fit_the_method_is_refused(client: palm.Client, method, payload, complaint: str) -> None:
+    for add in (
+        lambda: client.enqueue(method, payload),
+        lambda: client.enqueue_many(method, [payload]),
+        lambda: client.every("@daily", method, payload),
+    ):
+        with pytest.raises(TypeError, match=complaint):
+            add()
+    assert client.tasks() == client.schedules() == []
+
+
+def test_payload_that_fits_is_accepted_in_any_form(client: palm.Client) -> None:
+    client.enqueue_many(Shop.pack, [Order(7), {"number": 7}, b'{"number": 7}'])
+    client.enqueue_many(Shop.remind, [{"user_id": 7}, '{"user_id": 7}'])
+    assert len(client.tasks()) == 5
+
+
+@pytest.mark.parametrize(
+    "route",
+    [[Shop.charge, "shop.ship"], [Shop.ship, Shop.charge, Shop.ship], [Shop.charge, [["a.f"], ["b.f"]], "c.f"]],
+)
+def test_route_that_continues_after_a_none_stage_is_refused_at_once(client: palm.Client, route: list) -> None:
+    with pytest.raises(BadRequest, match="shop.charge is declared `-> None`.*after="):
+        client.enqueue(route, 7)
+
+
+def test_route_of_names_that_continues_after_a_none_stage_fails_without_running() -> None:
+    with simulate(Shop, name="shop") as sim:
+        with pytest.raises(BadRequest, match="shop.ship would never run.*after="):
+            sim.client().enqueue(["shop.charge", "shop.ship"], 7).result()
+        filtered = sim.client().enqueue_many([Shop.check, Shop.ship, Shop.charge], [0, 7])
+        assert [task.result() for task in filtered] == [None, None]
+
+
+def test_sender_without_a_journal_is_warned_once(tmp_path: Path, monkeypatch, caplog, capsys) -> None:
+    monkeypatch.setenv("XDG_STATE_HOME", str(tmp_path))
+    monkeypatch.delenv("PALM_JOURNAL", raising=False)
+    with closing(palm.Client()) as client:
+        client.enqueue_many("shop.ship", [1, 2])
+        client.enqueue("shop.ship", 3)
+    assert caplog.text.count("no journal is configured") == 1
+    assert main(["tasks", "enqueue", "shop.ship", "4"]) == 0 and "no journal is configured" in capsys.readouterr().err
+
+
+@in_loop
+async def test_async_client_enqueues_in_a_with_block_without_a_registry(tmp_path: Path, caplog) -> None:
+    async with palm.AsyncClient(f"127.0.0.1:{free_ports(1)[0]}", journal=tmp_path / "journal.db") as client:
+        assert await (await client.enqueue("shop.ship", 1)).state == "waiting"
+    assert caplog.text == ""
