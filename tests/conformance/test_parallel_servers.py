@@ -14,11 +14,11 @@ from typing import Protocol
 import pytest
 
 from palm import AsyncClient, Client, JobCancelled, WaitTimeout
-from palm.lab.planted import planted
 from palm.sim.portal import SimWorld
 from palm.testing.simulate import Simulation
 from tests.support import parallel_servers
 from tests.support.cluster import Cluster, cluster
+from tests.support.planted import planted
 
 KINDS = ["butterfly", "shards", "eights"]
 """A butterfly, a scatter-gather, a reducer."""

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 import pytest
 
 from palm.errors import RegistryError
-from palm.lab.planted import planted
 from palm.net.etcd.registry import EtcdRegistry
 from palm.ports.registry import Registry, Revision
 from palm.wire import etcd as wire
@@ -21,6 +20,7 @@ from tests.conformance.ports.registry_members import (
 from tests.conformance.ports.registry_users import USER_CHECKS, UserCheck
 from tests.support.aio import in_loop
 from tests.support.etcd import ROOT_PASSWORD, Cluster, call, etcd, etcd_with_auth
+from tests.support.planted import planted
 
 pytestmark = pytest.mark.conformance
 TOKEN_S = 1

@@ -5,7 +5,6 @@ from __future__ import annotations
 import pytest
 
 from palm.errors import RegistryError
-from palm.lab.planted import planted
 from palm.ports.registry import Registry, Revision
 from palm.sim.draws import LogNormal
 from palm.sim.kernel import NANOSECONDS
@@ -19,6 +18,7 @@ from tests.conformance.ports.registry_members import (
     check_client_leaves_a_dead_member_and_reuses_it_later,
 )
 from tests.conformance.ports.registry_users import USER_CHECKS, UserCheck
+from tests.support.planted import planted
 
 pytestmark = pytest.mark.conformance
 LIMIT_NS = 600 * NANOSECONDS

@@ -18,12 +18,12 @@ from palm.core.event import Consumed, Finished, InstanceUp, JobSpec, Opened, Sou
 from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.folding import Folding, Span, fold_tables
 from palm.core.server.node import ServerNode
-from palm.lab.planted import planted
 from palm.observe.ledger import Ledger
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_parts, encode_table
 from tests.core.nodes import CLIENT, instance_of
 from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Process, System
 from tests.support.examples import scaled
+from tests.support.planted import planted
 
 
 def key_of(payload: bytes) -> bytes:

@@ -19,13 +19,13 @@ from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
 from palm.core.store import primary as primary
 from palm.core.store_data.protocol import Code, Op, Reply, Request
-from palm.lab.planted import planted
 from palm.testing.harness import NS
 from palm.wire import store as words
 from palm.wire.codec import Codec
 from tests.core.nodes import peer_of
 from tests.core.store_world import SERVER, Disk, World
 from tests.support.examples import scaled
+from tests.support.planted import planted
 
 MAX_EVENT_DELAY_NS = 4 * NS
 """The longest delay for registry events. After a longer one, an in-memory store would rightly count as lost."""

@@ -14,9 +14,10 @@ import pytest
 from palm.errors import HarnessError
 from palm.lab import score as score_module
 from palm.lab.mutation import prepend
-from palm.lab.planted import PLANTED, Planted
+from palm.lab.planted import Planted
 from palm.lab.score import CONTROL, score
 from palm.observe.machine import cores
+from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 

@@ -15,7 +15,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.errors import HarnessError, ScenarioError
-from palm.lab.planted import planted
 from palm.lab.shrink import Target, Trials, failed_targets, find, shrink, variants
 from palm.lab.shrink.candidates import Candidate, TrialResult
 from palm.lab.shrink.ddmin import minimize
@@ -31,6 +30,7 @@ from palm.scenario.script import At
 from palm.scenario.sources import CodeRef
 from palm.sim.history import Entry, EntryKind
 from tests.support.examples import scaled
+from tests.support.planted import planted
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted(path for path in (ROOT / "scenarios").rglob("*.yaml") if "found" not in path.parts)

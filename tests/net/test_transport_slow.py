@@ -7,11 +7,11 @@ from contextlib import aclosing
 
 import zmq
 
-from palm.lab.planted import planted
 from palm.ports.transport import Peer
 from palm.real.proxy import Proxy
 from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, can_reassemble
 from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S, arrived
+from tests.support.planted import planted
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 RATE = 1_000_000

@@ -16,7 +16,6 @@ from palm.core.message import Instance, Peer
 from palm.errors import NameTaken
 from palm.fake_etcd import values as v
 from palm.fake_etcd.member import Etcd
-from palm.lab.planted import planted
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.registry.directory import Directory
 from palm.runtime.registry.registration import Registration
@@ -25,6 +24,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key, instances_prefix, kind_key
 from palm.wire.secure_record import encode_state, secure_key
+from tests.support.planted import planted
 
 S = NANOSECONDS
 

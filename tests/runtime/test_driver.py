@@ -21,7 +21,6 @@ from palm.core.event import (
 )
 from palm.core.message import Batch, Control, Failure, Frame, Header, JobId, Over, Payload, Peer, Ping, Status, Welcome
 from palm.core.route import parse_route
-from palm.lab.planted import planted
 from palm.ports.transport import Arrival, Arrived
 from palm.runtime.driver import MAX_BYTES_PER_ITERATION, Driver
 from palm.sim.draws import Fixed
@@ -35,6 +34,7 @@ from palm.wire.codec import MAX_ITEMS, MAX_TABLE_BYTES, Codec
 from palm.wire.control import encode_control
 from palm.wire.failure import decode_failure
 from palm.wire.frame import Body, pack
+from tests.support.planted import planted
 
 S = NANOSECONDS
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 0)

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 
 from palm.errors import HarnessError
-from palm.lab.planted import PLANTED, Planted
+from palm.lab.planted import Planted
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from tests.support.examples import ALL, LONG_SCENARIOS
+from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 FIRST_BUGS = {next(iter(bug.caught_by), ""): bug for bug in reversed(PLANTED)}

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 
-from palm.lab.planted import PLANTED
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from tests.support.examples import LONG_SCENARIOS
+from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
 COVERED_BY_SIM_TESTS = ("partition.yaml", "poison/", "ends/deadline", "ends/torn", "store/partition")

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from palm.lab.planted import planted
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import load
+from tests.support.planted import planted
 
 FOLDER = Path(__file__).parents[2] / "scenarios"
 

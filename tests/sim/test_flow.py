@@ -5,8 +5,8 @@ from __future__ import annotations
 import uuid
 
 from palm import RegisteredServer
-from palm.lab.planted import planted
 from palm.testing.simulate import simulate
+from tests.support.planted import planted
 
 PARTS = 200
 """More parts than fit in one frame, so that only some of them may arrive."""

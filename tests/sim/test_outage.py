@@ -7,10 +7,10 @@ from collections import Counter
 import pytest
 
 from palm import ButterflyServer, FateUnknown, NoSuchServer, ReduceServer, ScatterGatherServer
-from palm.lab.planted import planted
 from palm.sim.history import EntryKind
 from palm.testing import simulate
 from palm.testing.simulate import Simulation
+from tests.support.planted import planted
 
 
 class Plain(ButterflyServer):

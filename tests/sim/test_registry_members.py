@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 
 from palm.errors import Indefinite, RegistryUnavailable
-from palm.lab.planted import planted
 from palm.ports.registry import Put, Revision
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Cut, Ends, Lose
 from palm.sim.registry.members import LEADER_LOSS_DETECTION_NS, STREAMS_END_NS
 from palm.sim.world import World
+from tests.support.planted import planted
 
 S = NANOSECONDS
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from palm.core.store import primary as primary
-from palm.lab.planted import planted
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
+from tests.support.planted import planted
 
 FOLDER = Path(__file__).parents[2] / "scenarios" / "store"
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import sys
 
-from palm.lab.planted import planted
 from palm.real.process import main
+from tests.support.planted import planted
 
 if __name__ == "__main__":
     bug, *arguments = sys.argv[1:]

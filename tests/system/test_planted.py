@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from palm.lab.planted import planted
+from tests.support.planted import planted
 from tests.system.case import Case, Fault, Stage
 from tests.system.runner import run_case
 

@@ -5,7 +5,7 @@ restart.
 from __future__ import annotations
 
 from palm.lab.mutation import prepend, replace_result
-from palm.lab.planted.bug import Planted
+from palm.lab.planted import Planted
 
 BUGS = (
     Planted(

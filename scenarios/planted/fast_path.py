@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.lab.mutation import prepend, remove_statements, replace_name
-from palm.lab.planted.bug import Planted
+from palm.lab.planted import Planted
 
 BUGS = (
     Planted(

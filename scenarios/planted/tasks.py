@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.lab.mutation import prepend
-from palm.lab.planted.bug import Planted
+from palm.lab.planted import Planted
 
 BUGS = (
     Planted(

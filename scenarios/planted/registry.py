@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.lab.mutation import disable_condition, prepend, remove_statements, replace_handler, replace_name
-from palm.lab.planted.bug import Planted
+from palm.lab.planted import Planted
 
 BUGS = (
     # -- leases and service discovery ----------------------------------------------------------------------------------

@@ -1,10 +1,16 @@
-"""The definition of a planted bug, and how it is applied."""
+"""Planted bugs: typical distributed-systems mistakes, each injected into one of PALM's functions in memory.
+
+They show whether the scenarios, checks and tests can detect real bugs. The bugs themselves are test data, and are
+defined beside the scenarios.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from pathlib import Path
+from runpy import run_path
 from typing import Iterator
 
 from palm.lab.mutation import Mutation, mutant
@@ -39,3 +45,8 @@ class Planted:
             yield
         finally:
             function.__code__ = original
+
+
+def bugs_in(root: Path) -> list[Planted]:
+    """Load the `BUGS` of each file in the folder `planted` of the scenario directory `root`."""
+    return [bug for file in sorted(root.glob("planted/*.py")) for bug in run_path(str(file))["BUGS"]]
