@@ -6,6 +6,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any
 
+from palm.client.tasks.states import PUBLIC_STATES
 from palm.gateway.request_params import PRIORITY, TIMEOUT
 
 Json = dict[str, Any]
@@ -55,7 +56,7 @@ _SCHEMAS = {
         "required": ["id", "state", "route"],
         "properties": {
             "id": _STRING,
-            "state": _STRING | {"enum": ["waiting", "running", "done", "failed"]},
+            "state": _STRING | {"enum": list(PUBLIC_STATES)},
             "route": _STRING,
             **{name: {"type": "integer"} for name in ("priority", "attempts")},
             **{f"{name}_at": _TIME for name in ("enqueued", "due", "started", "finished", "expires")},

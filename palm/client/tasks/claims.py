@@ -11,6 +11,7 @@ from typing import Collection, NamedTuple, Sequence
 
 from palm.client.tasks.records import FINISHED_CHANNEL, encode_error, work_channel
 from palm.client.tasks.schedules import enqueue_due_schedules
+from palm.client.tasks.states import FINAL_STATES
 from palm.errors import DeadLettered
 from palm.ports.journal import Dialect, Row, Transaction
 
@@ -143,7 +144,7 @@ class Claims:
 
     def delete_expired(self, tx: Transaction, now: float) -> bool:
         """Delete finished tasks whose retention period has passed. Returns True if there may be more to delete."""
-        numbers = [number for state in ("done", "failed", "cancelled") for number in self._past_due(tx, state, now)]
+        numbers = [number for state in FINAL_STATES for number in self._past_due(tx, state, now)]
         self._execute_for_tasks(tx, "DELETE FROM palm_tasks WHERE {numbers}", [], numbers)
         return len(numbers) >= MAX_SWEEP_TASKS
 

@@ -7,28 +7,14 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import Any, Literal, Mapping, NamedTuple
+from typing import Any, NamedTuple
 
 from palm import errors
 from palm.client.dead_letters.file_store import route_as_json
+from palm.client.tasks.states import TaskState as TaskState
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.route_text import route_text
-
-TaskState = Literal["waiting", "running", "done", "failed"]
-
-STATES: Mapping[str, TaskState] = {
-    "scheduled": "waiting",
-    "ready": "waiting",
-    "suspect": "waiting",
-    "running": "running",
-    "done": "done",
-    "failed": "failed",
-    "cancelled": "failed",
-}
-"""Maps each task state in the database to the state that users see. A task is a `suspect` if it may have crashed its
-dispatcher's process.
-"""
 
 FINISHED_CHANNEL = "finished tasks"
 """The notification channel for finished tasks. The text of each notification is two row numbers, `FIRST LAST`, and the

@@ -11,6 +11,7 @@ from uuid import UUID
 from palm.client.options import check_priority, check_trace
 from palm.client.payloads import encoded_payload
 from palm.client.tasks.records import Queue, queue_for
+from palm.client.tasks.states import IS_FINISHED
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.wire.metadata import encode_metadata
@@ -35,7 +36,7 @@ Duration = float | timedelta
 Statement = tuple[str, Sequence[Sequence[Any]]]
 """An SQL statement and the rows of parameters to pass to `executemany`."""
 
-_EXPIRED = "state IN ('done', 'failed', 'cancelled') AND due_at <= ?"
+_EXPIRED = f"{IS_FINISHED} AND due_at <= ?"
 _INSERT = (
     "INSERT INTO palm_tasks (namespace, server, queue, state, due_at, keep_s, enqueued_at, metadata, id, payload_form, "
     "payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, id) DO NOTHING"

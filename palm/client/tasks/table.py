@@ -12,7 +12,6 @@ import msgspec
 from palm.client.tasks.records import (
     CANCELLED,
     FINISHED_CHANNEL,
-    STATES,
     TaskInfo,
     decode_error,
     encode_error,
@@ -20,6 +19,7 @@ from palm.client.tasks.records import (
     work_channel,
 )
 from palm.client.tasks.requests import FOREVER_S, NewTask, Request
+from palm.client.tasks.states import IS_FINISHED, STATES, state_named
 from palm.errors import BadRequest, JobCancelled, NoSuchTask
 from palm.ports.journal import Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
@@ -29,8 +29,7 @@ DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""
 
 _INFO = "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error"
-_FINISHED = "state IN ('done', 'failed', 'cancelled')"
-_NOT_EXPIRED = f"NOT ({_FINISHED} AND due_at <= ?)"
+_NOT_EXPIRED = f"NOT ({IS_FINISHED} AND due_at <= ?)"
 _REPLAY = "UPDATE palm_tasks SET state = 'ready', due_at = ?, crashes = 0, error = NULL, finished_at = NULL"
 
 
@@ -101,7 +100,7 @@ class TaskTable:
             number, server = self._find(tx, id, "number, server")
             rows = tx.execute(
                 "UPDATE palm_tasks SET state = 'cancelled', error = ?, finished_at = ?, due_at = ? + keep_s "
-                f"WHERE number = ? AND NOT {_FINISHED} RETURNING attempts",
+                f"WHERE number = ? AND NOT {IS_FINISHED} RETURNING attempts",
                 [error, now, now, number],
             )
             if rows:
@@ -113,8 +112,8 @@ class TaskTable:
         """Queue a failed task again. Raises BadRequest if the task has not failed."""
         with self.journal.transaction() as tx:
             number, server, state = self._find(tx, id, "number, server, state")
-            if STATES[state] != "failed":
-                raise BadRequest(f"task {id!r} is {STATES[state]}; only a failed task can be replayed")
+            if (public := state_named(state).public) != "failed":
+                raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
             tx.execute(f"{_REPLAY} WHERE number = ? AND state = ?", [time.time(), number, state])
             tx.notify(work_channel(self.namespace, server))
 
@@ -140,7 +139,7 @@ class TaskTable:
         """Return the tasks that were enqueued last, newest first. If `state` is given, it must be "waiting", "running",
         "done" or "failed".
         """
-        states = [stored for stored, public_state in STATES.items() if state in (None, public_state)]
+        states = [name for name, stored in STATES.items() if state in (None, stored.public)]
         if not states:
             raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")
         with self.journal.transaction(read_only=True) as tx:
@@ -174,10 +173,10 @@ class TaskTable:
                 if state == "scheduled":
                     counts[server, "waiting"] += past_due
                     counts[server, "delayed"] += count - past_due
-                elif state in ("done", "failed", "cancelled"):
+                elif state_named(state).is_final:
                     counts[server, state] += count - past_due
                 else:
-                    counts[server, STATES[state]] += count
+                    counts[server, state_named(state).public] += count
         servers = sorted({*dispatchers, *(server for server, _ in counts)})
         return [
             Backlog(name, dispatchers[name], *(counts[name, field] for field in Backlog._fields[2:]))
@@ -269,7 +268,7 @@ def _info(row: Sequence[Any]) -> TaskInfo:
     queue = parse_queue(key)
     return TaskInfo(
         id=id,
-        state=STATES[state],
+        state=state_named(state).public,
         route=queue.text,
         priority=queue.priority,
         enqueued_at=enqueued_at,

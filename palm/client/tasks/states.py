@@ -1,0 +1,36 @@
+"""The states of a task: as stored in the journal, and as users see them.
+
+Release 0.3.0 fails on a stored state that it does not know, so a new feature must reuse one of these.
+"""
+
+from __future__ import annotations
+
+from typing import Literal, Mapping, NamedTuple, get_args
+
+TaskState = Literal["waiting", "running", "done", "failed"]
+PUBLIC_STATES: tuple[TaskState, ...] = get_args(TaskState)
+
+
+class StoredState(NamedTuple):
+    public: TaskState
+    is_final: bool
+
+
+STATES: Mapping[str, StoredState] = {
+    "scheduled": StoredState("waiting", False),
+    "ready": StoredState("waiting", False),
+    "suspect": StoredState("waiting", False),  # it may have crashed its dispatcher's process
+    "running": StoredState("running", False),
+    "done": StoredState("done", True),
+    "failed": StoredState("failed", True),
+    "cancelled": StoredState("failed", True),
+}
+
+FINAL_STATES = tuple(name for name, state in STATES.items() if state.is_final)
+IS_FINISHED = f"state IN {FINAL_STATES}"
+"""The SQL condition for a finished task."""
+
+
+def state_named(stored: str) -> StoredState:
+    """Look up a stored state. A task in a state of a later release counts as waiting, and is never claimed."""
+    return STATES.get(stored, STATES["scheduled"])
