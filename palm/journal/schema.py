@@ -1,18 +1,22 @@
 """The journal's tables, as a list of migrations.
 
-The schema's version is the number of migrations that have been applied. Never edit a migration that has been released;
-add a new migration instead. The column types use PostgreSQL's type names, which SQLite also accepts. `SERIAL_KEY`
-stands for a generated integer primary key that is never reused.
+The schema's version is the number of `MIGRATIONS` that have been applied, and a release refuses a version that is
+higher than its own. A change that earlier releases can ignore goes into `ADDITIONS` instead, which are counted
+separately, so that those releases keep working during a rolling deploy. Never edit either once it has been released.
+
+The column types use PostgreSQL's type names, which SQLite also accepts. `SERIAL_KEY` stands for a generated integer
+primary key that is never reused.
 """
 
 from __future__ import annotations
 
-from typing import Sequence
+from typing import Mapping, Sequence
 
 from palm.errors import JournalError
 from palm.ports.journal import Dialect, Transaction
 
-Migration = Sequence[str]
+Migration = Sequence[str | Mapping[Dialect, Sequence[str]]]
+"""SQL statements. A mapping holds the statements that differ between the databases."""
 
 NAMED_JOBS: Migration = (
     """CREATE TABLE palm_jobs (
@@ -205,7 +209,95 @@ STREAMS: Migration = (
     "CREATE INDEX palm_stream_failures_by_sequence ON palm_stream_failures (job, sequence)",
 )
 
+
+def _guard(name: str, event: str, when: str, action: str, veto: str) -> Mapping[Dialect, Sequence[str]]:
+    """Return a trigger on `palm_tasks` that runs `action`, and then leaves the row alone if `veto` is true."""
+    trigger = f"CREATE TRIGGER {name} BEFORE {event} ON palm_tasks FOR EACH ROW WHEN ({when})"
+    # With SECURITY DEFINER, a role that release 0.3.0 uses needs no rights to the new tables.
+    function = (
+        f"CREATE OR REPLACE FUNCTION {name}() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER SET search_path "
+        f"FROM CURRENT AS $$ BEGIN {action}; IF {veto} THEN RETURN NULL; END IF; RETURN NEW; END $$"
+    )
+    return {
+        "sqlite": [f"{trigger} BEGIN {action}; SELECT RAISE(IGNORE) WHERE {veto}; END"],
+        "postgresql": [
+            "SELECT set_config('search_path', quote_ident(current_schema()) || ', pg_temp', true)",
+            function,
+            f"{trigger} EXECUTE FUNCTION {name}()",
+            f"REVOKE EXECUTE ON FUNCTION {name}() FROM PUBLIC",
+        ],
+    }
+
+
+_MUST_NOT_START = "OLD.is_blocked = 1 OR (OLD.start_by <= NEW.started_at AND OLD.crashes = 0)"
+
+# docs/internals/journal.md describes these columns. The tables are altered in the order in which a dispatcher of
+# release 0.3.0 locks them, to avoid a deadlock.
+TASK_OPTIONS: Migration = (
+    "ALTER TABLE palm_schema ADD COLUMN additions INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_dispatchers ADD COLUMN functions TEXT",
+    "ALTER TABLE palm_dispatchers ADD COLUMN missing TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN failed_tries INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_tasks ADD COLUMN history TEXT NOT NULL DEFAULT ''",
+    "ALTER TABLE palm_tasks ADD COLUMN resume_stage INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_tasks ADD COLUMN resume_payload BYTEA",
+    "ALTER TABLE palm_tasks ADD COLUMN not_before DOUBLE PRECISION",
+    "ALTER TABLE palm_tasks ADD COLUMN start_by DOUBLE PRECISION",
+    "ALTER TABLE palm_tasks ADD COLUMN vetted_at DOUBLE PRECISION",
+    "ALTER TABLE palm_tasks ADD COLUMN key TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN key_holder TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN after_ids TEXT",
+    "ALTER TABLE palm_tasks ADD COLUMN is_blocked INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_tasks ADD COLUMN is_watched INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_tasks ADD COLUMN needs_check INTEGER NOT NULL DEFAULT 0",
+    "ALTER TABLE palm_schedules ADD COLUMN metadata BYTEA",
+    "ALTER TABLE palm_schedules ADD COLUMN last_task TEXT",
+    """CREATE INDEX palm_tasks_by_deadline ON palm_tasks (namespace, server, start_by)
+        WHERE start_by IS NOT NULL AND crashes = 0 AND state IN ('scheduled', 'ready')""",
+    """CREATE INDEX palm_tasks_by_key ON palm_tasks (namespace, key, is_blocked, number)
+        WHERE key IS NOT NULL AND finished_at IS NULL""",
+    "CREATE INDEX palm_tasks_holding_keys ON palm_tasks (namespace, key) WHERE key_holder IS NOT NULL",
+    """CREATE INDEX palm_tasks_to_check ON palm_tasks (namespace, number)
+        WHERE needs_check = 1 OR (is_watched = 1 AND finished_at IS NOT NULL)""",
+    """CREATE TABLE palm_task_dependencies (
+        task BIGINT NOT NULL REFERENCES palm_tasks ON DELETE CASCADE,
+        parent BIGINT NOT NULL,
+        parent_id TEXT NOT NULL,
+        PRIMARY KEY (task, parent_id)
+    )""",
+    "CREATE INDEX palm_task_dependents ON palm_task_dependencies (parent)",
+    """CREATE TABLE palm_task_pauses (
+        namespace TEXT NOT NULL,
+        target TEXT NOT NULL,
+        pattern TEXT NOT NULL,
+        PRIMARY KEY (namespace, target)
+    )""",
+    # No dispatcher, not even one of release 0.3.0, can claim a task that is blocked, expired or paused.
+    _guard(
+        "palm_guard_claim",
+        "UPDATE OF started_at",
+        "OLD.state = 'ready' AND NEW.state = 'running' AND COALESCE(NEW.vetted_at, 0) <> NEW.started_at",
+        "UPDATE palm_tasks SET state = 'scheduled', due_at = NULL, needs_check = 1 "
+        f"WHERE number = OLD.number AND ({_MUST_NOT_START})",
+        f"{_MUST_NOT_START} OR EXISTS (SELECT 1 FROM palm_task_pauses WHERE namespace = OLD.namespace "
+        "AND REPLACE(OLD.queue, pattern, '') <> OLD.queue)",
+    ),
+    # A task that others wait for is not deleted until they have seen its outcome. It becomes an expired task, which
+    # clients do not see, with an id that no client can use.
+    _guard(
+        "palm_guard_delete",
+        "DELETE",
+        "OLD.is_watched = 1",
+        "UPDATE palm_tasks SET id = '\t' || number, due_at = 0, finished_at = COALESCE(finished_at, 0), "
+        "state = CASE WHEN finished_at IS NULL THEN 'cancelled' ELSE state END WHERE number = OLD.number",
+        "TRUE",
+    ),
+    # `enqueue_many` draws row numbers itself, which must work for every role that can insert tasks.
+    {"postgresql": ["GRANT USAGE ON SEQUENCE palm_tasks_number_seq TO PUBLIC"]},
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
+ADDITIONS: Sequence[Migration] = (TASK_OPTIONS,)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",
@@ -223,31 +315,34 @@ _MIGRATION_LOCK = int.from_bytes(b"palm")
 
 def is_current(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> bool:
     """Return whether every migration has been applied. Raises JournalError if a later release has added more."""
-    return _version(tx, dialect, url, migrations) == len(migrations)
+    version, additions = _version(tx, dialect, url, migrations)
+    return version == len(migrations) and additions >= len(ADDITIONS)
 
 
 def migrate(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> None:
     """Apply the missing migrations. It is safe for several processes to call this function at the same time."""
     if dialect == "postgresql":
         tx.execute("SELECT pg_advisory_xact_lock(?)", [_MIGRATION_LOCK])
-    version = _version(tx, dialect, url, migrations)
+    version, additions = _version(tx, dialect, url, migrations)
     if version == 0:
         tx.execute("CREATE TABLE palm_schema (version INTEGER NOT NULL)")
         tx.execute("INSERT INTO palm_schema VALUES (0)")
-    for migration in migrations[version:]:
-        for statement in migration:
-            tx.execute(statement.replace("SERIAL_KEY", _SERIAL_KEY[dialect]))
-    tx.execute("UPDATE palm_schema SET version = ?", [len(migrations)])
+    for migration in (*migrations[version:], *ADDITIONS[additions:]):
+        for step in migration:
+            for statement in [step] if isinstance(step, str) else step.get(dialect, ()):
+                tx.execute(statement.replace("SERIAL_KEY", _SERIAL_KEY[dialect]))
+    tx.execute("UPDATE palm_schema SET version = ?, additions = ?", [len(migrations), max(additions, len(ADDITIONS))])
 
 
-def _version(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> int:
+def _version(tx: Transaction, dialect: Dialect, url: str, migrations: Sequence[Migration]) -> tuple[int, int]:
+    """Return how many migrations and how many additions have been applied."""
     if not tx.execute(_HAS_VERSION[dialect]):
-        return 0
-    version: int = tx.execute("SELECT version FROM palm_schema")[0][0]
+        return 0, 0
+    [(version, *additions)] = tx.execute("SELECT * FROM palm_schema")  # release 0.3.0 created only the first column
     if version > len(migrations):
         raise JournalError(
             f"the journal {url} has schema version {version}, but this release of PALM supports only up to "
             f"{len(migrations)}: upgrade PALM, or use another journal",
             "newer",
         )
-    return version
+    return version, sum(additions)
