@@ -5,6 +5,7 @@ from __future__ import annotations
 from itertools import repeat
 from typing import Any, Callable
 
+from palm.core.delivery.parts import Part
 from palm.core.effect import Absorbed, Deliver, Effect, Invoke, PublishRole, Send, Settled
 from palm.core.event import BatchReceived, Event, Finished, Offered
 from palm.core.message import Direction, Failure, Header, JobId, Status
@@ -82,7 +83,7 @@ class ServerInstrument:
 
     def marks(self, name: str, header: Header | None, sequence: int) -> None:
         job = "" if header is None else self._recorder.name_of(header.job)
-        self._recorder.add(EntryKind.MARK, job, sequence, self._server, self._instance, detail=name)
+        self._recorder.add(EntryKind.MARK, job, _recorded(sequence), self._server, self._instance, detail=name)
 
     def step(self, now: int, event: Event, effects: list[Effect]) -> None:
         if effects and _concerns_a_leader(event, effects):
@@ -160,7 +161,7 @@ class ServerInstrument:
     def _add(self, kind: EntryKind, header: Header, sequence: int, attempt: int) -> None:
         recorder = self._recorder
         job = recorder.jobs.get(header.job) or recorder.name_of(header.job)
-        recorder.add(kind, job, sequence, self._server, self._instance, attempt, self._peer)
+        recorder.add(kind, job, _recorded(sequence), self._server, self._instance, attempt, self._peer)
 
 
 def _concerns_a_leader(event: Event, effects: list[Effect]) -> bool:
@@ -271,3 +272,26 @@ def describe_failure(payload: Any) -> str:
     """Describe a failure on one line."""
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)
     return " ".join(f"{failure.kind}: {failure.text}".split())[:MAX_FAILURE_CHARACTERS]
+
+
+class _RecordedPart(int):
+    """The `Entry.sequence` of a message part: the message's sequence number, but equal only to the same part."""
+
+    part: Part
+
+    def __eq__(self, other: object) -> bool:
+        return isinstance(other, _RecordedPart) and self.part == other.part
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    def __hash__(self) -> int:
+        return hash(self.part)
+
+
+def _recorded(item: int) -> int:
+    if not isinstance(item, Part):
+        return item
+    recorded = _RecordedPart(item.sequence)
+    recorded.part = item
+    return recorded

@@ -9,7 +9,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from palm.core.delivery.parts import MAX_PARTS, path_of
+from palm.core.delivery.parts import MAX_PARTS, path_of, sequences_of
 from palm.core.message import Batch, Header, Joined, PartFailed, Peer
 from palm.errors import BadFrame, PalmError
 from palm.wire import worker_pb2 as pb
@@ -87,7 +87,7 @@ def encode_work(
             message.job.append(_job_message(batch.header, metadata_of(batch, index)))
             message.job_count.append(1 if batch.metadata else count)
         if not consecutive:
-            message.sequence.extend(batch.sequences)
+            message.sequence.extend(sequences_of(batch.sequences))
         if has_deadlines:
             message.left_us.extend([0 if batch.remaining is None else max(batch.remaining, 0) // 1000 + 1] * count)
         if has_attempts:

@@ -29,15 +29,15 @@ BUGS = (
     # -- many results for one message, sinks and reductions ------------------------------------------------------------
     Planted(
         "shares-rounded",
-        "core.delivery.parts:PartTree.add",
+        "core.delivery.parts:PartTree._add_to_group",
         replace_name("parts", "{} - 1"),
         "a message counts as complete while one of its parts is missing",
         {"flow/fan-out": "results"},
     ),
     Planted(
         "executions-mixed",
-        "core.delivery.parts:PartTree.add",
-        replace_name("fork", "0"),
+        "core.delivery.parts:PartTree._add_to_group",
+        prepend("group = PartGroup(group.parent, group.stage, 0, group.parts)"),
         "parts from two different executions of one message are joined",
     ),
     Planted(

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from palm.core.delivery.parts import FanOut, Part
+from palm.core.delivery.parts import FanOut, item_at
 from palm.core.effect import Dial, Drained, HangUp, Invoke, PublishRole, Resign, Send
 from palm.core.event import (
     BatchReceived,
@@ -764,8 +764,8 @@ def test_leader_forwards_a_workers_many_results_as_parts():
     node.forget()
     node.post(BatchReceived(WORKER, answer))
     assert [(item.sequence, item.payload) for item in node.sent_to(CLIENT)] == [
-        (Part(0, (FanOut(0, 77, 0, 2),)), b"a"),
-        (Part(0, (FanOut(0, 77, 1, 2),)), b"b"),
+        (item_at(0, (FanOut(0, 77, 0, 2),)), b"a"),
+        (item_at(0, (FanOut(0, 77, 1, 2),)), b"b"),
     ]
 
 

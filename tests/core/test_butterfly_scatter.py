@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from palm.core.delivery.parts import FanOut, Part
+from palm.core.delivery.parts import FanOut, item_at
 from palm.core.effect import Invoke, Send
 from palm.core.event import BatchReceived, ControlReceived, Deposed, Finished, InstanceDown
 from palm.core.kinds import ScatterPolicy
@@ -20,7 +20,7 @@ from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarnes
 from tests.core.nodes import CLIENT, JOB, batch_of
 
 MANY = Split(77, ((0, b"a"), (0, b"b")))
-FIRST_PART, SECOND_PART = (Part(0, (FanOut(0, 77, index, 2),)) for index in (0, 1))
+FIRST_PART, SECOND_PART = (item_at(0, (FanOut(0, 77, index, 2),)) for index in (0, 1))
 
 
 def answer_task(

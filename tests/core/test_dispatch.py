@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from palm.core.delivery.parts import Part
+from palm.core.delivery.parts import FanOut, item_at
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_DEATHS, MAX_ISOLATION_NS, MAX_SUSPECTS
 from palm.core.message import Death, Header, JobId, Peer, TaskKind
 from palm.core.parallel.assigner import Assigned
@@ -25,7 +25,7 @@ HEADER = Header(JOB, ROUTE, 0)
 OTHER = Header(JobId(JOB.client, 7, 9), ROUTE, 0)
 OTHER_FUNCTION = Header(JOB, parse_route("one.other"), 0)
 PARTS = HEADER.with_task(TaskKind.PART, 0)
-PARTS_OF_ONE = HEADER.with_task(TaskKind.PART, Part(0, ()))
+PARTS_OF_ONE = HEADER.with_task(TaskKind.PART, item_at(0, (FanOut(0, 1, 0, 2),)))
 A, B = Peer("worker-a-00000000"), Peer("worker-b-00000000")
 
 
@@ -547,7 +547,9 @@ def test_only_unstarted_messages_are_returned():
 def test_cancelling_a_message_cancels_its_parts():
     """Other messages are unaffected."""
     dispatch = Dispatch()
-    dispatch.table.add(1, batch_of(*(Part(sequence, ((0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None)
+    dispatch.table.add(
+        1, batch_of(*(item_at(sequence, (FanOut(0, 1, 0, 2),)) for sequence in (0, 1)), header=PARTS_OF_ONE), None
+    )
     [[_, _, gone, _]], workers = dispatch.cancel(JOB, {0})
     assert [int(one) for one in gone] == [0] and workers == [] and dispatch.queued == 1
 

@@ -8,7 +8,7 @@ import pytest
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinInOrder, Zip, branch_mismatch, denial_reason, sink_instance_for
-from palm.core.delivery.parts import FanOut, Part, divide
+from palm.core.delivery.parts import FanOut, divide, item_at
 from palm.core.message import Header
 from palm.core.peers.link import Link
 from palm.core.route import Branching, parse_route
@@ -66,10 +66,10 @@ def test_zip_inside_a_branch_joins_the_parts_of_what_entered_the_branch() -> Non
     """The message's other parts are in other branches."""
     into, within = FanOut(0, 1, 0, 2), FanOut(1, 2, 1, 3)
     header = Header(JOB, FORK, 2, parts=True)
-    assert Zip().joined_id(header, Part(7, (into, within))) == (Part(7, (into,)), (within,))
-    parts = [Part(7, (into, within._replace(position=place))) for place in range(3)]
+    assert Zip().joined_id(header, item_at(7, (into, within))) == (item_at(7, (into,)), (within,))
+    parts = [item_at(7, (into, within._replace(position=place))) for place in range(3)]
     [ready] = Zip().add_batch(header, DedupTable(header), batch_of(*parts, header=header), 0).ready
-    assert ready.sequences == [Part(7, (into,))] and ready.header.parts
+    assert ready.sequences == [item_at(7, (into,))] and ready.header.parts
 
 
 def test_ended_message_is_not_joined() -> None:

@@ -42,13 +42,13 @@ def test_part_tree_completes_with_the_last_part_and_yields_in_order(
     gathering: PartTree[int] = PartTree()
     seen: set[int] = set()
     for part in arrivals:
-        assert not gathering.is_complete
-        assert gathering.add(path_of(part), parts.index(part))
+        assert not gathering.values
+        assert gathering.add([part], [parts.index(part)])
         seen.add(part)
-        assert gathering.is_complete == (sum(map(weight_of, seen)) == 1)
+        assert bool(gathering.values) == (sum(map(weight_of, seen)) == 1)
         again = data.draw(st.sampled_from(sorted(seen, key=parts.index)))
-        assert not gathering.add(path_of(again), -1)
-    assert gathering.is_complete and list(gathering.values()) == list(range(len(parts)))
+        assert not gathering.add([again], [-1])
+    assert gathering.values == list(range(len(parts)))
 
 
 @given(trees, trees, st.randoms(use_true_random=False))
@@ -59,9 +59,9 @@ def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -
     random.shuffle(arrivals)
     gathering: PartTree[tuple[int, int]] = PartTree()
     for number, part in arrivals:
-        was_complete = gathering.is_complete
-        assert not (gathering.add(path_of(part), (number, part)) and was_complete)
-    values = list(gathering.values())
+        was_complete = bool(gathering.values)
+        assert not (gathering.add([part], [(number, part)]) and was_complete)
+    values = gathering.values
     number = values[0][0]
     assert values == [(number, part) for part in attempts[number]]
 
@@ -71,19 +71,19 @@ def test_nested_split_can_complete_with_either_attempt() -> None:
     above = FanOut(0, 1, 0, 2)
     lost, retried = FanOut(1, 2, 0, 2), [FanOut(1, 3, place, 3) for place in range(3)]
     gathering: PartTree[str] = PartTree()
-    gathering.add((FanOut(0, 1, 1, 2),), "last")
-    gathering.add((above, lost), "lost")
+    gathering.add([item_at(7, (FanOut(0, 1, 1, 2),))], ["last"])
+    gathering.add([item_at(7, (above, lost))], ["lost"])
     for step in retried:
-        assert not gathering.is_complete
-        gathering.add((above, step), f"retried {step.position}")
-    assert list(gathering.values()) == ["retried 0", "retried 1", "retried 2", "last"]
+        assert not gathering.values
+        gathering.add([item_at(7, (above, step))], [f"retried {step.position}"])
+    assert gathering.values == ["retried 0", "retried 1", "retried 2", "last"]
 
 
 def test_part_orders_as_its_sequence_number_and_equals_only_itself() -> None:
     first, second = divide(5, 0, 9, 2)
     assert int(first) == int(second) == 5
     assert first != second and first != 5 and hash(first) != hash(second)
-    assert first == Part(5, path_of(first)) and first < 6 and max(first, 4) == first
+    assert first == item_at(5, path_of(first)) and first < 6 and max(first, 4) == first
     assert item_at(5, ()) == 5 and not isinstance(item_at(5, ()), Part)
 
 

@@ -9,7 +9,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, invariant, multiple, rule
 
-from palm.core.delivery.parts import FanOut, Part, Path, path_of
+from palm.core.delivery.parts import FanOut, Path, item_at, path_of
 from palm.core.effect import Invoke
 from palm.core.kinds import Partial, ScatterPolicy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
@@ -34,8 +34,8 @@ def over(
     return scatter.on_tasks_finished(HEADER.with_task(task, item), [item], [payload], [status], now)
 
 
-def part(sequence: int, index: int, count: int, fork: int = 7) -> Part:
-    return Part(sequence, (FanOut(0, fork, index, count),))
+def part(sequence: int, index: int, count: int, fork: int = 7) -> int:
+    return item_at(sequence, (FanOut(0, fork, index, count),))
 
 
 def scattered(scatter: Scatter, sequence: int, count: int, now: int = 0) -> list[int]:
@@ -98,10 +98,10 @@ def test_part_from_an_earlier_stage_is_scattered_like_any_message() -> None:
     """Its parts extend its path, and gathering restores it."""
     scatter = Scatter(ScatterPolicy())
     before: Path = (FanOut(0, 1, 2, 3),)
-    item = Part(5, before)
+    item = item_at(5, before)
     begun(scatter, item, header=HEADER.for_item(item))
     (parts,) = over(scatter, TaskKind.SCATTER, item, split(2), Status.MANY).new_tasks
-    assert parts.batch.sequences == [Part(5, (*before, FanOut(0, 7, index, 2))) for index in range(2)]
+    assert parts.batch.sequences == [item_at(5, (*before, FanOut(0, 7, index, 2))) for index in range(2)]
     for one in parts.batch.sequences:
         update = over(scatter, TaskKind.PART, one, b"")
     assert update.new_tasks[0].batch.sequences == [item]

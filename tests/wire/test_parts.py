@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
-from palm.core.delivery.parts import FanOut, Part, Path
+from palm.core.delivery.parts import FanOut, Path, item_at, path_of
 from palm.core.message import Batch, Header, JobId, Peer, Status
 from palm.core.route import Stage, parse_route
 from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.codec import Codec
 from palm.wire.frame import Body, pack
+from palm.wire.part_paths import decode_paths, encode_paths
 
 JOB = JobId(Peer("client-000000000"), 7, 1)
 LINEAR = (Stage("a", "f"), Stage("b", "g"))
@@ -26,7 +27,7 @@ def steps(draw: st.DrawFn) -> FanOut:
 
 
 paths: st.SearchStrategy[Path] = st.lists(steps(), min_size=1, max_size=5).map(tuple)
-items = st.builds(Part, st.integers(0, 2**63), paths)
+items = st.builds(item_at, st.integers(0, 2**63), paths)
 
 
 @given(st.lists(items, min_size=1, max_size=300), st.booleans(), st.integers(0, 40))
@@ -85,6 +86,24 @@ def test_invalid_path_is_a_bad_frame(wrong: dict[str, list[int]]) -> None:
     single = pb.Single(header=header(parts=True), sequence=1, attempt=1, part=pb.Path(**(GOOD | wrong)))
     with pytest.raises(BadFrame):
         Codec().decode((pack(Body.SINGLE, single.SerializeToString()),))
+
+
+def canonical(part: int) -> pb.Path:
+    stages, forks, positions, counts = zip(*path_of(part), strict=True)
+    return pb.Path(stage=stages, fork=forks, place=positions, parts=counts)
+
+
+@given(st.lists(items, min_size=1, max_size=5))
+@example([item_at(1, (FanOut(0, 1, 0, 24), FanOut(1, 2, 0, 20_000)))])  # ends with what looks like a padded position
+def test_paths_are_ordinary_protobuf_in_both_directions(parts: list[int]) -> None:
+    """Older releases read and write paths with the protobuf library."""
+    assert [pb.Path.FromString(path) for path in encode_paths(parts)] == list(map(canonical, parts))
+    assert decode_paths(list(map(int, parts)), [canonical(part).SerializeToString() for part in parts]) == parts
+
+
+def test_padded_position_is_checked_too() -> None:
+    with pytest.raises(BadFrame):
+        decode_paths([1], list(encode_paths([item_at(1, (FanOut(0, 1, 2, 2),))])))
 
 
 @pytest.mark.parametrize(

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.delivery.parts import FanOut, Part
+from palm.core.delivery.parts import FanOut, item_at
 from palm.core.message import (
     Batch,
     Direction,
@@ -33,7 +33,7 @@ ROUTE = tuple(Stage(name, "f") for name in "abcd")
 PLAIN = Header(JOB, ROUTE, 1)
 ANSWER = PLAIN.with_direction(Direction.FROM_WORKER, 5)
 GATHER = PLAIN.with_direction(Direction.TO_WORKER, 5).with_task(TaskKind.GATHER, 0)
-PART = Part(3, (FanOut(1, 9, 0, 1),))
+PART = item_at(3, (FanOut(1, 9, 0, 1),))
 
 forks = st.integers(0, 2**64 - 1)
 payloads = st.binary(max_size=20)

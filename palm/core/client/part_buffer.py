@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from operator import itemgetter
 from typing import Sequence
 
-from palm.core.delivery.parts import Part, PartTree
+from palm.core.delivery.parts import PartTree
 from palm.core.message import Payload, Status
 
 PartEnd = tuple[Payload, int]
@@ -18,27 +19,29 @@ class PartBuffer:
         self.by_message: dict[int, PartTree[PartEnd]] = {}
         self._bytes: dict[int, int] = {}
 
-    def add(self, part: Part, outcome: PartEnd) -> bool:
-        """Store the outcome of one part of a split message. Returns False if the part is a duplicate."""
-        sequence = int(part)
+    def add(self, sequence: int, siblings: Sequence[int], outcomes: Sequence[PartEnd]) -> tuple[int, int]:
+        """Store the outcomes of some parts of one split. Return the number of parts that are not duplicates, and their
+        size in bytes.
+        """
         tree = self.by_message.get(sequence)
         if tree is None:
             tree = self.by_message[sequence] = PartTree()
             self._bytes[sequence] = 0
-        if not tree.add(part.path, outcome):
-            return False
-        self._bytes[sequence] += len(outcome[0])
-        return True
+        added = tree.add(siblings, outcomes)
+        size = sum(map(len, map(itemgetter(0), added)))
+        self._bytes[sequence] += size
+        return len(added), size
 
     def outcome(self, sequence: int) -> PartEnd | None:
         """Return the outcome of a split message, or None if some of its parts are still missing. If any part failed or
         expired, the message's outcome is the outcome of the first such part. Otherwise the outcome is a tuple of the
         results of all parts, in order.
         """
-        tree = self.by_message[sequence]
-        if not tree.is_complete:
+        outcomes = self.by_message[sequence].values
+        if not outcomes:
             return None
-        outcomes = list(tree.values())
+        if not any(map(itemgetter(1), outcomes)):
+            return tuple(map(itemgetter(0), outcomes)), Status.MANY
         for payload, status in outcomes:
             if status not in (Status.OK, Status.EMPTY):
                 return payload, status

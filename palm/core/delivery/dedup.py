@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections import deque
-from itertools import repeat
+from itertools import filterfalse, groupby, repeat
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
+from palm.core.delivery.parts import sequence_of_part, sequences_of
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
 from palm.core.message import Header, Payload, Peer, Status
 
@@ -180,7 +181,7 @@ class DedupTable:
         ):
             return range(len(sequences))
         outcomes = self._outcomes_with(sequences)
-        if outcomes.keys().isdisjoint(sequences) and min(sequences, default=0) >= self.floor:
+        if outcomes.keys().isdisjoint(sequences) and min(sequences_of(sequences), default=0) >= self.floor:
             marked = dict.fromkeys(sequences)
             if len(marked) == len(sequences):
                 outcomes.update(marked)
@@ -312,27 +313,31 @@ class DedupTable:
             outcomes = self._outcomes_with(sequences)
             self._destination_by_id.update(dict.fromkeys(filter(outcomes.__contains__, sequences), peer))
 
-    def record_parts(self, parts: Sequence[int]) -> None:
+    def record_parts(self, parts: Iterable[int]) -> None:
         """Index the parts of split messages by sequence number, so that removing a message also removes its parts."""
-        for part in parts:
-            self._parts.setdefault(int(part), []).append(part)
+        for sequence, run in groupby(parts, sequence_of_part):
+            self._parts.setdefault(sequence, []).extend(run)
 
     def record_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
         """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
-        for part in parts:
-            if part >= self.floor:
-                if part not in self._destinations:
-                    self.record_parts([part])
-                self._destinations[part] = peer
+        if min(sequences_of(parts), default=0) < self.floor:
+            parts = [part for part in parts if part >= self.floor]
+        self.record_parts(filterfalse(self._destination_by_id.__contains__, parts))
+        self._destination_by_id.update(zip(parts, repeat(peer)))
 
     def _forget_parts(self, watermark: int) -> None:
-        for sequence in [sequence for sequence in self._parts if sequence < watermark]:
-            for part in self._parts.pop(sequence):
-                self._outcomes.pop(part, None)
-                self._destinations.pop(part, None)
+        ended: list[int] = []
+        for sequence in list(filter(watermark.__gt__, self._parts)):
+            ended += self._parts.pop(sequence)
+        _drop(self._outcome_by_id, ended)
+        _drop(self._destination_by_id, ended if self._destination_by_id else ())
 
     def last_sent_to(self, sequence: int) -> Peer | None:
         return self._destinations.get(sequence)
+
+    def last_destinations(self, items: Sequence[int]) -> list[Peer | None]:
+        """Return `last_sent_to` for each of the messages."""
+        return list(map(self._destinations.get, items))
 
     def record_earlier_destination(self, items: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages, which are about to be resent, were previously sent to `peer`."""

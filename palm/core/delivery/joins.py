@@ -9,18 +9,26 @@ also limits the size of their buffers.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Iterable, Literal, Sequence
+from itertools import groupby, repeat
+from operator import itemgetter
+from typing import Iterable, Iterator, Literal, Sequence
 from zlib import crc32
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.parts import PartTree, Path, item_at, path_of
-from palm.core.message import Batch, Header, Instance, JobId, Payload, Status
+from palm.core.delivery.parts import Part, PartTree, Path, item_at, path_of, sibling_runs
+from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_items, select_messages
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Stage
 from palm.errors import did_you_mean
 
 Join = Literal["arrival", "order", "zip"]
 JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
+
+Outcome = tuple[Payload, int]
+"""The payload and status with which a message or part has arrived."""
+
+_Held = tuple[int, Payload, int, int | None]
+"""The id, payload, status and deadline of a message or part that is waiting for its turn."""
 
 
 def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link | None:
@@ -47,7 +55,13 @@ class JoinResult:
     """The messages to run now, in order. These messages are already marked as running in the deduplication table."""
 
     def add(
-        self, header: Header, item: int, payload: Payload, status: int, watermark: int, remaining: int | None
+        self,
+        header: Header,
+        items: Sequence[int],
+        payloads: Sequence[Payload],
+        statuses: Sequence[int],
+        watermark: int,
+        remaining: int | None,
     ) -> None:
         last = self.ready[-1] if self.ready else None
         if last is None or last.header is not header or last.remaining != remaining:
@@ -55,9 +69,9 @@ class JoinResult:
             self.ready.append(last)
         assert last.statuses is not None
         assert isinstance(last.sequences, list)
-        last.sequences.append(item)
-        last.payloads.append(payload)
-        last.statuses.append(status)
+        last.sequences += items
+        last.payloads += payloads
+        last.statuses += statuses
 
 
 class Zip:
@@ -66,7 +80,7 @@ class Zip:
     """
 
     def __init__(self) -> None:
-        self._open: dict[int, dict[int, PartTree[tuple[Payload, int]]]] = {}
+        self._open: dict[int, dict[int, PartTree[Outcome]]] = {}
         """The parts received so far. The outer key is the sequence number, and the inner key is the id that the parts
         will have once they are joined.
         """
@@ -84,24 +98,32 @@ class Zip:
         joined = JoinResult()
         duplicates: dict[int, None] = {}
         whole, part = header.for_item(0), header
-        statuses = batch.statuses or [Status.OK] * len(batch)
-        for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
-            base, rest = self.joined_id(header, item)
+        for base, items, outcomes in self._by_joined_id(header, batch):
             if base < table.floor:
-                joined.stale += 1
+                joined.stale += len(items)
             elif table.has_message(base):
                 duplicates[base] = None
             else:
                 waiting = self._open.setdefault(int(base), {})
-                tree = waiting.setdefault(base, PartTree())
-                tree.add(rest, (payload, status))
-                if tree.is_complete:
+                tree = waiting.get(base) or waiting.setdefault(base, PartTree(len(path_of(base))))
+                tree.add(items, outcomes)
+                if tree.values:
                     del waiting[base]
-                    _mark_running(table, base)
-                    item_header = part if path_of(base) else whole
-                    joined.add(item_header, base, *_joined(tree), batch.watermark, batch.remaining)
+                    _mark_running(table, [base])
+                    payload, status = _joined(tree.values)
+                    item_header = part if isinstance(base, Part) else whole
+                    joined.add(item_header, [base], [payload], [status], batch.watermark, batch.remaining)
         joined.duplicates = list(duplicates)
         return joined
+
+    def _by_joined_id(self, header: Header, batch: Batch) -> Iterator[tuple[int, list[int], Sequence[Outcome]]]:
+        """Yield the runs of parts that will be joined with one another, each after the id that it will have."""
+        for items, outcomes in sibling_runs(batch.sequences, batch.outcomes()):
+            base, undone = self.joined_id(header, items[0])
+            if undone:
+                yield base, items, outcomes
+            else:
+                yield from ((item, [item], [outcome]) for item, outcome in zip(items, outcomes, strict=True))
 
     def forget(self, watermark: int) -> None:
         for sequence in [sequence for sequence in self._open if sequence < watermark]:
@@ -122,7 +144,7 @@ class JoinInOrder:
     def __init__(self) -> None:
         self._next = 0
         """The sequence number of the next message to release. All earlier messages have been released."""
-        self._held: dict[int, PartTree[tuple[int, Payload, int, int | None]]] = {}
+        self._held: dict[int, PartTree[_Held]] = {}
         """The messages that are waiting for earlier messages or for their own missing parts, by sequence number."""
 
     def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
@@ -130,30 +152,32 @@ class JoinInOrder:
 
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
         joined = JoinResult()
-        statuses = batch.statuses or [Status.OK] * len(batch)
         expires = None if batch.remaining is None else now + batch.remaining
-        whole = header.for_item(0)
         self._next = max(self._next, table.floor)
-        for item, payload, status in zip(batch.sequences, batch.payloads, statuses, strict=True):
-            if item < table.floor:
-                joined.stale += 1
-            elif table.has_message(item):
-                joined.duplicates.append(item)
+        new_indices = _mark_running(table, batch.sequences)
+        if len(new_indices) < len(batch):
+            known = [batch.sequences[index] for index in sorted(set(range(len(batch))).difference(new_indices))]
+            joined.duplicates = [item for item in known if item >= table.floor]
+            joined.stale = len(known) - len(joined.duplicates)
+            batch = select_messages(batch, new_indices)
+        rows = list(zip(batch.sequences, batch.payloads, batch.statuses or repeat(0), repeat(expires), strict=False))
+        released: list[_Held] = []
+        for items, run in sibling_runs(batch.sequences, rows):
+            sequence = int(items[0])
+            if sequence < self._next:
+                released += run  # another attempt at a message that was already released need not wait
             else:
-                _mark_running(table, item)
-                if item < self._next:
-                    # This is another attempt at a message that was already released, so it need not wait.
-                    joined.add(header, item, payload, status, batch.watermark, batch.remaining)
-                    continue
-                tree = self._held.setdefault(int(item), PartTree())
-                tree.add(path_of(item), (item, payload, status, expires))
-        while (next_tree := self._held.get(self._next)) is not None and next_tree.is_complete:
+                self._held.setdefault(sequence, PartTree()).add(items, run)
+        while (next_tree := self._held.get(self._next)) is not None and next_tree.values:
             del self._held[self._next]
             self._next += 1
-            for item, payload, status, until in next_tree.values():
-                item_header = header.for_item(item) if path_of(item) else whole
-                remaining = None if until is None else max(0, until - now)
-                joined.add(item_header, item, payload, status, batch.watermark, remaining)
+            released += next_tree.values
+        # A batch has one deadline, and never mixes parts and whole messages.
+        kinds = zip(map(type, map(itemgetter(0), released)), map(itemgetter(3), released), strict=True)
+        for (_, until), pairs in groupby(zip(kinds, released, strict=True), itemgetter(0)):
+            ids, payloads, statuses, _ = zip(*map(itemgetter(1), pairs), strict=True)
+            remaining = None if until is None else max(0, until - now)
+            joined.add(header.for_item(ids[0]), ids, payloads, statuses, batch.watermark, remaining)
         return joined
 
     def forget(self, watermark: int) -> None:
@@ -210,10 +234,12 @@ def _in_a_branch(stage: Stage) -> str:
     )
 
 
-def _mark_running(table: DedupTable, item: int) -> None:
-    table.mark_running(item)
-    if path_of(item):
-        table.record_parts([item])
+def _mark_running(table: DedupTable, items: Sequence[int]) -> Sequence[int]:
+    """Mark the messages as running, and return the indices of those that were not duplicates."""
+    new_indices = table.mark_all_running(items)
+    if items and isinstance(items[0], Part):
+        table.record_parts(select_items(items, new_indices))
+    return new_indices
 
 
 def _base(header: Header, item: int) -> tuple[int, Path]:
@@ -237,14 +263,15 @@ def _base(header: Header, item: int) -> tuple[int, Path]:
     return item_at(item, path[:cut]), path[cut:]
 
 
-def _joined(tree: PartTree[tuple[Payload, int]]) -> tuple[Payload, int]:
+def _joined(outcomes: Sequence[Outcome]) -> Outcome:
     """Return the payloads of all parts of a split message, and the status of the whole message. A part without a result
     has None as its payload.
 
     If any part failed or expired, the outcome of the first such part is returned instead. If no part has a result, the
     status is `Status.EMPTY`.
     """
-    outcomes: Sequence[tuple[Payload, int]] = list(tree.values())
+    if not any(map(itemgetter(1), outcomes)):
+        return tuple(map(itemgetter(0), outcomes)), 0
     for payload, status in outcomes:
         if status not in (Status.OK, Status.EMPTY):
             return payload, status

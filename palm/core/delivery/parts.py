@@ -10,7 +10,11 @@ different attempts at a message are never mixed.
 from __future__ import annotations
 
 from hashlib import blake2b
-from typing import Generic, Iterator, NamedTuple, Sequence, TypeVar
+from itertools import chain, groupby, repeat
+from operator import attrgetter
+from typing import Any, Collection, Generic, Iterable, Iterator, NamedTuple, Sequence, TypeVar
+
+from msgspec import Struct
 
 MAX_PARTS = 65_536
 """The maximum number of parts into which one execution of a function may split a message."""
@@ -36,33 +40,66 @@ path.
 """
 
 
-class Part(int):
-    """The id of one part of a split message. The id is the message's sequence number, with a `path` attribute that
-    lists the splits that produced the part.
-
-    A `Part` sorts like its sequence number, but is equal only to a `Part` with the same sequence number and path.
-    Because `Part` is a subclass of `int`, code that handles lists of sequence numbers also handles parts without any
-    special cases.
+class PartGroup(Struct, frozen=True, gc=False, cache_hash=True):
+    """The steps of a path that all parts of one split share. `parent` is the path of the message or part that was
+    split, and the other fields are those of the last `FanOut`.
     """
 
-    path: Path
+    parent: Path
+    stage: int
+    fork: int
+    parts: int
 
-    def __new__(cls, sequence: int, path: Path) -> Part:
-        part = super().__new__(cls, sequence)
-        part.path = path
-        return part
 
-    def __getnewargs__(self) -> tuple[int, Path]:  # type: ignore[override]  # int has one argument
-        return int(self), self.path
+class Part(Struct, frozen=True, gc=False):
+    """The id of one part of a split message.
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, Part) and int(self) == int(other) and self.path == other.path
+    A `Part` converts to its message's sequence number and sorts like it, but is equal only to a `Part` with the same
+    sequence number and path. Code that handles lists of sequence numbers therefore also handles parts, and type
+    annotations call both kinds of id `int`. The class is a struct rather than a subclass of `int` so that creating and
+    hashing a part runs no Python code.
+    """
 
-    def __ne__(self, other: object) -> bool:
-        return not self == other
+    sequence: int
+    group: PartGroup
+    position: int
 
-    def __hash__(self) -> int:
-        return hash((int(self), self.path))
+    @property
+    def path(self) -> Path:
+        group = self.group
+        return (*group.parent, FanOut(group.stage, group.fork, self.position, group.parts))
+
+    def __index__(self) -> int:
+        return self.sequence
+
+    def __lt__(self, other: int) -> bool:
+        return self.sequence < other
+
+    def __le__(self, other: int) -> bool:
+        return self.sequence <= other
+
+    def __gt__(self, other: int) -> bool:
+        return self.sequence > other
+
+    def __ge__(self, other: int) -> bool:
+        return self.sequence >= other
+
+
+sequence_of_part = attrgetter("sequence")
+position_of_part = attrgetter("position")
+group_of_part = attrgetter("group")
+_split_of_part = attrgetter("sequence", "group")
+
+
+def make_parts(sequences: Iterable[int], groups: Iterable[PartGroup], positions: Iterable[int]) -> list[int]:
+    """Return the ids of the parts that have these columns."""
+    parts: list[Any] = list(map(Part, sequences, groups, positions))
+    return parts
+
+
+def sequences_of(items: Sequence[int]) -> Sequence[int]:
+    """Return the sequence number of each id in a batch, which holds either only parts or only whole messages."""
+    return list(map(sequence_of_part, items)) if items and isinstance(items[0], Part) else items
 
 
 def path_of(item: int) -> Path:
@@ -76,7 +113,10 @@ def item_at(sequence: int, path: Path) -> int:
     """Return the id of the message part that was produced by the sequence of splits in `path`. If `path` is empty,
     return the message's plain sequence number.
     """
-    return Part(sequence, path) if path else int(sequence)
+    if not path:
+        return int(sequence)
+    stage, fork, position, parts = path[-1]
+    return make_parts([int(sequence)], [PartGroup(path[:-1], stage, fork, parts)], [position])[0]
 
 
 def divide(item: int, stage: int, fork: int, count: int, positions: Sequence[int] | None = None) -> list[int]:
@@ -85,8 +125,22 @@ def divide(item: int, stage: int, fork: int, count: int, positions: Sequence[int
     """
     if count == 1:
         return [item]
-    path = path_of(item)
-    return [Part(item, (*path, FanOut(stage, fork, position, count))) for position in positions or range(count)]
+    group = PartGroup(path_of(item), stage, fork, count)
+    return make_parts(repeat(int(item)), repeat(group), positions or range(count))
+
+
+def sibling_runs(items: Sequence[int], values: Sequence[Value]) -> Iterator[tuple[list[int], Sequence[Value]]]:
+    """Yield the runs of consecutive ids that come from the same split, each with its share of `values`. A whole message
+    is a run of its own.
+    """
+    if items and isinstance(items[0], Part):
+        runs = (list(run) for _, run in groupby(items, _split_of_part))
+    else:
+        runs = ([item] for item in items)
+    stop = 0
+    for run in runs:
+        start, stop = stop, stop + len(run)
+        yield run, values[start:stop]
 
 
 def execution_id_of(peer: str, invoke_id: int) -> int:
@@ -99,70 +153,47 @@ def execution_id_of(peer: str, invoke_id: int) -> int:
 class PartTree(Generic[Value]):
     """Collects the parts of one split message until all of them have arrived.
 
-    A part can itself be split, so the parts form a tree, and each node of the tree is a `PartTree`. A leaf is complete
-    when its result has arrived. A part that was split further is complete when all of its child parts are complete.
-    Child parts from different executions of the splitting function are never combined.
+    A part can itself be split, so the parts form a tree. A split is complete when each of its parts has either arrived
+    or been split completely. Parts from different executions of a splitting function are never combined: the first
+    complete execution wins.
+
+    `depth` is the number of leading steps in a path that are not undone, if the tree rebuilds a part instead of a whole
+    message. The values must not be lists.
     """
 
-    __slots__ = ("_value", "_forks", "_chosen")
+    __slots__ = ("values", "_depth", "_received")
 
-    def __init__(self) -> None:
-        self._value: Value | None = None
-        """The value of this part, if it was not split further."""
-        # For each (execution, part count): the number of complete parts, and the nodes by part index.
-        self._forks: dict[tuple[int, int], tuple[list[int], dict[int, PartTree[Value]]]] = {}
-        self._chosen: dict[int, PartTree[Value]] | None = None
-        """The parts into which this part was split. If the splitting function ran several times, this attribute holds
-        the first complete set of parts to arrive. Once the child parts are complete, this node has no value of its own
-        (`_value` is None).
+    def __init__(self, depth: int = 0) -> None:
+        self.values: list[Value] = []
+        """The values of all parts in the order in which they were produced. Empty until the tree is complete."""
+        self._depth = depth
+        self._received: dict[PartGroup, dict[int, Any]] = {}
+        """For each split, the values by position. A part that was split further has the list of its parts' values."""
+
+    def add(self, siblings: Sequence[int], values: Sequence[Value]) -> Collection[Value]:
+        """Add the values of some parts of one split, or the value of the message if it was not split. Return the values
+        that are not duplicates.
         """
+        first = siblings[0]
+        if self.values:
+            return ()
+        if not isinstance(first, Part) or len(first.group.parent) < self._depth:
+            self.values = [values[0]]
+            return self.values
+        return self._add_to_group(first.group, dict(zip(map(position_of_part, siblings), values, strict=True)))
 
-    @property
-    def is_complete(self) -> bool:
-        return self._value is not None or self._chosen is not None
-
-    def add(self, path: Path, value: Value) -> bool:
-        """Add the value of the message part identified by `path`. Returns False if the part is a duplicate, or if all
-        parts from another attempt have already arrived.
-        """
-        trail: list[tuple[PartTree[Value], tuple[int, int]]] = []
-        node = self
-        for step in path:
-            key = (step.fork, step.parts)
-            fork = node._forks.get(key)
-            if fork is None:
-                if node.is_complete:
-                    return False
-                fork = node._forks[key] = ([0], {})
-            child = fork[1].get(step.position)
-            if child is None:
-                child = fork[1][step.position] = PartTree()
-            trail.append((node, key))
-            node = child
-        if node.is_complete:
-            return False
-        node._value = value
-        node._forks = {}
-        for parent, key in reversed(trail):
-            done, children = parent._forks[key]
-            done[0] += 1
-            if done[0] < key[1]:
-                break
-            parent._chosen = children
-            parent._forks = {key: (done, children)}
-        return True
-
-    def values(self) -> Iterator[Value]:
-        """Yield the values of all parts of the message, in the order in which the parts were produced. Call this method
-        only if `is_complete` is true.
-        """
-        if self._chosen is None:
-            assert self._value is not None, "values() requires a complete node"
-            yield self._value
-            return
-        for index in sorted(self._chosen):
-            part = self._chosen[index]
-            if part._value is not None:
-                yield part._value  # the common case: a generator for each leaf would dominate the run time
+    def _add_to_group(self, group: PartGroup, arrived: dict[int, Any]) -> Collection[Value]:
+        received = self._received.setdefault(group, {})
+        for duplicate in arrived.keys() & received.keys():
+            del arrived[duplicate]
+        received.update(arrived)
+        if arrived and len(received) >= group.parts:
+            values = list(map(received.__getitem__, sorted(received)))
+            if list in map(type, values):
+                values = list(chain.from_iterable(value if type(value) is list else [value] for value in values))
+            if len(group.parent) == self._depth:
+                self.values, self._received = values, {}
             else:
-                yield from part.values()
+                stage, fork, position, parts = group.parent[-1]
+                self._add_to_group(PartGroup(group.parent[:-1], stage, fork, parts), {position: values})
+        return arrived.values()

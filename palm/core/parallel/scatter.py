@@ -10,11 +10,12 @@ the message fails. Results of parts that arrive after their message has ended ar
 from __future__ import annotations
 
 from collections import deque
+from itertools import repeat
 from typing import Collection, Iterable, NamedTuple, Sequence
 
 from msgspec import structs
 
-from palm.core.delivery.parts import FanOut, Part, item_at, path_of
+from palm.core.delivery.parts import FanOut, PartGroup, item_at, make_parts, path_of
 from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
@@ -264,13 +265,11 @@ class Scatter:
         """Queue the next chunk of a message's parts. A message can have 65,536 parts, and queuing them all at once
         would delay all other work.
         """
-        path, stage, first = path_of(message.item), message.header.stage, len(message.parts)
+        first = len(message.parts)
         chunk = message.payloads[first : first + CHUNK_RESULTS]
         # Even a message with only one part records the part's position, so that the user's function can read its index.
-        indices = range(first, first + len(chunk))
-        parts: list[int] = [
-            Part(message.item, (*path, FanOut(stage, message.fork, index, message.count))) for index in indices
-        ]
+        group = PartGroup(path_of(message.item), message.header.stage, message.fork, message.count)
+        parts = make_parts(repeat(int(message.item)), repeat(group), range(first, first + len(chunk)))
         message.parts += parts
         update.new_tasks.append(message.start_task(TaskKind.PART, parts, [payload for _, payload in chunk]))
         if len(message.parts) < message.count:

@@ -16,7 +16,7 @@ import msgspec
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinResult, Zip
-from palm.core.delivery.parts import Path, path_of
+from palm.core.delivery.parts import Path, path_of, sequences_of
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
@@ -265,7 +265,7 @@ def dispatched_ids(batch: Batch, reduces: bool) -> tuple[Header, Sequence[int]]:
     """
     if not (reduces and batch.header.parts):
         return batch.header, batch.sequences
-    return batch.header.for_item(0).with_form(PayloadForm.PARTS), list(dict.fromkeys(map(int, batch.sequences)))
+    return batch.header.for_item(0).with_form(PayloadForm.PARTS), list(dict.fromkeys(sequences_of(batch.sequences)))
 
 
 def collapse_spans(

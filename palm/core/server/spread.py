@@ -5,10 +5,11 @@ The common case, with one result per message and a single next stage, bypasses t
 
 from __future__ import annotations
 
+from collections import defaultdict
 from typing import Iterator, Sequence
 
-from palm.core.delivery.parts import divide
-from palm.core.message import Header, Payload, Split, Status
+from palm.core.delivery.parts import Part, divide
+from palm.core.message import Header, Payload, Split
 from palm.core.route import branches_after, stage_after
 
 CHUNK_RESULTS = 2_048
@@ -18,6 +19,9 @@ at once would delay other messages.
 
 Columns = tuple[list[int], list[Payload], list[int]]
 """Three lists of equal length that hold the ids, payloads and statuses of some messages, in the same order."""
+
+_Chunk = dict[tuple[int, bool], Columns]
+"""Results by their destination stage, and by whether they are parts."""
 
 
 def targets_of(header: Header) -> list[int]:
@@ -35,30 +39,37 @@ def spread(
     A message that produced no result skips any branches of the route, and goes directly to the stage that joins the
     branches.
     """
-    chunk: dict[Header, Columns] = {}
-    next_header = header.at_stage(stage_after(header.route, header.stage))
+    chunk: _Chunk = defaultdict(lambda: ([], [], []))
+    next_stage = stage_after(header.route, header.stage)
     size = 0
     for item, payload, status in zip(items, payloads, statuses, strict=True):
         if not isinstance(payload, Split):
-            _put(chunk, next_header.for_item(item), [item], [payload], status)
+            _put(chunk, next_stage, [item], [payload], status)
             continue
-        results = payload.results
-        for first in range(0, len(results), CHUNK_RESULTS):
+        count = len(payload.results)
+        for first in range(0, count, CHUNK_RESULTS):
             if size >= CHUNK_RESULTS:
-                yield chunk
-                chunk, size = {}, 0
-            chunk_results = results[first : first + CHUNK_RESULTS]
-            size += len(chunk_results)
-            parts = divide(item, header.stage, payload.fork, len(results), range(first, first + len(chunk_results)))
-            for stage in dict.fromkeys(stage for stage, _ in chunk_results):
-                indices = [index for index, (target, _) in enumerate(chunk_results) if target == stage]
-                outgoing = header.at_stage(stage).for_item(parts[0])
-                _put(chunk, outgoing, [parts[i] for i in indices], [chunk_results[i][1] for i in indices], Status.OK)
-    yield chunk
+                yield _with_headers(header, chunk)
+                chunk.clear()
+                size = 0
+            stages, results = zip(*payload.results[first : first + CHUNK_RESULTS], strict=True)
+            size += len(results)
+            positions = range(first, first + len(results))
+            parts = divide(item, header.stage, payload.fork, count, positions)
+            if stages.count(stages[0]) == len(stages):
+                _put(chunk, stages[0], parts, results, 0)
+                continue
+            for stage, part, result in zip(stages, parts, results, strict=True):
+                _put(chunk, stage, [part], [result], 0)
+    yield _with_headers(header, chunk)
 
 
-def _put(chunk: dict[Header, Columns], header: Header, items: list[int], payloads: list[Payload], status: int) -> None:
-    columns = chunk.setdefault(header, ([], [], []))
+def _put(chunk: _Chunk, stage: int, items: list[int], payloads: Sequence[Payload], status: int) -> None:
+    columns = chunk[stage, isinstance(items[0], Part)]
     columns[0].extend(items)
     columns[1].extend(payloads)
     columns[2].extend([status] * len(items))
+
+
+def _with_headers(header: Header, chunk: _Chunk) -> dict[Header, Columns]:
+    return {header.at_stage(stage).for_item(columns[0][0]): columns for (stage, _), columns in chunk.items()}

@@ -1,0 +1,84 @@
+"""Encodes and decodes the paths of message parts, without running Python code for each part.
+
+A path is written as two concatenated pieces, which protobuf parses as one `Path` message. The head holds everything
+that the parts of one split share. The tail is the part's position, as a varint padded to a fixed width. The decoder
+therefore parses each distinct head once, and looks the tails up. Paths in any other layout are parsed one by one.
+"""
+
+from __future__ import annotations
+
+import re
+from functools import cache, lru_cache
+from operator import add, attrgetter, ge, itemgetter
+from typing import Iterable, Sequence
+
+from google.protobuf.message import DecodeError
+
+from palm.core.delivery.parts import MAX_PARTS, FanOut, PartGroup, group_of_part, make_parts, position_of_part
+from palm.core.route import MAX_STAGES
+from palm.errors import BadFrame
+from palm.wire.palm_pb2 import Path as PathMessage
+
+_POSITION_TAG = PathMessage.DESCRIPTOR.fields_by_name["place"].number << 3
+_TAIL = re.compile(bytes([_POSITION_TAG]) + rb"[\x80-\xff]{2}[\x00-\x03]")
+_TAIL_BYTES = 4
+_OUT_OF_RANGE = "the list of splits that produced a message part has a value that is out of range"
+
+
+def encode_paths(parts: Sequence[int]) -> Iterable[bytes]:
+    """Return the serialized `Path` of each part."""
+    heads = map(_encode_head, map(group_of_part, parts))
+    return map(add, heads, map(_encode_tail, map(position_of_part, parts)))
+
+
+def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> list[int]:
+    """Return the ids of the parts with these sequence numbers and serialized paths.
+
+    Raises `BadFrame` or protobuf's `DecodeError` if a path is invalid.
+    """
+    try:
+        positions = list(map(_decode_tail, map(itemgetter(slice(-_TAIL_BYTES, None)), paths)))
+        heads = list(map(itemgetter(slice(-_TAIL_BYTES)), paths))
+        group_of = {head: _decode_head(PathMessage.FromString(head)) for head in dict.fromkeys(heads)}
+        groups = list(map(group_of.__getitem__, heads))
+    except (BadFrame, DecodeError):
+        messages = list(map(PathMessage.FromString, paths))
+        if not all(message.place for message in messages):
+            raise BadFrame(_OUT_OF_RANGE) from None
+        positions = [message.place.pop() for message in messages]
+        groups = list(map(_decode_head, messages))
+    if any(map(ge, positions, map(attrgetter("parts"), groups))):
+        raise BadFrame(_OUT_OF_RANGE)
+    return make_parts(sequences, groups, positions)
+
+
+@lru_cache(maxsize=1024)
+def _encode_head(group: PartGroup) -> bytes:
+    stages, forks, positions, parts = zip(*group.parent, (group.stage, group.fork, 0, group.parts), strict=True)
+    return PathMessage(stage=stages, fork=forks, place=positions[:-1], parts=parts).SerializeToString()
+
+
+def _decode_head(message: PathMessage) -> PartGroup:
+    # Slice the repeated fields, because reading them item by item takes twice as long.
+    stages, forks, positions, parts = message.stage[:], message.fork[:], message.place[:], message.parts[:]
+    if (
+        not 1 <= len(forks) <= MAX_STAGES
+        or not len(stages) == len(positions) + 1 == len(parts) == len(forks)
+        or max(stages) >= MAX_STAGES
+        or max(parts) > MAX_PARTS
+        or any(map(ge, positions, parts))
+    ):
+        raise BadFrame(_OUT_OF_RANGE)
+    return PartGroup(tuple(map(FanOut, stages, forks, positions, parts)), stages[-1], forks[-1], parts[-1])
+
+
+@cache  # there are `MAX_PARTS` positions
+def _encode_tail(position: int) -> bytes:
+    return bytes([_POSITION_TAG, position & 0x7F | 0x80, position >> 7 & 0x7F | 0x80, position >> 14])
+
+
+@cache  # there are `MAX_PARTS` valid tails
+def _decode_tail(tail: bytes) -> int:
+    if not _TAIL.fullmatch(tail):
+        raise BadFrame("the path does not end with a padded position")
+    return tail[1] & 0x7F | (tail[2] & 0x7F) << 7 | tail[3] << 14
