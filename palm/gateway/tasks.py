@@ -129,6 +129,7 @@ class TaskRoutes:
         route = [stage.strip() for stage in request.query["route"].split(",")]
         require_route(granted_scopes(request), route)
         options = _task_options(request)
+        options["headers"] = self._client.forwarded.select_http(request.headers)
         options["timezone"] = request.query.get("timezone", "UTC")
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():

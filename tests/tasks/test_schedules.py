@@ -103,3 +103,40 @@ def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) 
     assert warnings == []
     client.every("@hourly", "mail.clean")
     assert warnings == ["the schedule 'mail.clean' is replaced by '@hourly': to keep both, give each a name"]
+
+
+def test_firings_carry_the_headers_of_the_caller_and_its_middleware_but_not_its_trace() -> None:
+    class Echo(palm.RegisteredServer):
+        def headers(self, payload: bytes) -> dict[str, str]:
+            return self.message.headers
+
+    def sign(call: palm.ClientCall) -> None:
+        call.headers |= {"user": "ann", "traceparent": f"00-{'1' * 32}-{'2' * 16}-01"}
+
+    with simulate(Echo, name="echo") as sim:
+        client = sim.client(middleware=[sign])
+        client.every("* * * * *", Echo.headers, headers={"tenant": "old"})
+        schedule = client.every("* * * * *", Echo.headers, headers={"tenant": "acme"})
+        sim.run(41)
+        assert client.task(schedule.next_task_id).result(returns=dict) == {"tenant": "acme", "user": "ann"}
+
+
+def test_dispatcher_corrects_a_schedule_that_was_advanced_on_a_wrong_clock(sim: Simulation) -> None:
+    client = sim.client()
+    client.every("* * * * *", "mail.clean")
+    with client._palm_core.journal.transaction() as tx:
+        tx.execute("UPDATE palm_schedules SET next_at = next_at + 86400")
+    sim.run(120)
+    assert [round(run.at) for run in RUNS] == [40, 100]
+
+
+@pytest.mark.parametrize("heartbeat_is_ahead", [False, True])
+def test_every_corrects_a_schedule_unless_a_dispatchers_clock_agrees_with_it(tmp_path, heartbeat_is_ahead) -> None:
+    with palm.Client(journal=tmp_path / "journal.db") as client:
+        client.every("* * * * *", "mail.clean")
+        with client._palm_core.journal.transaction() as tx:
+            [(ahead,)] = tx.execute("UPDATE palm_schedules SET next_at = next_at + 86400 RETURNING next_at")
+            if heartbeat_is_ahead:
+                columns = "id, namespace, server, seen_at"
+                tx.execute(f"INSERT INTO palm_dispatchers ({columns}) VALUES ('other', 'palm', 'mail', ?)", [ahead - 1])
+        assert (client.every("* * * * *", "mail.clean").next_at == ahead) == heartbeat_is_ahead

@@ -10,7 +10,7 @@ from __future__ import annotations
 from typing import Collection, NamedTuple, Sequence
 
 from palm.client.tasks.records import FINISHED_CHANNEL, encode_error, work_channel
-from palm.client.tasks.schedules import enqueue_due_schedules
+from palm.client.tasks.schedules import correct_schedules, enqueue_due_schedules
 from palm.client.tasks.states import FINAL_STATES
 from palm.errors import DeadLettered
 from palm.ports.journal import Dialect, Row, Transaction
@@ -167,6 +167,7 @@ class Claims:
             "ON CONFLICT (id) DO UPDATE SET seen_at = excluded.seen_at",
             [self._dispatcher, *self._server_key, now],
         )
+        correct_schedules(tx, *self._server_key, now)
         sql = f"SELECT id, seen_at FROM palm_dispatchers WHERE {_SERVER_FILTER} AND id <> ? ORDER BY id"
         return dict(tx.execute(sql, [*self._server_key, self._dispatcher]))
 

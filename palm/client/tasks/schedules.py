@@ -17,6 +17,7 @@ from palm.client.tasks.requests import NewTask, Request
 from palm.client.tasks.table import insert
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Journal, Transaction
+from palm.wire.metadata import decode_metadata, encode_metadata
 
 MAX_NAME_LENGTH = 400
 """The maximum length of a schedule's name. The limit leaves room for the timestamp that is appended to form each
@@ -78,16 +79,18 @@ class Schedules:
         zone has changed.
         """
         queue, next_at = request.queue, next_firing(cron, timezone, time.time())
+        stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload
         with self._journal.transaction() as tx:
             correct_schedules(tx, self._namespace, queue.server, time.time())
             [(next_at,)] = tx.execute(
                 "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, "
-                "keep_s, payload_form, payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, name) "
-                "DO UPDATE SET server = excluded.server, cron = excluded.cron, timezone = excluded.timezone, "
+                "keep_s, metadata, payload_form, payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
+                "ON CONFLICT (namespace, name) DO UPDATE SET metadata = excluded.metadata, "
+                "server = excluded.server, cron = excluded.cron, timezone = excluded.timezone, "
                 "queue = excluded.queue, keep_s = excluded.keep_s, payload_form = excluded.payload_form, "
                 "payload = excluded.payload, next_at = CASE WHEN stored.cron = excluded.cron AND "
                 "stored.timezone = excluded.timezone THEN stored.next_at ELSE excluded.next_at END RETURNING next_at",
-                [self._namespace, name, queue.server, cron, timezone, next_at, queue.key, request.keep_s, *task[1:]],
+                [self._namespace, name, queue.server, cron, timezone, next_at, queue.key, *stored],
             )
             tx.notify(work_channel(self._namespace, queue.server))
         return Schedule(name, cron, timezone, queue.text, next_at)
@@ -110,8 +113,8 @@ def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: flo
     """Enqueue one task for each of the server's cron schedules that is due. A schedule that has missed several runs
     still gets only one task.
     """
-    for name, cron, timezone, due_at, queue, keep_s, form, payload in tx.execute(
-        "SELECT name, cron, timezone, next_at, queue, keep_s, payload_form, payload FROM palm_schedules "
+    for name, cron, timezone, due_at, queue, keep_s, metadata, form, payload in tx.execute(
+        "SELECT name, cron, timezone, next_at, queue, keep_s, metadata, payload_form, payload FROM palm_schedules "
         f"WHERE namespace = ? AND server = ? AND next_at <= ? ORDER BY name {skip_locked}",
         [namespace, server, now],
     ):
@@ -121,7 +124,8 @@ def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: flo
             log.error("cannot enqueue the task of schedule %r: %s", name, error)
             next_at = now + RETRY_DELAY_S
         else:
-            insert(tx, namespace, Request(parse_queue(queue), keep_s), [NewTask(_task_id(name, due_at), form, payload)])
+            request = Request(parse_queue(queue), keep_s, metadata=metadata or b"")
+            insert(tx, namespace, request, [NewTask(_task_id(name, due_at), form, payload)])
         tx.execute("UPDATE palm_schedules SET next_at = ? WHERE namespace = ? AND name = ?", [next_at, namespace, name])
 
 
@@ -175,6 +179,12 @@ def timezone_name(timezone: str | tzinfo) -> str:
     if not isinstance(name, str):
         raise BadRequest(f"timezone is {timezone!r:.80}; it must be a ZoneInfo or a name such as 'Europe/Madrid'")
     return name
+
+
+def _without_trace(metadata: bytes) -> bytes:
+    """Drop the trace context from encoded headers. Otherwise all firings would join the trace that stored them."""
+    headers = decode_metadata(metadata).headers
+    return encode_metadata({name: headers[name] for name in headers if name not in ("traceparent", "tracestate")})
 
 
 def _zone(name: str) -> tzinfo:
