@@ -1,0 +1,106 @@
+"""Coroutines share a task only while none of them could tell."""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from contextvars import ContextVar
+
+import pytest
+
+from palm.net.threads.executor import ThreadExecutor
+
+MARK = ContextVar("mark", default=None)
+
+
+def outcomes_of(run, count: int, within: int | None = None) -> list:
+    async def main():
+        executor, outcomes, over = ThreadExecutor(asyncio.get_running_loop(), "test"), {}, asyncio.Event()
+
+        def done(index, outcome):
+            assert index not in outcomes
+            outcomes[index] = outcome
+            if len(outcomes) == count:
+                over.set()
+
+        executor.execute_async(run, range(count), done, within)
+        await over.wait()
+        assert await executor.aclose(60)
+        return [outcomes[index] for index in range(count)]
+
+    return asyncio.run(main())
+
+
+def test_coroutines_that_do_not_wait_share_one_task() -> None:
+    async def run(index):
+        async with asyncio.timeout(60), asyncio.TaskGroup():
+            return asyncio.current_task().get_name()
+
+    assert len(set(outcomes_of(run, 50))) == 1
+
+
+def test_context_variables_survive_a_wait_and_do_not_leak() -> None:
+    async def run(index):
+        before = MARK.get()
+        MARK.set(index)
+        if index >= 2:
+            await asyncio.sleep(0)
+        return before, MARK.get()
+
+    assert outcomes_of(run, 5) == [(None, index) for index in range(5)]
+
+
+def test_coroutines_after_one_that_waits_run_concurrently() -> None:
+    barrier = asyncio.Barrier(3)
+
+    async def run(index):
+        return index and await barrier.wait() + 1
+
+    assert sorted(outcomes_of(run, 4)) == [0, 1, 2, 3]
+
+
+def test_timeout_and_task_group_cancel_only_their_own_coroutine() -> None:
+    async def fail():
+        raise ValueError(MARK.get())
+
+    async def run(index):
+        MARK.set(index)
+        try:
+            if index % 3 == 1:
+                async with asyncio.timeout(0):
+                    await asyncio.Future()
+            elif index % 3 == 2:
+                async with asyncio.TaskGroup() as group:
+                    group.create_task(fail())
+                    await asyncio.Future()
+        except TimeoutError:
+            return "timed out"
+        except ExceptionGroup as error:
+            return error.exceptions[0].args
+        return "done"
+
+    assert outcomes_of(run, 4) == ["done", "timed out", (2,), "done"]
+    assert outcomes_of(lambda index: run(2 * index), 3) == ["done", (2,), "timed out"]
+
+
+@pytest.mark.parametrize("use", [lambda task: task, weakref.ref, asyncio.Task.cancel], ids=["keep", "weak", "cancel"])
+def test_task_that_a_coroutine_keeps_or_cancels_is_not_reused(use) -> None:
+    kept = []
+
+    async def run(index):
+        if index == 1:
+            kept.append(use(asyncio.current_task()))
+        return asyncio.current_task().get_name()
+
+    first, second, third = outcomes_of(run, 3)
+    assert first == second != third
+
+
+def test_time_limit_applies_to_each_coroutine() -> None:
+    async def run(index):
+        try:
+            return index and await asyncio.Future()
+        except asyncio.CancelledError:
+            return "cancelled"
+
+    assert outcomes_of(run, 3, within=1_000) == [0, "cancelled", "cancelled"]
