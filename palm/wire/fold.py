@@ -18,8 +18,8 @@ from palm.wire.palm_pb2 import Fold
 
 
 def encode_table(table: Table) -> bytes:
-    succeeded = [entry for entry in table if not entry.failed]
     failed = [entry for entry in table if entry.failed]
+    succeeded = [entry for entry in table if not entry.failed] if failed else table
     return Fold(
         key=[entry.key for entry in succeeded],
         value=[entry.value for entry in succeeded],

@@ -143,10 +143,10 @@ class ResultBuffer:
             self._result_bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
     def prefetch(self) -> None:
-        """Move the available results from the current batch to the `ready` queue. Does nothing unless the job is
-        unordered and the batch has only successful results.
+        """Move the available results from the current batch or message to the `ready` queue. Does nothing unless the
+        job is unordered and they are all successful results.
         """
-        if self._has_only_results:
+        if self._has_only_results or (self._multi_results is not None and not self._ordered):
             self.ready.extend(self._values[self._index : self._stop])  # type: ignore[arg-type]  # bytes only
             self._index = self._stop
 

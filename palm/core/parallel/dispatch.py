@@ -260,30 +260,41 @@ class Dispatch:
         """Cancel the given messages of a job. Returns the messages that were cancelled, and the workers that hold any
         of them.
         """
-        queued: list[WorkUnit] = []
         ended: list[RemovedMessages] = []
         workers: dict[Peer, None] = {}
         for header in [header for header in self.table.unit_of if header.job == job]:
             unit_of = self.table.unit_of[header]
-            items = (
-                [item for item in unit_of if int(item) in sequences] if header.parts else filter(unit_of.get, sequences)
-            )
-            units: dict[WorkUnit, list[int]] = {}
-            for item in items:
-                units.setdefault(unit_of[item], []).append(item)
-            for unit, cancelled_items in units.items():
-                if not unit.is_wanted:
-                    continue
-                removed = unit.split([unit.messages.sequences.index(item) for item in cancelled_items])
-                unit_of.update((item, removed) for item in cancelled_items)
-                ended.append(RemovedMessages(removed.invoke_id, header, cancelled_items))
-                if unit.worker is None:
-                    queued += [removed] if unit.unfinished else [unit, removed]
-                    continue
-                workers[unit.worker] = None
+            items = [item for item in unit_of if int(item) in sequences] if header.parts else sequences
+            for unit in self.withdraw(header, items):
+                ended.append(RemovedMessages(unit.invoke_id, header, list(unit.messages.sequences)))
+                if unit.worker is not None:
+                    workers[unit.worker] = None
+        return ended, list(workers)
+
+    def withdraw(self, header: Header, items: Iterable[int]) -> list[WorkUnit]:
+        """Cancel these messages, and return them in work units of their own.
+
+        A cancelled message that is already assigned still counts towards its worker's limit of messages in progress.
+        If cancelled messages did not count, a hung worker would keep being sent more work.
+        """
+        unit_of = self.table.unit_of.get(header, {})
+        items_by_unit: dict[WorkUnit, set[int]] = {}
+        for item in filter(unit_of.__contains__, items):
+            items_by_unit.setdefault(unit_of[item], set()).add(item)
+        queued: list[WorkUnit] = []
+        withdrawn: list[WorkUnit] = []
+        for unit, cancelled in items_by_unit.items():
+            if not unit.is_wanted:
+                continue
+            removed = unit.split([i for i, item in enumerate(unit.messages.sequences) if item in cancelled])
+            self.table.index(removed)
+            withdrawn.append(removed)
+            if unit.worker is None:
+                queued += [removed] if unit.unfinished else [unit, removed]
+            else:
                 self._keep_unwanted(unit, removed)
         self._drop(queued)
-        return ended, list(workers)
+        return withdrawn
 
     def _keep_unwanted(self, unit: WorkUnit, removed: WorkUnit) -> None:
         assert unit.worker is not None, "unassigned units are dropped instead"
@@ -293,19 +304,6 @@ class Dispatch:
         units[removed] = None
         if not unit.unfinished:
             del units[unit]
-
-    def withdraw(self, header: Header, sequences: Iterable[int]) -> None:
-        """Mark these messages as cancelled, by flagging each group of queued or assigned messages (work unit) that
-        contains them.
-
-        A cancelled work unit that is already assigned still counts towards its worker's limit of messages in progress.
-        If cancelled messages did not count, a hung worker would keep being sent more work.
-        """
-        unit_of = self.table.unit_of.get(header, {})
-        units = dict.fromkeys(unit_of[sequence] for sequence in sequences if sequence in unit_of)
-        self._drop(unit for unit in units if unit.worker is None)
-        for unit in units:
-            unit.discard()
 
     def assigned_elsewhere(self, job: JobId, own_peer: Peer) -> set[int]:
         """Return the sequence numbers of the job's messages that are assigned, wholly or in part, to a worker other

@@ -15,7 +15,7 @@ from typing import Collection, Iterable, NamedTuple, Sequence
 
 from msgspec import structs
 
-from palm.core.delivery.parts import FanOut, PartGroup, item_at, make_parts, path_of
+from palm.core.delivery.parts import Part, PartGroup, item_at, make_parts, path_of, sibling_runs
 from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
@@ -53,13 +53,11 @@ class ScatterUpdate:
     cancel, and messages that have ended.
     """
 
-    __slots__ = ("new_tasks", "cancelled_tasks", "late_results", "_ended")
+    __slots__ = ("_tasks", "cancelled_tasks", "late_results", "_ended")
 
     def __init__(self) -> None:
-        self.new_tasks: list[Task] = []
-        """New tasks to assign to the workers. Each task either processes parts of a split message or gathers the
-        results of those parts.
-        """
+        self._tasks: dict[object, Task] = {}
+        """The new tasks, by the fields that the messages in one batch must share."""
         self.cancelled_tasks: list[tuple[Header, list[int]]] = []
         """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
         self.late_results = 0
@@ -68,6 +66,32 @@ class ScatterUpdate:
         """The IDs, payloads and statuses of the messages that have ended, grouped by the ID of the `Invoke` effect that
         queued them.
         """
+
+    @property
+    def new_tasks(self) -> list[Task]:
+        """New tasks to assign to the workers. Each task either processes parts of split messages or gathers the results
+        of those parts.
+        """
+        return list(self._tasks.values())
+
+    def start_task(self, message: OpenMessage, kind: TaskKind, items: list[int], payloads: Iterable[Payload]) -> None:
+        """Start the next step of a message. Messages that arrived together and reach a step together share a task."""
+        message.task = kind
+        expires = message.expires
+        if message.parts_deadline is not None and kind == TaskKind.PART:
+            expires = message.parts_deadline
+        key = message.invoke_id, kind, expires, message.attempt, message.deaths
+        if key not in self._tasks:
+            header, attempts = message.header.with_task(kind, items[0]), None if message.attempt == 1 else []
+            batch = Batch(header, message.watermark, [], [], None, attempts, None, message.deaths)
+            batch.metadata = message.metadata
+            self._tasks[key] = Task(message.invoke_id, batch, expires)
+        batch = self._tasks[key].batch
+        assert isinstance(batch.sequences, list), "the batch was created above"
+        batch.sequences += items
+        batch.payloads += payloads
+        if batch.attempts is not None:
+            batch.attempts += [message.attempt] * len(items)
 
     @property
     def ended(self) -> list[Finished]:
@@ -141,16 +165,6 @@ class OpenMessage:
         self.failure: tuple[Failure, int] | None = None
         """The error and the status code of the first part of the message that failed."""
 
-    def start_task(self, task: TaskKind, items: list[int], payloads: list[Payload]) -> Task:
-        self.task = task
-        header = self.header.with_task(task, items[0])
-        attempts = None if self.attempt == 1 else [self.attempt] * len(items)
-        expires = self.expires if task != TaskKind.PART or self.parts_deadline is None else self.parts_deadline
-        batch = Batch(
-            header, self.watermark, items, payloads, None, attempts, None, self.deaths, metadata=self.metadata
-        )
-        return Task(self.invoke_id, batch, expires)
-
     def unfinished_tasks(self) -> tuple[Header, list[int]]:
         """Return the header and ids of the message's queued tasks that have not finished."""
         if self.task != TaskKind.PART:
@@ -209,18 +223,23 @@ class Scatter:
         """
         update = ScatterUpdate()
         messages = self._open.get((header.job, header.stage), {})
-        for item, payload, status in zip(items, payloads, statuses or [Status.OK] * len(items), strict=True):
-            message = messages.get(_message_id(header, item))
-            if message is None or message.task != header.task:
-                update.late_results += 1
-            elif status == Status.CANCELLED:  # the task never started, so its message is returned
-                self._end(message, payload, status, update)
-            elif header.task == TaskKind.SCATTER:
-                self._on_scattered(message, payload, status, update, now)
-            elif header.task == TaskKind.PART:
-                self._on_part_finished(message, path_of(item)[-1], payload, status, update)
-            else:
-                self._end(message, payload, status, update)
+        kind, outcomes = header.task, list(zip(payloads, statuses or repeat(0), strict=False))
+        is_part, is_scatter = kind == TaskKind.PART, kind == TaskKind.SCATTER
+        for run, run_outcomes in sibling_runs(items, outcomes):
+            first = run[0]
+            whole = messages.get(item_at(first, first.group.parent)) if is_part and isinstance(first, Part) else None
+            for item, (payload, status) in zip(run, run_outcomes, strict=True):
+                message = whole if is_part else messages.get(item)
+                if message is None or message.task != kind:
+                    update.late_results += 1
+                elif status and status == Status.CANCELLED:  # the task never started, so its message is returned
+                    self._end(message, payload, status, update)
+                elif is_scatter:
+                    self._on_scattered(message, payload, status, update, now)
+                elif is_part and isinstance(item, Part):
+                    self._on_part_finished(message, item, payload, status, update)
+                else:
+                    self._end(message, payload, status, update)
         return update
 
     def tick(self, now: int) -> ScatterUpdate:
@@ -271,7 +290,7 @@ class Scatter:
         group = PartGroup(path_of(message.item), message.header.stage, message.fork, message.count)
         parts = make_parts(repeat(int(message.item)), repeat(group), range(first, first + len(chunk)))
         message.parts += parts
-        update.new_tasks.append(message.start_task(TaskKind.PART, parts, [payload for _, payload in chunk]))
+        update.start_task(message, TaskKind.PART, parts, [payload for _, payload in chunk])
         if len(message.parts) < message.count:
             self._partly_queued.append(message)
             self._next_chunk_at = now
@@ -292,21 +311,21 @@ class Scatter:
         return _failure(message, "TIMED_OUT", "PartTimedOut", text, message.header.target.function)
 
     def _on_part_finished(
-        self, message: OpenMessage, step: FanOut, payload: Payload, status: int, update: ScatterUpdate
+        self, message: OpenMessage, part: Part, payload: Payload, status: int, update: ScatterUpdate
     ) -> None:
-        if step.fork != message.fork or step.position in message.results:
+        if part.group.fork != message.fork or part.position in message.results:
             update.late_results += 1
+        elif not status and isinstance(payload, bytes):
+            self._add_result(message, part.position, payload, len(payload), update)
         elif status == Status.EXPIRED and message.parts_deadline is None:
             self._end(message, payload, status, update)
         elif status == Status.EXPIRED:
-            self._on_part_failed(message, step.position, self._timeout_failure(message), Status.FAILED, update)
-        elif status == Status.OK and isinstance(payload, bytes):
-            self._add_result(message, step.position, payload, len(payload), update)
+            self._on_part_failed(message, part.position, self._timeout_failure(message), Status.FAILED, update)
         elif status == Status.EMPTY:
-            self._add_result(message, step.position, None, 0, update)
+            self._add_result(message, part.position, None, 0, update)
         else:
             assert isinstance(payload, Failure), "a failed part carries a Failure"
-            self._on_part_failed(message, step.position, payload, status, update)
+            self._on_part_failed(message, part.position, payload, status, update)
 
     def _on_part_failed(
         self, message: OpenMessage, index: int, failure: Failure, status: int, update: ScatterUpdate
@@ -333,14 +352,14 @@ class Scatter:
             self._gather(message, update)
 
     def _gather(self, message: OpenMessage, update: ScatterUpdate) -> None:
-        results: Joined = tuple(message.results[index] for index in range(message.count))
+        results: Joined = tuple(map(message.results.__getitem__, range(message.count)))
         if self._policy.partial == "skip":
             results = tuple(result for result in results if not isinstance(result, PartFailed))
         if not results:
             assert message.failure is not None, "only failed parts are skipped"
             self._end(message, *message.failure, update)
             return
-        update.new_tasks.append(message.start_task(TaskKind.GATHER, [message.item], [results]))
+        update.start_task(message, TaskKind.GATHER, [message.item], [results])
         message.results, message.parts = {}, []
 
     def _end(self, message: OpenMessage, payload: Payload, status: int, update: ScatterUpdate) -> None:
@@ -400,11 +419,6 @@ class Scatter:
             self._forget(message, [])
             ended.append(RemovedMessages(message.invoke_id, message.header, [message.item]))
         return ended
-
-
-def _message_id(header: Header, item: int) -> int:
-    """Return the id of the message that a task belongs to."""
-    return item_at(item, path_of(item)[:-1]) if header.task == TaskKind.PART else item
 
 
 def _failure(message: OpenMessage, reason: str, kind: str, text: str, function: str) -> Failure:

@@ -71,11 +71,13 @@ class UnitTable:
             self.queue.appendleft(unit)
         else:
             self.queue.append(unit)
-        unit_of = self.unit_of.setdefault(batch.header, {})
-        for sequence in unit.messages.sequences:
-            unit_of[sequence] = unit
+        self.index(unit)
         if batch.deaths:
             self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
+
+    def index(self, unit: WorkUnit) -> None:
+        """Record that the messages in `unit` now belong to it."""
+        self.unit_of.setdefault(unit.header, {}).update(dict.fromkeys(unit.messages.sequences, unit))
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
         """Record the worker crashes that the client has reported for these messages. The client may know of crashes
@@ -88,7 +90,7 @@ class UnitTable:
         """Put a work unit back at the front of the ordinary queue. If the unit may have crashed a worker, put the unit
         in the separate queue of crash suspects instead.
         """
-        self.unit_of[unit.header].update((sequence, unit) for sequence in unit.messages.sequences)
+        self.index(unit)
         unit.deaths = self.suspects.max_deaths(unit)
         if unit.deaths:
             self.suspects.append(unit)
@@ -99,7 +101,7 @@ class UnitTable:
         """Delay the retry of a work unit until `time`. The first call of `requeue_due` at or after that time puts the
         unit back into the queue.
         """
-        self.unit_of[unit.header].update((sequence, unit) for sequence in unit.messages.sequences)
+        self.index(unit)
         self._delay_counter += 1
         heappush(self.delayed, (time, self._delay_counter, unit))
 
@@ -112,10 +114,9 @@ class UnitTable:
         backlog.popleft(head.flow, min(max_count, head.unfinished))
         if head.unfinished <= max_count:
             return head
-        unit_of = self.unit_of[head.header]
         unit, rest = head.subset(range(max_count)), head.subset(range(max_count, head.unfinished))
-        unit_of.update((sequence, unit) for sequence in unit.messages.sequences)
-        unit_of.update((sequence, rest) for sequence in rest.messages.sequences)
+        self.index(unit)
+        self.index(rest)
         backlog.put_back(rest)
         return unit
 

@@ -10,7 +10,8 @@ final result (see `palm.core.client.reduction`).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Callable, NamedTuple, Sequence, TypeVar
+from itertools import compress
+from typing import Callable, NamedTuple, Sequence
 
 import msgspec
 
@@ -35,7 +36,6 @@ Pack = Callable[[Sequence[bytes]], bytes]
 
 Key = Callable[[bytes], bytes]
 Function = Callable[[bytes, bytes], bytes]
-Value = TypeVar("Value")
 
 
 class Span(int):
@@ -111,7 +111,8 @@ class PartialResult:
         return Span(self.first, self.count)
 
     def table(self) -> list[FoldEntry]:
-        return [FoldEntry(key, value, self.first_sequences[key]) for key, value in self.values.items()]
+        firsts = map(self.first_sequences.__getitem__, self.values)
+        return list(map(FoldEntry, self.values, self.values.values(), firsts))
 
 
 class Folding:
@@ -153,37 +154,41 @@ class Folding:
         the payloads.
         """
         partial = self.partials[-1] if self.partials else None
-        if partial is None or not self._can_extend(partial, sequence, sum(map(len, payloads))):
+        if (
+            partial is None
+            or partial.first + partial.count != sequence
+            or (self._every and sequence % self._every == 0)
+            or partial.size_bytes > self._limit_bytes
+            or partial.size_bytes + sum(map(len, payloads)) > PAYLOAD_CEILING_BYTES
+            or len(partial.values) >= MAX_KEYS
+            or partial.count >= MAX_SPAN
+        ):
             partial = PartialResult(sequence)
-        values = partial.values
+        values, size_bytes, key_of, function = partial.values, partial.size_bytes, self._key, self._function
         updated: dict[bytes, bytes] = {}
-        for payload in payloads:
-            key = b"" if self._key is None else _call_user_code(self._key, None, payload)
-            before = updated.get(key)
-            if before is None:
-                before = values.get(key)
-            if before is not None:
-                payload = _call_user_code(self._function, key, before, payload)
-            elif self._check is not None:
-                _call_user_code(self._check, key, payload)
-            updated[key] = payload
-        for key, value in updated.items():
-            partial.size_bytes += len(value) - len(values[key]) if key in values else len(key) + len(value) + 16
-            partial.first_sequences.setdefault(key, sequence)
-            values[key] = value
+        try:
+            for payload in payloads:
+                key = None
+                key = b"" if key_of is None else key_of(payload)
+                before = updated[key] if key in updated else values.get(key)
+                if before is not None:
+                    payload = function(before, payload)
+                    size_bytes += len(payload) - len(before)
+                else:
+                    if self._check is not None:
+                        self._check(payload)
+                    size_bytes += len(key) + len(payload) + 16
+                    partial.first_sequences[key] = sequence
+                updated[key] = payload
+        except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
+            raise
+        except BaseException as error:  # anything that user code raises fails these payloads
+            raise UserCodeError(key) from error
+        values.update(updated)
+        partial.size_bytes = size_bytes
         if not partial.count:
             self.partials.append(partial)
         partial.count += 1
-
-    def _can_extend(self, partial: PartialResult, sequence: int, size_bytes: int) -> bool:
-        return (
-            partial.first + partial.count == sequence
-            and not (self._every and sequence % self._every == 0)
-            and partial.size_bytes <= self._limit_bytes
-            and partial.size_bytes + size_bytes <= PAYLOAD_CEILING_BYTES
-            and len(partial.values) < MAX_KEYS
-            and partial.count < MAX_SPAN
-        )
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
@@ -195,31 +200,24 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
     """
     folded: dict[bytes, FoldEntry] = {}
     for entry in tables:
-        before = folded.get(entry.key)
+        key = entry.key
+        before = folded.get(key)
         if before is None:
-            folded[entry.key] = entry
+            folded[key] = entry
             continue
-        first = min(before.first, entry.first)
+        first = before.first if before.first < entry.first else entry.first
         if before.failed or entry.failed:
-            failed_entry = before if before.failed else entry
-            folded[entry.key] = FoldEntry(entry.key, failed_entry.value, first, True)
+            folded[key] = FoldEntry(key, before.value if before.failed else entry.value, first, True)
             continue
         try:
-            folded[entry.key] = FoldEntry(
-                entry.key, _call_user_code(function, entry.key, before.value, entry.value), first
-            )
-        except UserCodeError as user_error:
-            folded[entry.key] = FoldEntry(entry.key, failed(user_error, entry.key), first, True)
+            folded[key] = FoldEntry(key, function(before.value, entry.value), first)
+        except KeyboardInterrupt:  # as in `Folding.add`
+            raise
+        except BaseException as error:  # as in `Folding.add`
+            user_error = UserCodeError(key)
+            user_error.__cause__ = error
+            folded[key] = FoldEntry(key, failed(user_error, key), first, True)
     return list(folded.values())
-
-
-def _call_user_code(function: Callable[..., Value], key: bytes | None, *payloads: bytes) -> Value:
-    try:
-        return function(*payloads)
-    except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
-        raise
-    except BaseException as error:  # anything that user code raises fails these payloads
-        raise UserCodeError(key) from error
 
 
 class PartsJoin(Zip):
@@ -274,8 +272,8 @@ def collapse_spans(
     """Filter a list of per-message results. A message is removed from the list if its value has already been combined
     into the partial result of an earlier message.
     """
-    kept = [i for i, status in enumerate(statuses) if status != Status.ABSORBED]
-    return [sequences[i] for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
+    kept = list(map(Status.ABSORBED.__ne__, statuses))
+    return list(compress(sequences, kept)), list(compress(payloads, kept)), list(compress(statuses, kept))
 
 
 def expand_spans(batch: Batch) -> Batch:

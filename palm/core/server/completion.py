@@ -167,15 +167,16 @@ class Completion:
         An outcome that the client no longer needs is dropped. A worker sends even an unneeded outcome to its leader,
         because the leader would otherwise count the message as running forever.
         """
-        needed_indices = table.record_answers(sequences, payloads, statuses)
-        if self._state.pack is not None:
+        is_reducer = self._state.pack is not None
+        needed_indices = table.record_answers(sequences, payloads, None if is_reducer else statuses)
+        if is_reducer:
             # Do not cache the partial results of a reduction. A repeated request may combine a different range of
             # messages, and the client would reject the cached result every time.
             table.forget(sequences)
         elif self._state.join == "arrival":
             self._tables.limit_cache_size(header, sequences, payloads)
         if statuses is not None:
-            self._state.counters.expired += sum(1 for status in statuses if status == Status.EXPIRED)
+            self._state.counters.expired += statuses.count(Status.EXPIRED)
         if len(needed_indices) < len(sequences) and not with_latest_sender(table, header).direction:
             self._state.counters.stale += len(sequences) - len(needed_indices)
             sequences = [sequences[i] for i in needed_indices]

@@ -178,7 +178,7 @@ class _ResultCheck:
 
     def add(self, value: Any) -> Any:
         """Check one result of a generator, and return it."""
-        self._collector.add(value)
+        self._collector.add_all((value,))
         return value
 
     def finish(self, result: Any = None) -> Any:

@@ -145,6 +145,8 @@ class RunningFold(Invocation, ABC):
         payloads: list[Payload] = []
         statuses: list[int] = []
         for index, outcome in zip(self.order, self._item_outcomes, strict=True):
+            if outcome is None:
+                continue
             sequence = self.effect.batch.sequences[index]
             if isinstance(outcome, bytes):
                 sequences.append(Span(sequence, 1))
@@ -154,7 +156,7 @@ class RunningFold(Invocation, ABC):
                 sequences.append(sequence)
                 payloads.append(outcome.evidence)
                 statuses.append(outcome.status)
-            elif outcome is not None:
+            else:
                 sequences.append(sequence)
                 payloads.append(outcome if isinstance(outcome, Failure) else b"")
                 statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
@@ -196,25 +198,24 @@ class FoldCall(RunningFold):
         """Add the message at `index` to the reduction, and return its outcome in the format described for
         `_item_outcomes`.
         """
-        context, batch = self._context, self.effect.batch
-        if (skip := self._begin(index)) is not None:
+        context, work, batch = self._context, self._work, self.effect.batch
+        is_checked = self.abandoned or work.expires is not None or context.begins is not None
+        if is_checked and (skip := self._begin(index)) is not None:
             return skip
-        attempt = self.attempt(index)
-        self._work.index = index
-        if CURRENT.get() is not self._work:
-            CURRENT.set(self._work)
+        work.index = index
+        if CURRENT.get() is not work:
+            CURRENT.set(work)
             RING.set(context.ring)
-        payload = batch.payloads[index]
+        payload, form = batch.payloads[index], batch.header.form
         assert isinstance(payload, bytes), "failures never get here"
         try:
-            if batch.header.form == PayloadForm.TABLES:
-                return self._fold_tables(index, payload, attempt)
-            parts = decode_parts(payload) if batch.header.form == PayloadForm.PARTS else [payload]
-            self._folding.add(int(batch.sequences[index]), parts)
+            if form and form == PayloadForm.TABLES:
+                return self._fold_tables(index, payload, self.attempt(index))
+            self._folding.add(int(batch.sequences[index]), decode_parts(payload) if form else (payload,))
         except UserCodeError as user_error:
-            return self._user_failure(user_error, attempt)
+            return self._user_failure(user_error, self.attempt(index))
         except BadFrame as error:
-            return self._failure("BAD_REQUEST", "BadFrame", f"received invalid input: {error}", attempt)
+            return self._failure("BAD_REQUEST", "BadFrame", f"received invalid input: {error}", self.attempt(index))
         return None
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
@@ -239,15 +240,13 @@ class FoldCall(RunningFold):
     def _key_of(self, payload: bytes) -> bytes:
         assert self._key is not None, "only called for a reducer with a key"
         key = self._key(payload)
+        if type(key) is bytes:
+            return key
         if isinstance(key, str):
             return key.encode()
         if key is None:
             return b""
-        if type(key) is not bytes:
-            raise RefusedResult(
-                "BAD_RESULT", "TypeError", f"returned {type(key).__name__}, but bytes or str are needed"
-            )
-        return key
+        raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, but bytes or str are needed")
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
         error = user_error.__cause__
