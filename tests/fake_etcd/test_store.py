@@ -10,34 +10,34 @@ from hypothesis import strategies as st
 
 from palm.fake_etcd.member import Etcd
 from palm.fake_etcd.store import KeySpace
-from palm.fake_etcd.values import (
-    FROM_KEY,
+from palm.fake_etcd.txn import Operation
+from palm.fake_etcd.values import FROM_KEY, EtcdRefused, Refusal, header
+from palm.wire.etcd import (
+    CompactionRequest,
     Compare,
-    DeleteRequest,
-    EtcdRefused,
+    DeleteRangeRequest,
     KeyValue,
-    Operation,
     PutRequest,
-    RangeAnswer,
     RangeRequest,
-    Refusal,
+    RangeResponse,
     TxnRequest,
 )
+from tests.support.etcd_requests import txn
 
 
 def put(etcd: Etcd, key: bytes, value: bytes = b"") -> int:
-    return etcd.put(PutRequest(key=key, value=value), 0).revision
+    return etcd.call(PutRequest(key=key, value=value), 0).header.revision
 
 
 def read(etcd: Etcd, key: bytes = b"\0", range_end: bytes = FROM_KEY, revision: int = 0) -> dict[bytes, bytes]:
-    kvs = etcd.range(RangeRequest(key=key, range_end=range_end, revision=revision), 0).kvs
+    kvs = etcd.call(RangeRequest(key=key, range_end=range_end, revision=revision), 0).kvs
     return {kv.key: kv.value for kv in kvs}
 
 
 def refusal(etcd: Etcd, request: Operation) -> Refusal:
     before = etcd.revision
     with pytest.raises(EtcdRefused) as caught:
-        etcd.txn(request if isinstance(request, TxnRequest) else TxnRequest(success=[request]), 0)
+        etcd.call(request if isinstance(request, TxnRequest) else txn(success=[request]), 0)
     assert etcd.revision == before, "a refused request made a revision"
     return caught.value.refusal
 
@@ -48,9 +48,9 @@ def test_put_makes_a_revision_and_counts_versions() -> None:
     put(etcd, b"k", b"1")
     put(etcd, b"other")
     put(etcd, b"k", b"2")
-    answer = etcd.range(RangeRequest(key=b"k"), 0)
-    assert answer == RangeAnswer(
-        revision=4, count=1, kvs=(KeyValue(key=b"k", value=b"2", create_revision=2, mod_revision=4, version=2),)
+    answer = etcd.call(RangeRequest(key=b"k"), 0)
+    assert answer == RangeResponse(
+        header=header(4), count=1, kvs=(KeyValue(key=b"k", value=b"2", create_revision=2, mod_revision=4, version=2),)
     )
 
 
@@ -58,17 +58,17 @@ def test_recreated_key_gets_a_new_version_and_create_revision() -> None:
     """The delete itself is also a revision."""
     etcd = Etcd()
     put(etcd, b"k")
-    assert etcd.delete_range(DeleteRequest(key=b"k"), 0).revision == 3
+    assert etcd.call(DeleteRangeRequest(key=b"k"), 0).header.revision == 3
     put(etcd, b"k")
-    (kv,) = etcd.range(RangeRequest(key=b"k"), 0).kvs
+    (kv,) = etcd.call(RangeRequest(key=b"k"), 0).kvs
     assert (kv.create_revision, kv.mod_revision, kv.version) == (4, 4, 1)
 
 
 def test_delete_of_nothing_makes_no_revision() -> None:
     """The store's revision counts changes, not requests."""
     etcd = Etcd()
-    answer = etcd.delete_range(DeleteRequest(key=b"k", range_end=FROM_KEY), 0)
-    assert (answer.deleted, answer.revision) == (0, 1)
+    answer = etcd.call(DeleteRangeRequest(key=b"k", range_end=FROM_KEY), 0)
+    assert (answer.deleted, answer.header.revision) == (0, 1)
 
 
 def test_prefix_is_a_byte_range_and_ignores_path_segments() -> None:
@@ -84,9 +84,9 @@ def test_limited_range_reports_more_and_the_full_count() -> None:
     etcd = Etcd()
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
-    page = etcd.range(RangeRequest(key=b"a", range_end=FROM_KEY, limit=2), 0)
+    page = etcd.call(RangeRequest(key=b"a", range_end=FROM_KEY, limit=2), 0)
     assert ([kv.key for kv in page.kvs], page.more, page.count) == ([b"a", b"b"], True, 3)
-    last = etcd.range(RangeRequest(key=b"b\0", range_end=FROM_KEY, limit=2), 0)
+    last = etcd.call(RangeRequest(key=b"b\0", range_end=FROM_KEY, limit=2), 0)
     assert (last.more, last.count) == (False, 1)
 
 
@@ -95,7 +95,7 @@ def test_revision_bounds_are_applied_before_the_limit() -> None:
     etcd = Etcd()
     for key in (b"a", b"b", b"c", b"d"):
         put(etcd, key)
-    answer = etcd.range(RangeRequest(key=b"a", range_end=FROM_KEY, min_mod_revision=4, limit=1), 0)
+    answer = etcd.call(RangeRequest(key=b"a", range_end=FROM_KEY, min_mod_revision=4, limit=1), 0)
     assert ([kv.key for kv in answer.kvs], answer.more, answer.count) == ([b"c"], True, 4)
 
 
@@ -105,46 +105,43 @@ def test_sorting_is_applied_before_the_limit() -> None:
     for key in (b"b", b"c", b"a"):
         put(etcd, key, b"v")
     request = RangeRequest(
-        key=b"a", range_end=FROM_KEY, sort_order="descend", sort_target="mod", limit=1, keys_only=True
+        key=b"a", range_end=FROM_KEY, sort_order="DESCEND", sort_target="MOD", limit=1, keys_only=True
     )
-    assert [(kv.key, kv.value) for kv in etcd.range(request, 0).kvs] == [(b"a", b"")]
+    assert [(kv.key, kv.value) for kv in etcd.call(request, 0).kvs] == [(b"a", b"")]
 
 
 def test_transaction_is_one_revision_and_reads_its_own_writes() -> None:
     """All its changes share a revision; a read inside sees those before it."""
     etcd = Etcd()
-    answer = etcd.txn(
-        TxnRequest(
-            success=[PutRequest(key=b"a"), RangeRequest(key=b"a"), PutRequest(key=b"b"), RangeRequest(key=b"b")]
-        ),
+    answer = etcd.call(
+        txn(success=[PutRequest(key=b"a"), RangeRequest(key=b"a"), PutRequest(key=b"b"), RangeRequest(key=b"b")]),
         0,
     )
-    first, second = answer.responses[1], answer.responses[3]
-    assert isinstance(first, RangeAnswer) and isinstance(second, RangeAnswer)
-    assert {kv.mod_revision for kv in first.kvs + second.kvs} == {2} == {answer.revision}
+    first, second = answer.responses[1].response_range, answer.responses[3].response_range
+    assert {kv.mod_revision for kv in [*first.kvs, *second.kvs]} == {2} == {answer.header.revision}
 
 
 def test_guard_of_a_nested_transaction_sees_the_state_before_the_outer_one() -> None:
     """etcd evaluates all guards before it changes anything."""
     etcd = Etcd()
-    inner = TxnRequest(compare=[Compare(key=b"a", value=0)], success=[PutRequest(key=b"b", value=b"a was absent")])
-    etcd.txn(TxnRequest(success=[PutRequest(key=b"a"), inner]), 0)
+    inner = txn(compare=[Compare(key=b"a", version=0)], success=[PutRequest(key=b"b", value=b"a was absent")])
+    etcd.call(txn(success=[PutRequest(key=b"a"), inner]), 0)
     assert read(etcd, b"b", b"") == {b"b": b"a was absent"}
 
 
 def test_guard_on_the_value_of_an_absent_key_never_holds() -> None:
     """Even "not equal" fails, because there is no value to compare."""
     etcd = Etcd()
-    guard = Compare(key=b"a", target="value", operator="!=", value=b"x")
-    assert not etcd.txn(TxnRequest(compare=[guard]), 0).succeeded
+    guard = Compare(key=b"a", target="VALUE", result="NOT_EQUAL", value=b"x")
+    assert not etcd.call(txn(compare=[guard]), 0).succeeded
 
 
 @pytest.mark.parametrize(
     ("operations", "why"),
     [
         ([PutRequest(key=b"a"), PutRequest(key=b"a")], Refusal.DUPLICATE_KEY),
-        ([PutRequest(key=b"b"), DeleteRequest(key=b"a", range_end=b"c")], Refusal.DUPLICATE_KEY),
-        ([PutRequest(key=b"a"), TxnRequest(failure=[PutRequest(key=b"a")])], Refusal.DUPLICATE_KEY),
+        ([PutRequest(key=b"b"), DeleteRangeRequest(key=b"a", range_end=b"c")], Refusal.DUPLICATE_KEY),
+        ([PutRequest(key=b"a"), txn(failure=[PutRequest(key=b"a")])], Refusal.DUPLICATE_KEY),
         ([PutRequest(key=b"")], Refusal.EMPTY_KEY),
         ([RangeRequest(key=b"a")] * 129, Refusal.TOO_MANY_OPS),
         ([PutRequest(key=b"a", value=b"x" * 1_572_864)], Refusal.TOO_LARGE),
@@ -156,14 +153,14 @@ def test_guard_on_the_value_of_an_absent_key_never_holds() -> None:
 def test_refused_transaction_changes_nothing(operations: list[Operation], why: Refusal) -> None:
     """All operations are validated before the first one runs."""
     etcd = Etcd()
-    assert refusal(etcd, TxnRequest(success=operations)) is why
+    assert refusal(etcd, txn(success=operations)) is why
     assert read(etcd) == {}
 
 
 def test_exclusive_branches_may_put_the_same_key() -> None:
     etcd = Etcd()
-    etcd.txn(TxnRequest(success=[PutRequest(key=b"a")], failure=[PutRequest(key=b"a")]), 0)
-    etcd.txn(TxnRequest(success=[TxnRequest(success=[PutRequest(key=b"a")], failure=[PutRequest(key=b"a")])]), 0)
+    etcd.call(txn(success=[PutRequest(key=b"a")], failure=[PutRequest(key=b"a")]), 0)
+    etcd.call(txn(success=[txn(success=[PutRequest(key=b"a")], failure=[PutRequest(key=b"a")])]), 0)
     assert etcd.revision == 3
 
 
@@ -171,7 +168,7 @@ def test_open_ended_delete_and_put_may_share_a_transaction() -> None:
     """This imitates an etcd bug, which treats an open-ended range as empty when it looks for duplicate keys."""
     etcd = Etcd()
     put(etcd, b"b")
-    etcd.txn(TxnRequest(success=[DeleteRequest(key=b"a", range_end=FROM_KEY), PutRequest(key=b"b", value=b"new")]), 0)
+    etcd.call(txn(success=[DeleteRangeRequest(key=b"a", range_end=FROM_KEY), PutRequest(key=b"b", value=b"new")]), 0)
     assert read(etcd) == {b"b": b"new"}
 
 
@@ -179,8 +176,8 @@ def test_put_with_ignore_lease_after_an_open_ended_delete_is_rejected() -> None:
     """The fake rejects the whole transaction and keeps serving. Both real versions panic and cannot restart."""
     etcd = Etcd()
     put(etcd, b"a")
-    operations = [DeleteRequest(key=b"a", range_end=FROM_KEY), PutRequest(key=b"a", ignore_lease=True)]
-    assert refusal(etcd, TxnRequest(success=operations)) is Refusal.KEY_NOT_FOUND
+    operations = [DeleteRangeRequest(key=b"a", range_end=FROM_KEY), PutRequest(key=b"a", ignore_lease=True)]
+    assert refusal(etcd, txn(success=operations)) is Refusal.KEY_NOT_FOUND
     assert list(read(etcd)) == [b"a"]
 
 
@@ -196,14 +193,14 @@ def test_compaction_rejects_older_revisions() -> None:
     put(etcd, b"a", b"1")
     put(etcd, b"a", b"2")
     put(etcd, b"b", b"3")
-    etcd.compact(3, 0)
+    etcd.call(CompactionRequest(revision=3), 0)
     assert read(etcd, revision=3) == {b"a": b"2"}
     assert read(etcd) == {b"a": b"2", b"b": b"3"}
     assert refusal(etcd, RangeRequest(key=b"a", revision=2)) is Refusal.COMPACTED
     with pytest.raises(EtcdRefused, match="has been compacted"):
-        etcd.compact(3, 0)
+        etcd.call(CompactionRequest(revision=3), 0)
     with pytest.raises(EtcdRefused, match="is a future revision"):
-        etcd.compact(5, 0)
+        etcd.call(CompactionRequest(revision=5), 0)
 
 
 def test_compaction_frees_the_space_of_deleted_keys() -> None:
@@ -211,9 +208,9 @@ def test_compaction_frees_the_space_of_deleted_keys() -> None:
     etcd = Etcd()
     for _ in range(50):
         put(etcd, b"a", b"x" * 100)
-        etcd.delete_range(DeleteRequest(key=b"a"), 0)
+        etcd.call(DeleteRangeRequest(key=b"a"), 0)
     put(etcd, b"last")
-    etcd.compact(etcd.revision, 0)
+    etcd.call(CompactionRequest(revision=etcd.revision), 0)
     assert etcd.size_bytes < 200
 
 
@@ -261,4 +258,4 @@ def test_replaying_the_changes_gives_the_current_state(commands: list[tuple[str,
         for kv in changes:
             replayed[kv.key] = kv
     assert revisions == list(range(2, store.revision + 1))
-    assert [replayed[key] for key in sorted(replayed) if not replayed[key].deleted] == store.read(b"\0", FROM_KEY)
+    assert [replayed[key] for key in sorted(replayed) if replayed[key].version] == store.read(b"\0", FROM_KEY)

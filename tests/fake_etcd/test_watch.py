@@ -6,23 +6,31 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from palm.fake_etcd.member import Etcd
-from palm.fake_etcd.values import FROM_KEY, DeleteRequest, PutRequest, TxnRequest, WatchAnswer, WatchRequest
+from palm.fake_etcd.values import FROM_KEY, header
 from palm.fake_etcd.watch import MAX_REVISIONS
+from palm.wire.etcd import (
+    CompactionRequest,
+    DeleteRangeRequest,
+    PutRequest,
+    WatchCreateRequest,
+    WatchResponse,
+)
+from tests.support.etcd_requests import txn
 
 SECOND = 1_000_000_000
-ALL = WatchRequest(key=b"\0", range_end=FROM_KEY)
+ALL = WatchCreateRequest(key=b"\0", range_end=FROM_KEY)
 
 
 def put(etcd: Etcd, *keys: bytes) -> int:
     """Put the keys in one revision."""
-    return etcd.txn(TxnRequest(success=[PutRequest(key=key) for key in keys]), 0).revision
+    return etcd.call(txn(success=[PutRequest(key=key) for key in keys]), 0).header.revision
 
 
-def read_events(answers: list[WatchAnswer]) -> list[tuple[int, bytes]]:
+def read_events(answers: list[WatchResponse]) -> list[tuple[int, bytes]]:
     return [(event.kv.mod_revision, event.kv.key) for answer in answers for event in answer.events]
 
 
-def started(etcd: Etcd, request: WatchRequest = ALL, *, now: int = 0) -> int:
+def started(etcd: Etcd, request: WatchCreateRequest = ALL, *, now: int = 0) -> int:
     """Open a stream with one watch, and consume its `created` response."""
     stream = etcd.watch_open(now)
     etcd.watch_create(stream, request, now)
@@ -37,7 +45,7 @@ def test_watch_delivers_each_revision_as_it_happens() -> None:
     put(etcd, b"a", b"b")
     assert etcd.ready() == [stream]
     (answer,) = etcd.watch_read(stream)
-    assert (read_events([answer]), answer.revision) == ([(2, b"a"), (2, b"b")], 2)
+    assert (read_events([answer]), answer.header.revision) == ([(2, b"a"), (2, b"b")], 2)
     assert etcd.ready() == []
     assert etcd.watch_read(stream) == []
 
@@ -48,16 +56,16 @@ def test_watch_from_a_past_revision_replays_history() -> None:
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
     stream = etcd.watch_open(0)
-    etcd.watch_create(stream, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=3), 0)
+    etcd.watch_create(stream, WatchCreateRequest(key=b"\0", range_end=FROM_KEY, start_revision=3), 0)
     created, history = etcd.watch_read(stream)
-    assert created == WatchAnswer(revision=4, watch_id=0, created=True)
+    assert created == WatchResponse(header=header(4), watch_id=0, created=True)
     assert read_events([history]) == [(3, b"b"), (4, b"c")]
 
 
 def test_watch_from_a_future_revision_waits_for_it() -> None:
     """Earlier revisions are not delivered."""
     etcd = Etcd()
-    stream = started(etcd, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=4))
+    stream = started(etcd, WatchCreateRequest(key=b"\0", range_end=FROM_KEY, start_revision=4))
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
     assert read_events(etcd.watch_read(stream)) == [(4, b"c")]
@@ -66,25 +74,25 @@ def test_watch_from_a_future_revision_waits_for_it() -> None:
 def test_watch_delivers_only_its_range_and_event_types() -> None:
     """This covers single keys, ranges and both filters."""
     etcd = Etcd()
-    one = started(etcd, WatchRequest(key=b"b"))
-    deletes = started(etcd, WatchRequest(key=b"a", range_end=b"c", no_put=True))
-    puts = started(etcd, WatchRequest(key=b"b", range_end=FROM_KEY, no_delete=True))
+    one = started(etcd, WatchCreateRequest(key=b"b"))
+    deletes = started(etcd, WatchCreateRequest(key=b"a", range_end=b"c", filters=["NOPUT"]))
+    puts = started(etcd, WatchCreateRequest(key=b"b", range_end=FROM_KEY, filters=["NODELETE"]))
     put(etcd, b"a", b"b", b"c")
-    etcd.delete_range(DeleteRequest(key=b"a", range_end=FROM_KEY), 0)
+    etcd.call(DeleteRangeRequest(key=b"a", range_end=FROM_KEY), 0)
     assert read_events(etcd.watch_read(one)) == [(2, b"b"), (3, b"b")]
     assert read_events(etcd.watch_read(deletes)) == [(3, b"a"), (3, b"b")]
     assert read_events(etcd.watch_read(puts)) == [(2, b"b"), (2, b"c")]
 
 
 def test_event_includes_the_previous_value_on_request() -> None:
-    """The previous value is None when a key is created."""
+    """There is no previous value when a key is created."""
     etcd = Etcd()
-    stream = started(etcd, WatchRequest(key=b"k", prev_kv=True))
+    stream = started(etcd, WatchCreateRequest(key=b"k", prev_kv=True))
     for value in (b"1", b"2"):
-        etcd.put(PutRequest(key=b"k", value=value), 0)
-    etcd.delete_range(DeleteRequest(key=b"k"), 0)
+        etcd.call(PutRequest(key=b"k", value=value), 0)
+    etcd.call(DeleteRangeRequest(key=b"k"), 0)
     (answer,) = etcd.watch_read(stream)
-    assert [event.prev_kv and event.prev_kv.value for event in answer.events] == [None, b"1", b"2"]
+    assert [event.prev_kv.value if event.HasField("prev_kv") else None for event in answer.events] == [None, b"1", b"2"]
 
 
 def test_late_reader_gets_whole_revisions_in_bounded_responses() -> None:
@@ -104,11 +112,11 @@ def test_compacted_watch_is_cancelled_with_the_compaction_revision() -> None:
     for key in (b"a", b"b", b"c"):
         put(etcd, key)
     etcd.watch_read(even)
-    etcd.compact(4, 0)
-    gone = WatchAnswer(revision=0, watch_id=0, canceled=True, compact_revision=4)
+    etcd.call(CompactionRequest(revision=4), 0)
+    gone = WatchResponse(header=header(0), watch_id=0, canceled=True, compact_revision=4)
     assert etcd.watch_read(slow) == [gone]
     late = etcd.watch_open(0)
-    etcd.watch_create(late, WatchRequest(key=b"a", start_revision=3), 0)
+    etcd.watch_create(late, WatchCreateRequest(key=b"a", start_revision=3), 0)
     assert etcd.watch_read(late)[1:] == [gone]
     put(etcd, b"d")
     assert read_events(etcd.watch_read(even)) == [(5, b"d")]
@@ -119,10 +127,10 @@ def test_watch_from_the_compacted_revision_itself_is_served() -> None:
     """That revision is still available, including its deletes."""
     etcd = Etcd()
     put(etcd, b"a")
-    etcd.delete_range(DeleteRequest(key=b"a"), 0)
-    etcd.compact(3, 0)
+    etcd.call(DeleteRangeRequest(key=b"a"), 0)
+    etcd.call(CompactionRequest(revision=3), 0)
     stream = etcd.watch_open(0)
-    etcd.watch_create(stream, WatchRequest(key=b"a", start_revision=3), 0)
+    etcd.watch_create(stream, WatchCreateRequest(key=b"a", start_revision=3), 0)
     assert read_events(etcd.watch_read(stream)) == [(3, b"a")]
 
 
@@ -133,7 +141,7 @@ def test_cancelled_watch_delivers_nothing_more() -> None:
     put(etcd, b"a")
     etcd.watch_cancel(stream, 0, 0)
     put(etcd, b"b")
-    assert etcd.watch_read(stream) == [WatchAnswer(revision=2, watch_id=0, canceled=True)]
+    assert etcd.watch_read(stream) == [WatchResponse(header=header(2), watch_id=0, canceled=True)]
 
 
 def test_requested_progress_comes_after_all_events() -> None:
@@ -146,7 +154,7 @@ def test_requested_progress_comes_after_all_events() -> None:
     etcd.progress(stream, 0)
     events, progress = etcd.watch_read(stream)
     assert read_events([events]) == [(2, b"a")]
-    assert progress == WatchAnswer(revision=2, watch_id=-1)
+    assert progress == WatchResponse(header=header(2), watch_id=-1)
 
 
 def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
@@ -154,30 +162,30 @@ def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
     one.
     """
     etcd = Etcd(progress_interval=10 * SECOND)
-    stream = started(etcd, WatchRequest(key=b"a", progress_notify=True))
-    silent = started(etcd, WatchRequest(key=b"a"))
+    stream = started(etcd, WatchCreateRequest(key=b"a", progress_notify=True))
+    silent = started(etcd, WatchCreateRequest(key=b"a"))
     assert etcd.deadline == 10 * SECOND
     etcd.tick(10 * SECOND - 1)
     assert etcd.ready() == []
     etcd.tick(10 * SECOND)
-    assert etcd.watch_read(stream) == [WatchAnswer(revision=1, watch_id=0)]
+    assert etcd.watch_read(stream) == [WatchResponse(header=header(1), watch_id=0)]
     put(etcd, b"a")
     etcd.watch_read(stream)
     etcd.tick(20 * SECOND)
     assert etcd.watch_read(stream) == []
     etcd.tick(30 * SECOND)
-    assert etcd.watch_read(stream) == [WatchAnswer(revision=2, watch_id=0)]
+    assert etcd.watch_read(stream) == [WatchResponse(header=header(2), watch_id=0)]
     assert not any(answer.watch_id == 0 and not answer.events for answer in etcd.watch_read(silent))
 
 
 def test_large_response_is_fragmented_on_request() -> None:
     """All but the last are marked as fragments. Without the flag, there is a single response."""
     etcd = Etcd(max_request_bytes=4096)
-    joining = started(etcd, WatchRequest(key=b"\0", range_end=FROM_KEY, fragment=True))
+    joining = started(etcd, WatchCreateRequest(key=b"\0", range_end=FROM_KEY, fragment=True))
     plain = started(etcd)
     for key in (b"a", b"b", b"c"):
         for _ in range(70):
-            etcd.put(PutRequest(key=key, value=b"x" * 4000), 0)
+            etcd.call(PutRequest(key=key, value=b"x" * 4000), 0)
     parts = etcd.watch_read(joining)
     assert [part.fragment for part in parts] == [True] * (len(parts) - 1) + [False]
     assert len(parts) > 1
@@ -189,9 +197,9 @@ def test_invalid_watch_is_created_and_cancelled_in_one_response() -> None:
     """The cases are an empty range and a duplicate watch id."""
     etcd = Etcd()
     stream = etcd.watch_open(0)
-    assert etcd.watch_create(stream, WatchRequest(key=b"b", range_end=b"a"), 0) == -1
-    assert etcd.watch_create(stream, WatchRequest(key=b"a", watch_id=5), 0) == 5
-    assert etcd.watch_create(stream, WatchRequest(key=b"a", watch_id=5), 0) == -1
+    assert etcd.watch_create(stream, WatchCreateRequest(key=b"b", range_end=b"a"), 0) == -1
+    assert etcd.watch_create(stream, WatchCreateRequest(key=b"a", watch_id=5), 0) == 5
+    assert etcd.watch_create(stream, WatchCreateRequest(key=b"a", watch_id=5), 0) == -1
     empty, created, twice = etcd.watch_read(stream)
     assert (empty.canceled, empty.cancel_reason) == (True, "mvcc: watcher range is empty")
     assert created.watch_id == 5 and not created.canceled
@@ -200,7 +208,7 @@ def test_invalid_watch_is_created_and_cancelled_in_one_response() -> None:
 
 def test_closed_stream_is_forgotten() -> None:
     etcd = Etcd(progress_interval=SECOND)
-    stream = started(etcd, WatchRequest(key=b"a", progress_notify=True))
+    stream = started(etcd, WatchCreateRequest(key=b"a", progress_notify=True))
     etcd.watch_close(stream)
     etcd.watch_close(stream)
     put(etcd, b"a")
@@ -224,19 +232,19 @@ def test_watch_delivers_every_change_once_and_in_order(
     """This holds for any creation time, start revision and reading schedule."""
     etcd = Etcd()
     stream = etcd.watch_open(0)
-    answers: list[WatchAnswer] = []
+    answers: list[WatchResponse] = []
     happened: list[tuple[int, bytes]] = []
     since = None
     for place, (verb, keys) in enumerate([*steps, ("take", [])]):
         if place == min(at, len(steps)):
             since = start or etcd.revision + 1
-            etcd.watch_create(stream, WatchRequest(key=b"\0", range_end=FROM_KEY, start_revision=start), 0)
+            etcd.watch_create(stream, WatchCreateRequest(key=b"\0", range_end=FROM_KEY, start_revision=start), 0)
         if verb == "put":
             revision = put(etcd, *keys)
             happened += [(revision, key) for key in keys]
         elif verb == "delete":
-            answer = etcd.delete_range(DeleteRequest(key=keys[0]), 0)
-            happened += [(answer.revision, keys[0])] * answer.deleted
+            answer = etcd.call(DeleteRangeRequest(key=keys[0]), 0)
+            happened += [(answer.header.revision, keys[0])] * answer.deleted
         else:
             answers += etcd.watch_read(stream)
     assert since is not None

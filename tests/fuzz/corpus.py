@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from palm.core.message import Header, Hello
-from palm.fake_etcd.calls import CALLS
+from palm.fake_etcd.member import CALLS
 from palm.observe.record import VERSION, CallEvent, FrameEvent, RecordLine, encode_line
 from palm.wire import etcd, gateway_pb2, palm_pb2, store_pb2, worker_pb2
 from palm.wire.codec import Codec
@@ -123,8 +123,8 @@ def first(name: str) -> list[bytes]:
             ]
             calls = [
                 bytes([2 * number, len(body)]) + body
-                for number, path in enumerate(CALLS)
-                for body in _example_bodies(etcd.METHODS[path].request)
+                for number, method in enumerate(CALLS)
+                for body in _example_bodies(method.request)
                 if len(body) < 256
             ]
             return [*calls, watches[0] + b"".join(calls[:20])]

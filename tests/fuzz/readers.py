@@ -13,9 +13,7 @@ from palm.core.message import Hello
 from palm.core.peers.address import is_key, without_key
 from palm.core.server.node import ServerNode
 from palm.errors import BadFrame, BadRecord, BadRequest, PalmError, ScenarioError
-from palm.fake_etcd import convert
-from palm.fake_etcd.calls import CALLS
-from palm.fake_etcd.member import Etcd
+from palm.fake_etcd.member import CALLS, Etcd
 from palm.fake_etcd.values import EtcdRefused
 from palm.observe import record as recording
 from palm.scenario import scenario
@@ -95,14 +93,14 @@ def development_registry(data: bytes) -> None:
             if number % 2:
                 request = etcd.WatchRequest.FromString(body)
                 if request.HasField("create_request"):
-                    registry.watch_create(stream, convert.watch_request(request.create_request), now)
+                    registry.watch_create(stream, request.create_request, now)
                 registry.watch_cancel(stream, request.cancel_request.watch_id, now)
             else:
-                path = list(CALLS)[number // 2 % len(CALLS)]
-                CALLS[path](registry, etcd.METHODS[path].parse_request(body), now).SerializeToString()
+                method = CALLS[number // 2 % len(CALLS)]
+                registry.call(method.parse_request(body), now).SerializeToString()
             registry.tick(now)
             for answer in registry.watch_read(stream):
-                convert.watch_response(answer).SerializeToString()
+                answer.SerializeToString()
         except (EtcdRefused, DecodeError):  # the client would get these as errors
             pass
 

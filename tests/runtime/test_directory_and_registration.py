@@ -14,7 +14,6 @@ import pytest
 from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.errors import NameTaken
-from palm.fake_etcd import values as v
 from palm.fake_etcd.member import Etcd
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.registry.directory import Directory
@@ -22,6 +21,11 @@ from palm.runtime.registry.registration import Registration
 from palm.runtime.security.membership import Membership
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
+from palm.wire.etcd import (
+    LeaseLeasesRequest,
+    PutRequest,
+    WatchResponse,
+)
 from palm.wire.record import encode_instance, instance_key, instances_prefix, kind_key
 from palm.wire.secure_record import encode_state, secure_key
 from tests.support.planted import planted
@@ -36,7 +40,7 @@ class LossyEtcd(Etcd):
         super().__init__()
         self.hidden: set[bytes] = set()
 
-    def watch_read(self, stream: int) -> list[v.WatchAnswer]:
+    def watch_read(self, stream: int) -> list[WatchResponse]:
         answers = []
         for answer in super().watch_read(stream):
             if not any(event.kv.key in self.hidden for event in answer.events):
@@ -116,9 +120,9 @@ def test_registry_that_lost_its_data_is_listed_again() -> None:
     assert list(engine.directory.view["one"]) == [ONE.peer]
     scene.registry.lose_data()
     key = instance_key("palm", "one", TWO.peer).encode()
-    scene.registry.etcd.put(v.PutRequest(key=secure_key("palm").encode(), value=encode_state("on")), scene.kernel.now)
+    scene.registry.etcd.call(PutRequest(key=secure_key("palm").encode(), value=encode_state("on")), scene.kernel.now)
     for written in (key, *(b"/other/%d" % number for number in range(50))):
-        scene.registry.etcd.put(v.PutRequest(key=written, value=encode_instance(TWO)), scene.kernel.now)
+        scene.registry.etcd.call(PutRequest(key=written, value=encode_instance(TWO)), scene.kernel.now)
     scene.registry.up()
     scene.run(5)
     assert list(engine.directory.view["one"]) == [TWO.peer] and engine.is_in_secure_cluster
@@ -306,7 +310,7 @@ def test_name_is_free_for_another_kind_once_all_instances_have_left() -> None:
     scene.do(first.aclose())
     with pytest.raises(NameTaken, match=r"'one' is a RegisteredServer: one-000000000002 on host-2 \(pid 2\) serves f"):
         scene.do(other.start())
-    assert len(scene.etcd.leases(scene.kernel.now).ids) == 1
+    assert len(scene.etcd.call(LeaseLeasesRequest(), scene.kernel.now).leases) == 1
     assert second.lease is not None and logged == []
     scene.registry.expire(second.lease)
     scene.do(other.start())

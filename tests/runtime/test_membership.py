@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from palm.core.event import Event, InstanceDown, InstanceUp
 from palm.core.message import Instance, Peer
-from palm.fake_etcd.values import PutRequest
 from palm.runtime.security.membership import Membership
 from palm.sim.world import World
+from palm.wire.etcd import (
+    PutRequest,
+)
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
 
@@ -51,7 +53,7 @@ def test_member_that_joined_during_data_loss_is_found_by_a_reload() -> None:
 
     def write(*keys: str) -> None:
         for key in keys:
-            world.registry.etcd.put(PutRequest(key=key.encode(), value=b"x"), world.kernel.now)
+            world.registry.etcd.call(PutRequest(key=key.encode(), value=b"x"), world.kernel.now)
 
     write(*["/other"] * 20)
     complete(membership.start())

@@ -6,9 +6,11 @@ from typing import Any
 
 import pytest
 
-from palm.fake_etcd import values as v
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
 from palm.sim.world import World
+from palm.wire.etcd import (
+    PutRequest,
+)
 
 S = 1_000_000_000
 
@@ -29,7 +31,7 @@ def test_mirror_recovers_from_an_outage_and_a_missed_event(
     do(near.sleep(RESYNC_INTERVAL_NS - S))
     registry.lose_data()
     for number in range(50):  # reach the old revision again, so that only a listing reveals the loss
-        registry.etcd.put(v.PutRequest(key=b"/b/%d" % number, value=b""), world.kernel.now)
+        registry.etcd.call(PutRequest(key=b"/b/%d" % number, value=b""), world.kernel.now)
     mirror.reload()
     do(near.sleep(20 * S))
     assert changes == [("/a/old", b"1")] and logged and all(line.startswith("registry: ") for line in logged)

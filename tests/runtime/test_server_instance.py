@@ -15,7 +15,6 @@ from palm import ButterflyServer, RegisteredServer, SinkServer, SourceServer
 from palm.core.kinds import traits_of
 from palm.core.message import Instance, Peer
 from palm.errors import MessageFailed, StartFailed
-from palm.fake_etcd.values import PutRequest, RangeRequest
 from palm.runtime.instance_setup import InstanceSettings
 from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import ServerInstance
@@ -29,6 +28,10 @@ from palm.sim.network import Ends, Link
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 from palm.testing import simulate
+from palm.wire.etcd import (
+    PutRequest,
+    RangeRequest,
+)
 from palm.wire.record import client_key, decode_instance, encode_instance, instance_key, instances_prefix
 from palm.wire.secure_record import encode_state, secure_key
 from palm.wire.store import decode_store, store_key
@@ -110,7 +113,7 @@ class Scene:
 
     def write(self, key: str, value: bytes) -> None:
         """Write a key directly, which works even while the registry is down."""
-        self.world.registry.etcd.put(PutRequest(key=key.encode(), value=value), self.world.kernel.now)
+        self.world.registry.etcd.call(PutRequest(key=key.encode(), value=value), self.world.kernel.now)
 
     @property
     def records(self) -> list[Instance | None]:
@@ -275,7 +278,7 @@ def test_store_on_disk_survives_loss_of_registry_data() -> None:
     """The next term is higher, although only the disk remembers the last one."""
     with simulate(Echo, name="one", durable=True, seed=1) as sim:
         for _ in range(50):
-            sim.cluster.registry.etcd.put(PutRequest(key=b"/other", value=b""), sim.cluster.world.kernel.now)
+            sim.cluster.registry.etcd.call(PutRequest(key=b"/other", value=b""), sim.cluster.world.kernel.now)
         sim.run(2)
         store = sim.client().store("one")
         store.set(b"x", "a")
@@ -310,7 +313,7 @@ def test_no_write_is_acknowledged_after_the_store_is_marked_closed() -> None:
         draining = sim.instance("one[0]").serving
         while sim.instance("one[0]").serving is draining:
             store.set(b"x", "a")
-            [record] = etcd.range(RangeRequest(key=store_key("palm", "one").encode()), sim.cluster.world.kernel.now).kvs
+            [record] = etcd.call(RangeRequest(key=store_key("palm", "one").encode()), sim.cluster.world.kernel.now).kvs
             expected = decode_store(record.value)
             assert expected is not None and not expected.closed
 

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from palm.fake_etcd import values as v
 from palm.sim.registry.observed import ObservedEtcd
+from palm.wire.etcd import (
+    DeleteRangeRequest,
+    PutRequest,
+)
+from tests.support.etcd_requests import txn
 
 KEY = b"/palm/x"
-PUT = v.PutRequest(key=KEY, value=b"1")
+PUT = PutRequest(key=KEY, value=b"1")
 
 
 @pytest.mark.parametrize("in_a_transaction", [False, True])
@@ -17,9 +21,9 @@ def test_record_is_reported_at_once_however_it_was_written(in_a_transaction: boo
     reported: list[tuple[str, str]] = []
     etcd = ObservedEtcd("/palm/", lambda event, key: reported.append((event, key)))
     if in_a_transaction:
-        etcd.txn(v.TxnRequest(compare=(), success=(PUT,), failure=()), 0)
+        etcd.call(txn(compare=(), success=(PUT,), failure=()), 0)
     else:
-        etcd.put(PUT, 0)
+        etcd.call(PUT, 0)
     assert reported == [("registered", KEY.decode())]
-    etcd.delete_range(v.DeleteRequest(key=KEY), 1)
+    etcd.call(DeleteRangeRequest(key=KEY), 1)
     assert reported[1:] == [("deregistered", KEY.decode())]
