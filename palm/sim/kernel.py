@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import gc
 import json
+import re
 import threading
 from collections.abc import Callable, Coroutine, Generator
 from hashlib import blake2b
@@ -38,6 +39,7 @@ GC_THRESHOLDS = (50_000, 20, 20)
 simulations, the collector repeatedly scans the objects of thousands of simulated processes, which doubles the run time.
 Short simulations leave their garbage in the oldest generation, which is expensive to collect.
 """
+_SOURCE_LOCATION = re.compile(rb'\.py"?, line \d')
 _MAX_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
 
@@ -85,9 +87,11 @@ class Trace:
         """
         data = b"".join(parts)
         size = len(data)
+        # A traceback names files by their absolute paths, which must not make the hash differ between checkouts.
+        content = b"" if b", line " in data and _SOURCE_LOCATION.search(data) else data
         # Hash the sizes too, so that different splits of the same bytes have different hashes.
-        self._hash.update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {size}\n".encode())
-        self._hash.update(data)
+        self._hash.update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {len(content)}\n".encode())
+        self._hash.update(content)
         self.records += 1
         if self.sink is not None:
             shown = data[:_MAX_SHOWN_BYTES].hex()
