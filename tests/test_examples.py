@@ -215,6 +215,7 @@ RUNS: dict[str, list[Example]] = {
 TESTED_SEPARATELY = {
     "batch": "tests/connectors/test_examples.py",
     "redis_streams": "tests/connectors/test_examples.py",
+    "django_shop": "tests/django/test_django.py",
     "testing": "examples/testing/test_word_server.py",
     "embed": "examples/embed/test_meaning.py",
     "tasks": "examples/tasks/test_receipts.py",

@@ -1,6 +1,6 @@
 """`python -m palm.dev_registry HOST PORT PARENT`: the development registry of the `palm run` whose PID is PARENT.
 
-The registry writes one byte to stdout when it is ready, and exits when the `palm run` process exits.
+The registry writes its port to stdout when it is ready, and exits when the `palm run` process exits.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from palm.net.system.parent_death import signal_on_parent_exit
 
 
 def report_ready(port: int) -> None:
-    os.write(1, b".")
+    os.write(1, b"%d\n" % port)
 
 
 if __name__ == "__main__":

@@ -39,7 +39,7 @@ def parse_connection_string(text: str) -> tuple[dict[str, Any], str]:
         )
     if text.startswith("postgresql://"):
         return parameters, _QUERY_PARAMETER.sub(_mask_parameter, _USER_PASSWORD.sub(r"\1", text))
-    return parameters, make_conninfo(**parameters | {key: "***" for key in _SECRETS if key in parameters})
+    return parameters, make_conninfo("", **parameters | {key: "***" for key in _SECRETS if key in parameters})
 
 
 def _mask_parameter(match: re.Match[str]) -> str:

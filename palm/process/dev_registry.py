@@ -88,14 +88,7 @@ class DevRegistry:
         process when the thread that started it ends.
         """
         self.close()  # reap an earlier child that has exited
-        host, port = split(DEFAULT_ENDPOINT)
-        self._child = subprocess.Popen(
-            [sys.executable, "-P", "-m", "palm.dev_registry", host, str(port), str(os.getpid())],
-            env=environment_with_palm(),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            start_new_session=True,  # keeps Ctrl-C from stopping the registry before we have drained
-        )
+        self._child = _start_registry(*split(DEFAULT_ENDPOINT))
         return self._child
 
     async def _run_standby(self) -> None:
@@ -123,6 +116,24 @@ class DevRegistry:
             if serving.version == VERSION_WITH_TAKEOVER and serving.cluster_id != previous.cluster_id:
                 say(f"{notice}: another `palm run` serves the next one, and this server registers again automatically")
             await asyncio.sleep(POLL_INTERVAL_S)
+
+
+def start_private_registry() -> str:
+    """Start a registry on a free loopback port, and return its endpoint. It runs until the calling thread ends."""
+    stdout = _start_registry("127.0.0.1", 0).stdout
+    assert stdout is not None
+    with stdout:
+        return f"127.0.0.1:{int(stdout.readline())}"
+
+
+def _start_registry(host: str, port: int) -> subprocess.Popen[bytes]:
+    return subprocess.Popen(
+        [sys.executable, "-P", "-m", "palm.dev_registry", host, str(port), str(os.getpid())],
+        env=environment_with_palm(),
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        start_new_session=True,  # keeps Ctrl-C from stopping the registry before we have drained
+    )
 
 
 def _wait_until_listening(child: subprocess.Popen[bytes]) -> bool:

@@ -1,0 +1,26 @@
+"""The shop's tests. Run them with `pytest examples/django_shop`, which needs pytest-django."""
+
+import pytest
+from django.db import transaction
+from django_tasks.exceptions import TaskResultDoesNotExist
+
+from shop.tasks import send_receipt
+
+pytestmark = pytest.mark.django_db
+
+
+def test_order_enqueues_a_task_that_sends_its_receipt(client, mailoutbox):
+    url = client.post("/orders", {"address": "ann@example.com", "item": "rope"}).json()["receipt"]
+    assert client.get(url).json() == {"status": "READY"}
+
+    queued = send_receipt.get_result(url.rpartition("/")[2])
+    assert queued.task.call(*queued.args) == "sent to ann@example.com"  # no worker runs during the tests
+    assert "rope" in mailoutbox[0].body
+
+
+def test_task_disappears_if_its_transaction_rolls_back():
+    with transaction.atomic():
+        receipt = send_receipt.enqueue(7)
+        transaction.set_rollback(True)
+    with pytest.raises(TaskResultDoesNotExist):
+        receipt.refresh()

@@ -1,0 +1,8 @@
+"""A backend for Django's task API. Add `"palm.django"` to `INSTALLED_APPS`, and see docs/django.md."""
+
+from __future__ import annotations
+
+from palm.django.backend import Backend
+from palm.django.server import Server
+
+__all__ = ["Backend", "Server"]

@@ -1,0 +1,100 @@
+"""`DjangoJournal`, which uses the journal through one of the project's own database connections."""
+
+from __future__ import annotations
+
+import os
+import time
+from contextlib import contextmanager, nullcontext
+from functools import partial
+from typing import Any, Callable, Iterable, Iterator, Sequence
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, transaction
+
+from palm.journal import named_pipes
+from palm.journal.placeholders import with_percent_placeholders
+from palm.journal.schema import MIGRATIONS, is_current, migrate
+from palm.journal.subscriptions import channel_id
+from palm.ports.journal import Dialect, Row, Transaction
+
+VENDORS = ("postgresql", "sqlite")
+
+
+class DjangoJournal:
+    """Implements `Journal` and `Transaction` of `palm.ports.journal` on the current thread's Django connection.
+
+    A transaction is an `atomic` block, so it joins the caller's. Database errors are raised as Django's exceptions.
+    """
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        self._connection = connections[alias]
+        if self._connection.vendor not in VENDORS:
+            raise ImproperlyConfigured(
+                f"PALM keeps tasks in PostgreSQL or SQLite, but the database {alias!r} is "
+                f"{self._connection.display_name}: set DATABASE or JOURNAL in the task backend's OPTIONS"
+            )
+        self.dialect: Dialect = self._connection.vendor
+        self.url = f"in the database {alias!r}"
+
+    def connection_string(self) -> str:
+        """Return the journal's address, with its password, for a process that connects without Django."""
+        if self.dialect == "sqlite":
+            if self._connection.is_in_memory_db():
+                raise ImproperlyConfigured(f"a worker cannot share the in-memory database {self._alias!r}")
+            return f"sqlite:///{self._sqlite_path()}"
+        parameters = self._connection.get_connection_params()
+        if role := self._connection.settings_dict["OPTIONS"].get("assume_role"):
+            parameters["options"] = f"{parameters.get('options', '')} -c role={role}"
+        parameters.pop("prepare_threshold", None)  # an option of psycopg, not of libpq
+        return " ".join(
+            "{}='{}'".format(name, str(value).replace("\\", "\\\\").replace("'", "\\'"))
+            for name, value in parameters.items()
+            if isinstance(value, str | int | os.PathLike)
+        )
+
+    def migrate(self) -> None:
+        with self.transaction() as tx:
+            if not is_current(tx, self.dialect, self.url, MIGRATIONS):
+                migrate(tx, self.dialect, self.url, MIGRATIONS)
+
+    def _sqlite_path(self) -> str:
+        """Ask SQLite for the file, because the setting may be a relative path or a URI. It is "" for memory."""
+        return str(self.execute("PRAGMA database_list")[0][2])
+
+    # -- Journal ------------------------------------------------------------------------------------------------------
+
+    def now(self) -> float:
+        return time.time()
+
+    @contextmanager
+    def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
+        # As in the ORM's `save`, there is no savepoint, so an error rolls back the caller's transaction.
+        with nullcontext() if read_only else transaction.atomic(self._alias, savepoint=False):
+            yield self
+
+    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+        """Deliver nothing, which subscribers must tolerate."""
+        return lambda: None
+
+    def close(self) -> None:
+        """Do nothing, because Django owns the connection."""
+
+    # -- Transaction --------------------------------------------------------------------------------------------------
+
+    def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
+        with self._connection.cursor() as cursor:
+            cursor.execute(with_percent_placeholders(sql) if parameters else sql, parameters or None)
+            rows = cursor.fetchall() if cursor.description else []
+        # psycopg2 returns binary values as memory views.
+        return [tuple(bytes(value) if isinstance(value, memoryview) else value for value in row) for row in rows]
+
+    def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
+        for row in rows:
+            self.execute(sql, row)
+
+    def notify(self, channel: str, text: str = "") -> None:
+        if self.dialect == "postgresql":
+            self.execute("SELECT pg_notify(?, ?)", [channel_id(channel), text])
+        elif path := self._sqlite_path():
+            transaction.on_commit(partial(named_pipes.notify, os.path.realpath(path), channel, text), self._alias)

@@ -1,0 +1,114 @@
+"""Converts between Django's `Task` and `TaskResult` and the payloads and states in the journal."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from django.conf import settings
+from django.utils.module_loading import import_string
+
+from palm.client.tasks.records import TaskInfo
+from palm.django.tasks_api import base, normalize_json
+from palm.errors import HandlerFailed, PalmError
+
+_STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
+_CLASS_NOTE = "exception class: "
+_CLASS_LINE = re.compile(rf"(?m)^[ |]*{_CLASS_NOTE}(\S+)\n")
+
+
+class Call(NamedTuple):
+    """A Django `Task` with its arguments. Its payload is a JSON object, in which only the key `task` is required."""
+
+    task: Any
+    args: list[Any]
+    kwargs: dict[str, Any]
+
+    def encode(self) -> bytes:
+        task = self.task
+        fields = {"task": task.module_path, "args": self.args, "kwargs": self.kwargs, "queue_name": task.queue_name}
+        return json.dumps(
+            normalize_json(fields) | {"run_after": task.run_after and task.run_after.isoformat()}
+        ).encode()
+
+    @classmethod
+    def decode(cls, payload: bytes, priority: int, backend: str) -> Call:
+        """Read a payload. Raises ImportError if this process does not have its task."""
+        fields = json.loads(payload)
+        run_after = fields.get("run_after") and datetime.fromisoformat(fields["run_after"])
+        task = task_at(fields["task"]).using(
+            priority=priority, queue_name=fields.get("queue_name"), run_after=run_after, backend=backend
+        )
+        return cls(task, fields.get("args", []), fields.get("kwargs", {}))
+
+
+def task_at(path: str) -> Any:
+    """Import a `Task`. Raises ImportError for anything else, so that a payload cannot name an arbitrary function."""
+    task = import_string(path)
+    if not isinstance(task, base.Task):
+        raise ImportError(f"{path} is not a task: put @task above the function's other decorators")
+    return task
+
+
+def new_result(id: str, call: Call, enqueued_at: float) -> Any:
+    """Return the `TaskResult` of a task that has not started."""
+    return base.TaskResult(
+        task=call.task,
+        id=id,
+        status=base.TaskResultStatus.READY,
+        enqueued_at=to_datetime(enqueued_at),
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=call.args,
+        kwargs=call.kwargs,
+        backend=call.task.backend,
+        errors=[],
+        worker_ids=[],
+    )
+
+
+def stored_result(info: TaskInfo, call: Call, results: list[bytes]) -> Any:
+    """Return the `TaskResult` for the state of a task in the journal."""
+    result = new_result(info.id, call, info.enqueued_at)
+    update(
+        result,
+        status=base.TaskResultStatus(_STATUSES[info.state]),
+        started_at=to_datetime(info.started_at),
+        last_attempted_at=to_datetime(info.started_at),
+        finished_at=to_datetime(info.finished_at),
+        errors=[_task_error(info.error)] if info.error else [],
+        worker_ids=["unknown"] * info.attempts,
+        _return_value=json.loads(results[0]) if results else None,
+    )
+    return result
+
+
+def update(result: Any, **attributes: object) -> None:
+    """Change a `TaskResult`, which is frozen for everyone but its backend."""
+    for name, value in attributes.items():
+        object.__setattr__(result, name, value)
+
+
+def to_datetime(at: float | None) -> datetime | None:
+    return None if at is None else datetime.fromtimestamp(at, UTC if settings.USE_TZ else None)
+
+
+def class_path(error: BaseException) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}"
+
+
+def note_class(error: BaseException) -> None:
+    """Add the path of the exception's class to its traceback, because the journal stores only the class's name."""
+    error.add_note(_CLASS_NOTE + class_path(error))
+
+
+def _task_error(error: PalmError) -> Any:
+    traceback = error.remote_traceback if isinstance(error, HandlerFailed) else ""
+    paths = _CLASS_LINE.findall(traceback)
+    return base.TaskError(
+        exception_class_path=paths[-1] if paths else class_path(error),
+        traceback=_CLASS_LINE.sub("", traceback) or f"{class_path(error)}: {error}\n",
+    )

@@ -1,0 +1,211 @@
+"""Django's contract for task backends, with a real worker. `tests/django/test_django.py` runs this file."""
+
+import os
+import re
+import signal
+import subprocess
+import sys
+import time
+from contextlib import closing, contextmanager
+from datetime import timedelta
+
+import jobs
+import pytest
+import redis
+from asgiref.sync import async_to_sync
+from django.core import checks
+from django.core.management import CommandError, call_command
+from django.db import connection, transaction
+from django.utils import timezone
+
+import palm
+from palm.django.journal import DjangoJournal
+from palm.django.tasks_api import InvalidTask, exceptions
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def until(condition):
+    deadline = time.monotonic() + 90
+    while not (value := condition()):
+        assert time.monotonic() < deadline
+        time.sleep(0.02)
+    return value
+
+
+def finished(result):
+    until(lambda: result.refresh() or result.is_finished)
+    return result
+
+
+@contextmanager
+def running_worker(log, *options):
+    with open(log, "w") as output:
+        worker = subprocess.Popen([sys.executable, "manage.py", "palm_worker", *options], stdout=output, stderr=output)
+    try:
+        until(lambda: "serves at" in log.read_text() or worker.poll() is not None)
+        assert worker.poll() is None, log.read_text()
+        yield worker
+    finally:
+        worker.terminate()
+        worker.wait()
+
+
+@pytest.fixture(scope="module")
+def worker(django_db_setup, django_db_blocker, tmp_path_factory):
+    """A worker for all queues on PostgreSQL, and for the default queue on SQLite."""
+    options = ["--queue-name", "default"] if connection.vendor == "sqlite" else []
+    with running_worker(log := tmp_path_factory.mktemp("worker") / "log", *options) as process:
+        yield
+    assert process.returncode == 0 and "secret" not in log.read_text()
+
+
+@pytest.fixture
+def client():
+    with closing(palm.Client(journal=DjangoJournal("default").connection_string())) as client:
+        yield client
+
+
+def test_new_task_is_ready_and_is_announced():
+    result = jobs.echo.using(priority=5).enqueue((1, b"a"), key={"b": None})
+    assert (result.status, result.args, result.kwargs) == ("READY", [[1, "a"]], {"key": {"b": None}})
+    stored = jobs.echo.get_result(result.id)
+    assert (stored.task, stored.args, stored.kwargs, stored.backend) == (
+        result.task,
+        result.args,
+        result.kwargs,
+        "default",
+    )
+    assert (stored.attempts, stored.started_at, stored.errors) == (0, None, []) and len(result.id) < 64
+    assert abs(stored.enqueued_at - result.enqueued_at) < timedelta(seconds=60)
+    assert jobs.events.call(result.id) == [["Backend", "READY", False]]
+
+
+def test_tasks_of_the_previous_test_are_flushed(client):
+    assert client.tasks() == []
+
+
+def test_mistakes_raise_the_exceptions_of_the_contract(client):
+    with pytest.raises(exceptions.TaskResultMismatch):
+        jobs.fail.get_result(jobs.echo.enqueue().id)
+    for id in "missing", "", "\0", client.enqueue("mail.send").id:
+        with pytest.raises(exceptions.TaskResultDoesNotExist):
+            jobs.echo.get_result(id)
+    with pytest.raises(TypeError):
+        jobs.echo.enqueue(timezone.now())
+    with pytest.raises(InvalidTask, match="could not import"):
+        jobs.renamed.enqueue()
+    with pytest.raises(CommandError, match="did you mean 'default'"):
+        call_command("palm_worker", "--queue-name=defualt")
+    assert len(client.tasks()) == 2
+
+
+@pytest.mark.parametrize("is_separate", [False, True])
+def test_task_exists_only_if_its_transaction_commits(is_separate, settings, tmp_path):
+    url = str(tmp_path / "journal.db") if is_separate else DjangoJournal("default").connection_string()
+    if is_separate:
+        settings.TASKS = {"default": {"BACKEND": "palm.django.Backend", "OPTIONS": {"JOURNAL": url}}}
+    with closing(palm.Client(journal=url)) as client:
+        assert client.tasks() == []
+        with transaction.atomic():
+            kept = jobs.echo.enqueue()
+            with transaction.atomic():
+                jobs.echo.enqueue()
+                transaction.set_rollback(True)
+            assert client.tasks() == []
+        assert [task.id for task in client.tasks()] == [kept.id]
+
+
+@pytest.mark.parametrize("options", [{"JORNAL": "j.db"}, {"DATABASE": "missing"}, {"KEEP": "a week"}])
+def test_system_check_reports_a_wrong_option(options, settings):
+    assert checks.run_checks() == []
+    settings.TASKS = {"default": {"BACKEND": "palm.django.Backend", "OPTIONS": options}}
+    assert [error.id for error in checks.run_checks()] == ["palm.E001"]
+
+
+def test_crashes_and_restarts_lose_no_task(tmp_path):
+    log, pid = tmp_path / "log", tmp_path / "pid"
+    with running_worker(log, "--queue-name", "default", "--workers", "1"):
+        hung = jobs.hang_once.enqueue(str(pid))
+        until(pid.exists)
+        os.kill(int(pid.read_text()), signal.SIGKILL)
+        assert finished(hung).return_value == 2 and len(set(hung.worker_ids)) == 2
+    with running_worker(log, "--queue-name", "default"):
+        before = finished(jobs.describe.enqueue()).worker_ids
+        registry = re.search(r"registry (\S+),", log.read_text())[1]
+        subprocess.run([sys.executable, "-m", "palm", "restart", "django", "--etcd", registry], check=True)
+        assert finished(jobs.describe.enqueue()).worker_ids != before
+
+
+def test_values_and_signals_of_a_successful_task(worker):
+    result = finished(jobs.echo.enqueue("é\0", 2**70, 1.0, key=[None]))
+    assert (result.status, result.return_value) == ("SUCCESSFUL", [["é\0", 2**70, 1.0], {"key": [None]}])
+    assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
+    assert finished(jobs.echo.enqueue()).return_value is None and (result.attempts, result.errors) == (1, [])
+    events = finished(jobs.events.enqueue(result.id)).return_value
+    assert events == [["Backend", "RUNNING", False], ["Backend", "SUCCESSFUL", False]]
+
+
+@pytest.mark.parametrize(
+    ("how", "expected"),
+    [("chain", jobs.OutOfStock), ("group", ExceptionGroup), ("exit", SystemExit), ("result", TypeError)],
+)
+def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected):
+    result = finished(jobs.fail.enqueue(how))
+    [error] = result.errors
+    assert (result.status, error.exception_class) == ("FAILED", expected)
+    assert "Traceback" in error.traceback and "exception class" not in error.traceback
+    assert finished(jobs.events.enqueue(result.id)).return_value[1] == ["Backend", "FAILED", True]
+
+
+def test_context_priorities_and_run_after(worker):
+    run_after = timezone.now() + timedelta(seconds=0.5)
+    with transaction.atomic():
+        delayed = jobs.describe.using(run_after=run_after).enqueue()
+        low, high = (jobs.describe.using(priority=priority).enqueue() for priority in (-100, 100))
+    *context, started_at = finished(high).return_value
+    assert context == [1, high.id, "RUNNING", 100, high.worker_ids]
+    assert started_at < finished(low).return_value[-1]
+    assert finished(delayed).return_value[-1] >= run_after.timestamp()
+    assert jobs.describe.get_result(delayed.id).task.run_after == run_after
+
+
+def test_worker_runs_only_its_queues(worker):
+    mail = jobs.echo.using(queue_name="bulk mail").enqueue()
+    finished(jobs.echo.enqueue())
+    if connection.vendor == "sqlite":
+        assert jobs.echo.get_result(mail.id).status == "READY"
+    else:
+        assert finished(mail).status == "SUCCESSFUL"
+    assert jobs.echo.get_result(mail.id).task.queue_name == "bulk mail"
+
+
+def test_cancelled_task_has_failed_and_a_schedule_runs_a_task(worker, client):
+    result = jobs.echo.using(run_after=timezone.now() + timedelta(days=1)).enqueue()
+    client.task(result.id).cancel()
+    assert finished(result).errors[0].exception_class is palm.JobCancelled
+    schedule = client.every("* * * * * *", "django.run", {"task": "jobs.echo", "args": [7]}, name="echo")
+    until(lambda: client.schedules() != [schedule])
+    client.unschedule("echo")
+    assert finished(jobs.echo.get_result(schedule.next_task_id)).return_value == [[7], {}]
+
+
+def test_tasks_share_one_connection_to_the_redis_cache(worker):
+    def connections_so_far():
+        return server.info()["total_connections_received"]
+
+    with redis.from_url(os.environ["REDIS_URL"]) as server:
+        before = connections_so_far()
+        for number in 1, 3, 5:
+            assert finished(jobs.count.enqueue()).return_value == number
+            assert finished(async_to_sync(jobs.acount.aenqueue)()).return_value == number + 1
+        assert connections_so_far() == before + 1
+
+
+@pytest.mark.skipif(connection.vendor == "sqlite", reason="SQLite has no server that could drop a connection")
+def test_persistent_connection_is_reused_and_is_replaced_after_it_was_dropped(worker):
+    first = finished(jobs.session.enqueue()).return_value
+    assert finished(jobs.session.enqueue()).return_value == first
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [first])
+    assert finished(jobs.session.enqueue()).return_value != first

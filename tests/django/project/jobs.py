@@ -1,0 +1,86 @@
+"""The tasks of the test project."""
+
+import os
+import sys
+import time
+from pathlib import Path
+
+from django.core.cache import cache
+from django.db import connection
+from django.dispatch import receiver
+
+from palm.django.tasks_api import base, signals
+
+task = base.task
+EVENTS = []
+
+
+class OutOfStock(Exception):
+    pass
+
+
+@receiver([signals.task_enqueued, signals.task_started, signals.task_finished])
+def record(sender, task_result, **kwargs):
+    EVENTS.append([task_result.id, sender.__name__, task_result.status, sys.exc_info()[0] is not None])
+
+
+@task
+def events(id):
+    return [event[1:] for event in EVENTS if event[0] == id]
+
+
+@task
+def echo(*args, **kwargs):
+    return [args, kwargs] if args or kwargs else None
+
+
+@task
+def fail(how):
+    if how == "exit":
+        sys.exit(3)
+    if how == "result":
+        return {1, 2}
+    try:
+        raise KeyError("rope")
+    except KeyError as error:
+        raise (ExceptionGroup("all", [error]) if how == "group" else OutOfStock("no rope")) from error
+
+
+@task(takes_context=True)
+def describe(context):
+    result = context.task_result
+    return [context.attempt, result.id, result.status, result.task.priority, result.worker_ids, time.time()]
+
+
+@task
+def session():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return cursor.fetchone()[0]
+
+
+@task
+def count():
+    cache.add("count", 0)
+    return cache.incr("count")
+
+
+@task
+async def acount():
+    return await cache.aincr("count")
+
+
+@task(takes_context=True)
+def hang_once(context, path):
+    if context.attempt == 1:
+        Path(f"{path}.new").write_text(str(os.getpid()))
+        os.rename(f"{path}.new", path)
+        time.sleep(600)
+    return context.attempt
+
+
+def plain():
+    pass
+
+
+renamed = task(plain)

@@ -1,0 +1,40 @@
+"""Runs the tests that need a configured Django, each project in a pytest process of its own."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+from urllib.parse import urlsplit
+
+import pytest
+
+pytest.importorskip("pytest_django")
+
+PROJECT = Path(__file__).with_name("project")
+EXAMPLE = Path(__file__).parents[2] / "examples/django_shop"
+
+
+def run_pytest(folder: Path, *options: str, **variables: str) -> None:
+    environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "PALM_"))}
+    environment |= variables | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_django.plugin", "-p", "no:cacheprovider", *options]
+    ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+
+
+def test_example_passes_its_tests() -> None:
+    run_pytest(EXAMPLE)
+
+
+@pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])
+@pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
+def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:
+    database = {"ENGINE": f"django.db.backends.{vendor}", "NAME": str(tmp_path / "shop.db")}
+    if vendor == "postgresql":
+        url = urlsplit(request.getfixturevalue("postgres_url"))
+        database |= {"NAME": f"{url.path[1:]}_django", "HOST": url.hostname, "PORT": url.port, "USER": url.username}
+        database |= {"PASSWORD": "it's \\ secret"}
+    run_pytest(PROJECT, "-k", selection, DATABASE=json.dumps(database), REDIS_URL=redis_url)
