@@ -66,7 +66,7 @@ class ResultDecoder:
                 f"the result of message {sequence} from {stage} is not the {self._codec.kind} that `returns` asks for: "
                 f"{error}"
             )
-            failure.sequence = sequence
+            failure.sequence, failure.definite = sequence, False
             raise failure from error
 
     def try_decode(self, sequence: int, result: bytes, stage: object) -> tuple[Any, bool]:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from palm.client.steps import Steps, Wake
 from palm.client.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.core.store_data.protocol import parse_counter
-from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused
+from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused, with_definite
 from palm.runtime.user_code.envelope import CURRENT
 from palm.server import nested
 from palm.wire.worker import encode_answer, encode_refusal
@@ -26,7 +26,8 @@ async def execute_request(server: object, request: FunctionRequest) -> bytes:
     """
     try:
         if (work := CURRENT.get()) is not None and work.expires is not None and work.now() >= work.expires:
-            raise DeadlineExpired(f"{request.key} was not requested: the deadline of the current message has passed")
+            text = f"{request.key} was not requested: the deadline of the current message has passed"
+            raise with_definite(DeadlineExpired(text), True)
         if request.op == RequestKind.CALL:
             result = await nested.acall(server, request.key, request.value, None, request.timeout_s, request.headers)
             return encode_answer(request.number, call_result(result))

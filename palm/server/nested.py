@@ -19,7 +19,7 @@ from palm.client.store.handles import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
-from palm.errors import BadRequest, DeadlineExpired
+from palm.errors import BadRequest, DeadlineExpired, with_definite
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.server.store_origin import Origins
@@ -153,7 +153,8 @@ def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[st
         headers, trace = inherited_metadata(work, headers)
     remaining_s = None if work.expires is None else (work.expires - work.now()) / 1e9
     if remaining_s is not None and remaining_s <= 0:
-        raise DeadlineExpired(f"{parse_route(route)[0]} was not called: the deadline of the current message has passed")
+        text = f"{parse_route(route)[0]} was not called: the deadline of the current message has passed"
+        raise with_definite(DeadlineExpired(text), True)
     return {
         "deadline": remaining_s,
         "trace": trace,

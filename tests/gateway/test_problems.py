@@ -27,7 +27,7 @@ from palm.gateway.problems import details, status_of
         (errors.JobCancelled("x"), 503, False),
         (errors.RegistryUnavailable("x"), 503, False),
         (errors.RegistryTimeout("x"), 503, False),
-        (errors.DeadlineExpired("x"), 504, True),
+        (errors.DeadlineExpired("x"), 504, False),
         (errors.WaitTimeout("x"), 504, False),
     ],
     ids=lambda value: type(value).__name__ if isinstance(value, PalmError) else str(value),

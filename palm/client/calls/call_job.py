@@ -8,6 +8,7 @@ thousand concurrent callers produce only a few hundred network frames and do not
 from __future__ import annotations
 
 from bisect import bisect_right
+from copy import copy
 from itertools import islice
 from operator import attrgetter
 from typing import Callable, Iterator
@@ -19,7 +20,7 @@ from palm.core.event import JobSpec
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.message import Status, results_bytes
 from palm.core.route import Route, RouteText
-from palm.errors import MessageFailed, PalmError
+from palm.errors import MessageFailed, PalmError, with_definite
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.client_record import RouteCounts
 from palm.wire.declared import StringForm, convert
@@ -293,6 +294,8 @@ class CallJob:
 
     def ended(self, error: PalmError | None) -> None:
         self.error = error or PalmError("the client was closed during the call")
+        if self._waiting:
+            self.error = with_definite(copy(self.error), False)
         waiting = [*self._unsent, *self._waiting.values()]
         self._unsent, self._waiting = {}, {}
         self._engine.close(self.number)
@@ -310,7 +313,7 @@ def not_one_result(route: Route, count: int, sequence: int = 0) -> MessageFailed
         f"call to {route_text}: {received}, but a call needs exactly one: use stream, or `palm job` in a shell"
     )
     error.sequence = sequence
-    return error
+    return with_definite(error, False)
 
 
 def _group_by_deadline(calls: list[PendingCall]) -> Iterator[list[PendingCall]]:

@@ -16,7 +16,7 @@ from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
 from palm.client.steps import EngineHandle, Steps, Wake
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
-from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout
+from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout, with_definite
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_call_metadata
@@ -228,8 +228,10 @@ class Call(PendingCall):
             timeout_error.retry_after = answer.retry_after
             raise timeout_error
         if isinstance(answer, DeadlineExpired) and not limits.waits_for_deadline:
-            # The caller set no deadline, so report the expiry of the implicit one as a timeout. This happens when the
-            # calling thread wakes up late.
+            # The caller set no deadline, so report the implicit one as a timeout. An overloaded server can drop the
+            # message early, and otherwise the calling thread has woken up late.
+            if self._engine.host.now() < self.expires:
+                raise WaitTimeout(*answer.args)
             raise (yield from self._timeout_error(limits.timeout_s))
         raise answer
 
@@ -260,7 +262,8 @@ class Call(PendingCall):
         waited_s, number = round(waited_s, 2), self._job.number
         missing = yield from handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
         if missing:
-            return (yield from self._caller.missing_servers.build_error(wake, missing, waited_s))
+            error = yield from self._caller.missing_servers.build_error(wake, missing, waited_s)
+            return with_definite(error, self.sequence < 0)  # an instance may have run the call before it died
         reason = (yield from handle.await_on_io_thread(wake, engine.revocation)) if engine.is_in_secure_cluster else ""
         reason = reason or (yield from handle.call_on_io_thread(wake, lambda: engine.describe(number)))
         return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {reason}")

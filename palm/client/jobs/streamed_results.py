@@ -55,5 +55,5 @@ class StreamedResults:
             f"message to {' -> '.join(map(str, route))}: the function ran again and its results differ from the "
             f"{count} already received: discard those and call it again (or make the function deterministic)"
         )
-        error.sequence = sequences[0]
+        error.sequence, error.definite = sequences[0], False
         return (sequences, [()], [Status.MANY]), error

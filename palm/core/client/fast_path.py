@@ -87,7 +87,7 @@ class ClientFastPath:
         job = self._jobs.get(number)
         if job is None or not job.ready or job.ended or job.phase is not None or job.parent is not None:
             return None
-        if job.deaths or job.tries or job.parts.by_message or not job.queue.is_empty:
+        if job.deaths or job.tries or job.maybe_started or job.parts.by_message or not job.queue.is_empty:
             return None
         links, flow = self._balancer.ready_destinations(job.header), job.header.flow
         windows = [link.destination.windows[flow] for link in links if flow in link.destination.windows]

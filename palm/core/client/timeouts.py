@@ -127,11 +127,13 @@ class Timeouts:
                 rest.window.add(len(held))
             self._levels[level].append(rest)
 
-    def extend_timeout(self, flight: Flight, now: int) -> None:
-        """Restart the timeout of a group of overdue messages."""
-        level = min(flight.timeout_period, RETRY_LEVELS) - 1
-        flight.due = now + RESEND_AFTER.delay_ns(level + 1)
-        self._levels[level].append(flight)
+    def repeat_query(self, flight: Flight, now: int) -> list[int]:
+        """Like `mark_queried`, for messages that are never resent. The time of the first query is kept."""
+        if flight.queried_at is None:
+            flight.queried_at = now
+        flight.due = now + RESEND_AFTER.first_ns
+        self._levels[0].append(flight)
+        return self._open.in_flight(flight)
 
     def postpone(self, flight: Flight, now: int) -> None:
         """Schedule a group of overdue messages to be checked again soon."""

@@ -1,0 +1,41 @@
+"""Marks the outcome of a message that has no result with the client's knowledge of whether a function has run.
+
+A server knows only the attempt that it received, so only the client can decide whether an error is `definite`. The
+marks are subclasses of `bytes`, so that code that just passes payloads on needs no special case.
+"""
+
+from __future__ import annotations
+
+from typing import Sequence
+
+from palm.core.client.jobs import JobState
+from palm.core.message import Payload, Status
+from palm.core.overload import decode_overloaded
+
+
+class NeverStarted(bytes):
+    """The payload of an expired message for which no function has started, and none will."""
+
+
+class Repeated(bytes):
+    """The payload of a failed message that may also have run in an earlier attempt."""
+
+
+def mark_outcomes(
+    job: JobState, sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
+) -> list[Payload]:
+    """Return the payloads with their marks. The messages must not have ended yet."""
+    return [_mark(job, *outcome) for outcome in zip(sequences, payloads, statuses, strict=True)]
+
+
+def _mark(job: JobState, sequence: int, payload: Payload, status: int) -> Payload:
+    if not isinstance(payload, bytes):
+        return payload
+    if sequence in job.maybe_started or job.parent is not None:
+        return Repeated(payload) if status == Status.FAILED else payload
+    if status != Status.EXPIRED:
+        return payload
+    overload = decode_overloaded(payload)
+    is_shed_unstarted = overload is not None and (overload.is_first_stage or len(job.route) == 1)
+    is_in_client = job.open_messages[sequence].link is None
+    return NeverStarted(payload) if is_shed_unstarted or is_in_client else payload
