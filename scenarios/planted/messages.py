@@ -126,8 +126,8 @@ BUGS = (
     ),
     Planted(
         "once-waits-for-ever",
-        "core.client.resending:Resender._resend_or_fail",
-        replace_name("RETRY_LEVELS", "MAX_ATTEMPTS"),
+        "core.client.resending:Resender._is_lost",
+        replace_name("LOST_AFTER_NS", "6 * {}"),
         "the caller learns too late that the outcome of a message is unknown",
         {"network/lost-once": "drained"},
     ),

@@ -34,6 +34,9 @@ MAX_PROBE_INTERVAL_NS = 60_000_000_000
 instances are.
 """
 
+FORGET_AFTER_NS = 90_000_000_000
+"""An instance's failures are forgotten this long after the latest one. Probes renew them while there is traffic."""
+
 HISTORY = 64
 """The approximate number of recent results from which an instance's failure rate is computed. After this many successes
 in a row, the instance's earlier ejections from load balancing are forgotten.
@@ -46,6 +49,9 @@ class Health:
     __slots__ = (
         "failures",
         "has_succeeded",
+        "first_failed_at",
+        "failed_at",
+        "is_confirmed",
         "_recent_results",
         "_recent_failures",
         "_successes",
@@ -57,6 +63,12 @@ class Health:
         self.failures = 0
         """The number of failures since the last success."""
         self.has_succeeded = False
+        self.first_failed_at = self.failed_at = 0
+        """The times of the first and the latest of the `failures`."""
+        self.is_confirmed: bool | None = None
+        """Whether another instance was working without failures while this one failed. The balancer decides this after
+        each failure, and the value is None until it has.
+        """
         self._recent_results = 0.0
         self._recent_failures = 0.0
         self._successes = 0
@@ -67,7 +79,9 @@ class Health:
         first probe is sent, the recorded time is the time at which the instance was ejected from load balancing.
         """
 
-    def record(self, succeeded: int, failed: int) -> None:
+    def record(self, succeeded: int, failed: int, now: int = 0) -> None:
+        if self.failures:
+            self.forget_if_old(now)
         if self._recent_results > HISTORY:
             self._recent_results, self._recent_failures = (
                 HISTORY / 2,
@@ -80,8 +94,16 @@ class Health:
             self.failures, self.has_succeeded, self._last_probe = 0, True, None
             if self._successes >= HISTORY:
                 self._probes = 0
-        else:
+        elif failed:
+            if not self.failures:
+                self.first_failed_at = now
             self.failures += failed
+            self.failed_at, self.is_confirmed = now, None
+
+    def forget_if_old(self, now: int) -> None:
+        if now - self.failed_at >= FORGET_AFTER_NS:
+            self.failures = self._probes = 0
+            self._recent_failures, self._last_probe = 0.0, None
 
     @property
     def is_suspect(self) -> bool:

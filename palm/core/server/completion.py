@@ -186,6 +186,18 @@ class Completion:
             return []
         return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)
 
+    def shed(self, table: DedupTable, batch: Batch, rejection: bytes, now: int) -> list[Effect]:
+        """Reject calls for overload. The rejection goes straight to the client, not through the overloaded stages."""
+        header, count = batch.header, len(batch)
+        payloads: list[Payload] = [rejection] * count
+        statuses: list[int] = [Status.EXPIRED] * count
+        if header.parts:  # a later stage may be waiting for them, to join them with the other parts
+            return self.cache_and_forward(table, header, batch.sequences, payloads, statuses, None, now)
+        table.record_answers(batch.sequences, payloads, statuses)
+        self._state.counters.expired += count
+        reply = Batch(header.at_stage(len(header.route)), 0, batch.sequences, payloads, statuses=statuses)
+        return self._replies.send(reply, now)
+
     def answer_duplicates(self, table: DedupTable, batch: Batch, new_indices: set[int], now: int) -> list[Effect]:
         """Answer duplicate messages with their cached outcomes from the deduplication table. A duplicate is ignored if
         the original message is still running.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from palm.wire.record import cluster_prefix, instances_prefix, kind_key, leader_key, term_offset_key
+from palm.wire.record import cluster_prefix, instances_prefix, kind_key, leader_key, rates_prefix, term_offset_key
 from palm.wire.store import store_key
 
 
@@ -26,7 +26,7 @@ def roles(cluster: str, server: str) -> list[Role]:
         Role(f"palm-{cluster}-call", (calls,)),
         Role(
             f"palm-{cluster}-serve-{server}",
-            (calls, f"{base}callers/{server}/", instances_prefix(cluster, server)),
+            (calls, f"{base}callers/{server}/", instances_prefix(cluster, server), rates_prefix(cluster, server)),
             tuple(make(cluster, server) for make in (kind_key, leader_key, term_offset_key, store_key)),
         ),
         Role(f"palm-{cluster}-operate", (calls, f"{base}operators/")),
