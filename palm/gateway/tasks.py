@@ -14,7 +14,8 @@ from aiohttp import web
 
 from palm.client.json_results import as_json
 from palm.client.tasks.records import TaskInfo
-from palm.errors import BadRequest, WaitTimeout
+from palm.core.route import Route, parse_route
+from palm.errors import BadRequest, NoSuchTask, WaitTimeout
 from palm.gateway import request_params
 from palm.gateway.body import defer_continue, read_payload
 from palm.gateway.drain import Drain
@@ -23,8 +24,8 @@ from palm.gateway.memory import MemoryBudget
 from palm.gateway.problems import RequestRejected, details
 from palm.gateway.remote import RemoteClient
 from palm.gateway.response import send_result
+from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
-from palm.runtime.client.route_text import stages_in
 
 MAX_INLINE_BYTES = 64 * 1024
 """Results up to this size are included in the response of `GET /tasks/ID`."""
@@ -41,6 +42,7 @@ class TaskRoutes:
         self._client = client
         self._memory = memory
         self._drain = drain
+        self._access = TaskAccess(client)
 
     def routes(self) -> list[tuple[Scope, web.RouteDef]]:
         """Return each HTTP route with the token scope that it requires.
@@ -70,9 +72,17 @@ class TaskRoutes:
         }
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
+                await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
             task = await self._client.enqueue(route, payload, id=id, **options)
+        with suppress(NoSuchTask):  # it has already expired
+            if id is not None and await self._route_of(id) != parse_route(route):
+                text = f"the id {id!r:.200} belongs to a task for another route: use a new id or Idempotency-Key"
+                raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
         return _accepted(request, {"id": task.id})
+
+    async def _route_of(self, id: str) -> Route:
+        return await self._client.use_tasks(lambda table: table.route(id))
 
     async def _list(self, request: web.Request) -> web.Response:
         state, limit = request.query.get("state"), request.query.get("limit", "100")
@@ -110,6 +120,7 @@ class TaskRoutes:
 
     async def _replay(self, request: web.Request) -> web.Response:
         info = await self._find(request)
+        await self._access.require(await self._route_of(info.id))
         try:
             await self._client.task(info.id).replay()
         except BadRequest as error:
@@ -133,6 +144,7 @@ class TaskRoutes:
         options["timezone"] = request.query.get("timezone", "UTC")
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
+                await self._access.require(parse_route(route))
                 payload = await read_payload(request, reservation)
             name = request.match_info["name"]
             schedule = await self._client.every(request.query["cron"], route, payload, name=name, **options)
@@ -152,7 +164,7 @@ class TaskRoutes:
         _require_call_or_operate(request)
         info = await self._client.task(request.match_info["id"]).info()
         if Scope.OPERATE not in granted_scopes(request):
-            require_route(granted_scopes(request), list(map(str, stages_in(info.route))))
+            require_route(granted_scopes(request), list(map(str, await self._route_of(info.id))))
         return info
 
     async def _wait(self, request: web.Request) -> tuple[TaskInfo, list[bytes]]:

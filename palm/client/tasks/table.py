@@ -20,6 +20,7 @@ from palm.client.tasks.records import (
 )
 from palm.client.tasks.requests import FOREVER_S, NewTask, Request
 from palm.client.tasks.states import IS_FINISHED, STATES, state_named
+from palm.core.route import Route
 from palm.errors import BadRequest, JobCancelled, NoSuchTask
 from palm.ports.journal import Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
@@ -88,6 +89,10 @@ class TaskTable:
             )
         results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
         return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER))
+
+    def route(self, id: str) -> Route:
+        with self.journal.transaction(read_only=True) as tx:
+            return parse_queue(self._find(tx, id, "queue")[0]).route
 
     def payload(self, id: str) -> bytes:
         with self.journal.transaction(read_only=True) as tx:

@@ -19,7 +19,7 @@ from palm.runtime.security.membership import Membership
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.declarations.options import options_of
 
-_INTERNAL_FUNCTIONS = (COPY, STORE, "_log_query")
+INTERNAL_FUNCTIONS = (COPY, STORE, "_log_query")
 """The built-in functions that only the server itself and operators may call."""
 
 
@@ -36,26 +36,18 @@ class Rights:
         self._membership = membership
         self._server = server
         self._warn = warn
-        self._callers = {
-            name: (*options.callers, server)
-            for name, options in ((name, options_of(function)) for name, function in functions.items())
-            if options.callers is not None
-        }
+        self._callers = {name: (*callers, server) for name, callers in restrictions_of(functions).items()}
 
     def denial_reason(self, header: Header) -> str:
         """Return the reason why a message must not run, or "" if it may."""
         function = header.target.function
-        callers = (self._server,) if function in _INTERNAL_FUNCTIONS else self._callers.get(function)
+        callers = (self._server,) if function in INTERNAL_FUNCTIONS else self._callers.get(function)
         if callers is None or self._membership.state != "on":
             return ""
         member = self._membership.member(header.job.client)
         if member is not None and (member.name in callers or (member.role == "operators" and function != COPY)):
             return ""
-        caller = "this client" if member is None or not member.name else f"{member.name!r}"
-        return (
-            f"{caller} may not call {self._server}.{function}: it is restricted to operators and {', '.join(callers)} "
-            "(`palm secure roles` lists the etcd roles)"
-        )
+        return restriction_text("" if member is None else member.name, self._server, function, callers)
 
     def with_verified_caller(self, header: Header) -> Header:
         """Return the message header with a verified caller name. In a secure cluster, the name that the client claims
@@ -90,6 +82,19 @@ class Rights:
         if isinstance(message, Header):
             return message.job.client == peer
         return not isinstance(message, Cancel) or message.job.client == peer
+
+
+def restrictions_of(functions: Mapping[str, Function]) -> dict[str, tuple[str, ...]]:
+    """Return the `callers` option of each function that has one."""
+    options = {name: options_of(function).callers for name, function in functions.items()}
+    return {name: callers for name, callers in options.items() if callers is not None}
+
+
+def restriction_text(caller: str, server: str, function: str, callers: tuple[str, ...]) -> str:
+    return (
+        f"{repr(caller) if caller else 'this client'} may not call {server}.{function}: it is restricted to operators "
+        f"and {', '.join(callers)} (`palm secure roles` lists the etcd roles)"
+    )
 
 
 def refusal(effect: Invoke, reason: str, server: str, peer: Peer) -> Finished:

@@ -1,0 +1,80 @@
+"""Applies the `callers=` option of functions to the tasks and schedules that the gateway accepts.
+
+A server checks calls itself. It cannot check a task, because it dispatches tasks with its own permissions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+from palm.core.instance import Instance
+from palm.core.route import Stage
+from palm.errors import Forbidden, NoSuchFunction, NoSuchServer, RegistryUnavailable
+from palm.gateway.remote import RemoteClient
+from palm.runtime.security.rights import INTERNAL_FUNCTIONS, restriction_text
+from palm.wire.secure_record import parse_member_key
+
+REGISTRY_WAIT_S = 1.0
+"""How long a request waits for the registry, if the gateway can decide without it."""
+
+REFRESH_S = 1.0
+"""How long a listing of the instances is reused."""
+
+
+class TaskAccess:
+    """Decides whether the gateway's own etcd user may call the functions of a task."""
+
+    def __init__(self, client: RemoteClient) -> None:
+        self._client = client
+        self._instances: dict[str, list[Instance]] = {}
+        """The instances that each server had when it was last seen, so that tasks are accepted while it is down."""
+        self._listed_at = 0.0
+
+    async def require(self, route: Sequence[Stage]) -> None:
+        """Raise Forbidden if a call along this route would be forbidden, or another PalmError if that is unknown."""
+        try:
+            async with asyncio.timeout(None if self._client.has_credentials else REGISTRY_WAIT_S):
+                engine = await self._client.connect()
+        except (TimeoutError, RegistryUnavailable):
+            if self._client.has_credentials:
+                raise
+            return  # without etcd's authentication every client is an operator, and tasks need only the journal
+        if engine.membership is None or engine.membership.state != "on" or engine.operates:
+            return
+        if not all(stage.server in self._instances for stage in route):
+            await self._refresh()
+        elif time.monotonic() - self._listed_at > REFRESH_S:
+            with suppress(TimeoutError, RegistryUnavailable):
+                await asyncio.wait_for(self._refresh(), REGISTRY_WAIT_S)
+        member = parse_member_key(engine.registration.key)
+        name = "" if member is None else member[1].name
+        for stage in route:
+            for callers in self._restrictions(stage):
+                if name not in (*callers, stage.server):
+                    raise Forbidden(restriction_text(name, stage.server, stage.function, (*callers, stage.server)))
+
+    async def _refresh(self) -> None:
+        self._listed_at = time.monotonic()
+        instances = await self._client.instances()
+        for server in {instance.server for instance in instances}:
+            self._instances[server] = [instance for instance in instances if instance.server == server]
+
+    def _restrictions(self, stage: Stage) -> list[tuple[str, ...]]:
+        """Return the `callers` option of a function at each instance that restricts it."""
+        if stage.function in INTERNAL_FUNCTIONS:
+            return [()]
+        if stage.server not in self._instances:
+            raise NoSuchServer(f"cannot check who may call {stage}: no instance of {stage.server!r} is running")
+        instances = [instance for instance in self._instances[stage.server] if instance.has_function(stage.function)]
+        if not instances:
+            raise NoSuchFunction(f"server {stage.server!r} has no function {stage.function!r}")
+        published = [instance.callers for instance in instances if instance.callers is not None]
+        if not published:
+            raise Forbidden(
+                f"cannot check who may call {stage}, because its instances do not publish their `callers` options: "
+                "upgrade the server from PALM 0.3.0, or shorten the options to fit its 4 KiB registry record"
+            )
+        return [callers for options in published for function, callers in options if function == stage.function]
