@@ -16,6 +16,7 @@ from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers
 from palm.gateway.guard import granted_scopes
 from palm.gateway.journal_watch import JournalView, JournalWatch
+from palm.gateway.redaction import is_viewer, redact
 from palm.gateway.route_graph import route_graph
 from palm.gateway.tokens import Scope
 from palm.gateway.watch import ClusterWatch
@@ -39,7 +40,9 @@ class DashboardEvents:
         self._journal = journal
         self._namespace = namespace
         self._observation: Observation | None = None
-        self._snapshot = b""
+        self._snapshot: dict[str, Any] = {}
+        self._events: dict[bool, bytes] = {}
+        """The encoded snapshot, by whether it is redacted."""
         self._letters_version: object = None
         self._letters: list[StoredDeadLetter] = []
 
@@ -53,11 +56,11 @@ class DashboardEvents:
         response = web.StreamResponse(headers=headers)
         await response.prepare(request)
         while not self.is_stopping:
-            await response.write(await self._next_event())
+            await response.write(await self._next_event(is_viewer(request)))
             await asyncio.sleep(EVENT_INTERVAL_S)
         return response
 
-    async def _next_event(self) -> bytes:
+    async def _next_event(self, is_redacted: bool) -> bytes:
         try:
             observation = await self._watch.observe()
             if observation is not self._observation:
@@ -67,8 +70,10 @@ class DashboardEvents:
                 data = snapshot(observation, self._watch.totals, self._letters, journal) | {
                     "namespace": self._namespace
                 }
-                self._observation, self._snapshot = observation, _event(data)
-            return self._snapshot
+                self._observation, self._snapshot, self._events = observation, data, {}
+            if is_redacted not in self._events:
+                self._events[is_redacted] = _event(redact(self._snapshot) if is_redacted else self._snapshot)
+            return self._events[is_redacted]
         except PalmError as error:
             return _event({"error": str(error)})
 

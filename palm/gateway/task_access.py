@@ -12,7 +12,7 @@ from contextlib import suppress
 
 from palm.core.instance import Instance
 from palm.core.route import Stage
-from palm.errors import Forbidden, NoSuchFunction, NoSuchServer, RegistryUnavailable
+from palm.errors import Forbidden, NoSuchFunction, NoSuchServer, RegistryTimeout, RegistryUnavailable
 from palm.gateway.remote import RemoteClient
 from palm.runtime.security.rights import INTERNAL_FUNCTIONS, restriction_text
 from palm.wire.secure_record import parse_member_key
@@ -22,6 +22,8 @@ REGISTRY_WAIT_S = 1.0
 
 REFRESH_S = 1.0
 """How long a listing of the instances is reused."""
+
+_NO_ANSWER = (TimeoutError, RegistryTimeout, RegistryUnavailable)
 
 
 class TaskAccess:
@@ -38,7 +40,7 @@ class TaskAccess:
         try:
             async with asyncio.timeout(None if self._client.has_credentials else REGISTRY_WAIT_S):
                 engine = await self._client.connect()
-        except (TimeoutError, RegistryUnavailable):
+        except _NO_ANSWER:
             if self._client.has_credentials:
                 raise
             return  # without etcd's authentication every client is an operator, and tasks need only the journal
@@ -47,7 +49,7 @@ class TaskAccess:
         if not all(stage.server in self._instances for stage in route):
             await self._refresh()
         elif time.monotonic() - self._listed_at > REFRESH_S:
-            with suppress(TimeoutError, RegistryUnavailable):
+            with suppress(*_NO_ANSWER):
                 await asyncio.wait_for(self._refresh(), REGISTRY_WAIT_S)
         member = parse_member_key(engine.registration.key)
         name = "" if member is None else member[1].name

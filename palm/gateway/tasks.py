@@ -22,6 +22,7 @@ from palm.gateway.drain import Drain
 from palm.gateway.guard import granted_scopes
 from palm.gateway.memory import MemoryBudget
 from palm.gateway.problems import RequestRejected, details
+from palm.gateway.redaction import visible_to
 from palm.gateway.remote import RemoteClient
 from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
@@ -89,7 +90,7 @@ class TaskRoutes:
         if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LISTED:
             raise BadRequest(f"limit is {limit!r:.80}; it must be a number from 1 to {MAX_LISTED}")
         tasks = await self._client.use_tasks(lambda table: table.latest(state, request.query.get("server"), int(limit)))
-        return web.json_response(list(map(as_dict, tasks)))
+        return web.json_response(visible_to(request, list(map(as_dict, tasks))))
 
     async def _status(self, request: web.Request) -> web.Response:
         info, results = await self._wait(request)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
+import httpx
 import pytest
 from zmq.utils import z85
 
@@ -24,6 +25,7 @@ from palm.net.zmq.transport import ZmqTransport
 from palm.runtime.security.secure_mode import security
 from palm.wire.secure_record import MemberRecord
 from tests.conformance.ports.transport import Inbox
+from tests.gateway.conftest import gateway
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
 from tests.support.etcd import ROOT_PASSWORD, etcd_with_auth, free_ports, wheel_program
 from tests.support.etcd import Cluster as Etcd
@@ -107,7 +109,7 @@ def users() -> Iterator[Etcd]:
         assert done.returncode == 0, done.stderr
         patch.setenv("PALM_ETCD_PASSWORD", PASSWORD)
         root = f"root:{ROOT_PASSWORD}"
-        roles = {"caller": "call", "leaver": "call", "ledger": "serve-ledger", "operator": "operate"}
+        roles = {"caller": "call", "leaver": "call", "web": "call", "ledger": "serve-ledger", "operator": "operate"}
         for user, role in roles.items():
             etcd.etcdctl("user", "add", f"{user}:{PASSWORD}", user=root)
             etcd.etcdctl("user", "grant-role", user, f"palm-palm-{role}", user=root)
@@ -150,6 +152,32 @@ def test_member_permissions_follow_its_etcd_user(users: Etcd, ledger: Running) -
         assert operator.call("ledger.post", b"1") == b"1"
         assert [one.left for one in operator.drain("ledger")] == [True]
     assert ledger.wait() == 0
+
+
+def test_gateway_accepts_only_tasks_that_it_could_call(users: Etcd, ledger: Running, tmp_path: Path) -> None:
+    made, journal = Cluster(tmp_path, users.endpoints[0]), f"sqlite:///{tmp_path}/journal.db"
+    old = {"server": "old", "peer": "a" * 20, "address": f"tcp://127.0.0.1:{free_ports(1)[0]}", "functions": ["f"]}
+    with member(users, "web") as web:
+        old["key"] = without_key(web.instances()[0].address)[1]
+    users.etcdctl("put", f"/palm/palm/instances/old/{old['peer']}", json.dumps(old), user=f"root:{ROOT_PASSWORD}")
+    try:
+        url = gateway(made, "--user", "web", "--journal", journal).url
+        with httpx.Client(base_url=url, timeout=60, trust_env=False) as http, Client(journal=journal) as client:
+            statuses = {"ledger.post": 403, "ledger.caller,ledger.post": 403, "ledger._log_query": 403, "old.f": 403}
+            for route, status in (statuses | {"ledger.later": 404, "unseen.f": 503}).items():
+                assert http.post(f"/enqueue/{route}").status_code == status
+                assert http.put("/schedules/s", params={"cron": "@daily", "route": route}).status_code == status
+            assert client.tasks() == [] and client.schedules() == []
+            client.enqueue("ledger.post", id="theirs").cancel()
+            assert http.post("/tasks/theirs/replay").status_code == 403
+            ledger.interrupt()
+            ledger.wait()
+            routes = "ledger.caller", "ledger.caller", "ledger.keep"
+            answers = [http.post(f"/enqueue/{route}", headers={"Idempotency-Key": "k"}) for route in routes]
+            assert [answer.status_code for answer in answers] == [202, 202, 422]
+    finally:
+        made.end()
+        users.etcdctl("del", f"/palm/palm/instances/old/{old['peer']}", user=f"root:{ROOT_PASSWORD}")
 
 
 def test_named_caller_needs_write_access_to_its_name(users: Etcd, ledger: Running) -> None:

@@ -1,0 +1,50 @@
+"""Hides the values that error texts quote from clients that have only the read token.
+
+Errors quote keys, cells and results to help the owner of the data, and those of older releases quote whole payloads.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Any
+
+from aiohttp import web
+
+from palm.gateway.guard import granted_scopes
+from palm.gateway.tokens import Scope
+
+_ERROR_FIELDS = frozenset({"error", "detail", "text", "traceback", "evidence", "cause"})
+
+_NAMED = "function|server|class|argument|parameter|column|field|table|topic|task|job|middleware|File|store[ ]of"
+
+_QUOTED = re.compile(
+    rf"""
+    (?P<name>\b(?:{_NAMED})[ ](?:'[^'\n]*'|"[^"\n]*"))
+    | (?<!\w) b? (?: '(?:\\.|[^'\\\n])*'? | "(?:\\.|[^"\\\n])*"? )  # a literal, which may have been cut short
+    | (?<=input_value=).*  # pydantic
+    | (?<=\)=\().* | (?<=Failing[ ]row[ ]contains[ ]).*  # PostgreSQL
+    | (?<=the[ ]result[ ])[-\d\[{{].*
+    """,
+    re.VERBOSE,
+)
+
+
+def is_viewer(request: web.Request) -> bool:
+    """Whether the request's token may not see payloads."""
+    return granted_scopes(request) == Scope.READ
+
+
+def visible_to(request: web.Request, value: Any) -> Any:
+    """Return a JSON value as the request's token may see it."""
+    return redact(value) if is_viewer(request) else value
+
+
+def redact(value: Any, field: str = "") -> Any:
+    """Return a copy of a JSON value in whose error texts each quoted value, except a name, is replaced with "…"."""
+    if isinstance(value, dict):
+        return {name: redact(item, name) for name, item in value.items()}
+    if isinstance(value, list):
+        return [redact(item, field) for item in value]
+    if isinstance(value, str) and field in _ERROR_FIELDS:
+        return _QUOTED.sub(lambda match: match["name"] or "…", value)
+    return value
