@@ -19,6 +19,15 @@ from palm.observe.log_ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
 from palm.runtime.user_code.results.routing import RefusedResult
 
+
+def _unset_empty_variables() -> None:
+    """Remove empty `OTEL_` variables. The specification treats them as unset, but the SDK does not always."""
+    for name in [name for name, value in os.environ.items() if name.startswith("OTEL_") and not value.strip()]:
+        del os.environ[name]
+
+
+_unset_empty_variables()  # importing `propagate` reads OTEL_PROPAGATORS
+
 try:
     from opentelemetry import context, propagate, trace
 except ImportError as error:
@@ -65,7 +74,7 @@ def configure(service: str) -> TracerProvider:
     """Set up the global tracer provider from the standard `OTEL_` environment variables, and call `instrument`.
 
     Args:
-        service: The name of this process in traces, unless `OTEL_SERVICE_NAME` is set.
+        service: The name of this process in traces, unless `OTEL_SERVICE_NAME` or `OTEL_RESOURCE_ATTRIBUTES` sets one.
 
     Returns:
         The tracer provider, which exports the remaining spans at a normal exit, or when you call its `shutdown`.
@@ -73,15 +82,18 @@ def configure(service: str) -> TracerProvider:
     Raises:
         palm.errors.BadRequest: The exporter that `OTEL_TRACES_EXPORTER` names is not installed.
     """
-    from opentelemetry.sdk.resources import Resource
+    from opentelemetry.sdk.resources import OTELResourceDetector, Resource
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
-    provider = TracerProvider(resource=Resource.create({"service.name": os.environ.get("OTEL_SERVICE_NAME", service)}))
-    protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL")
-    for name in map(str.strip, os.environ.get("OTEL_TRACES_EXPORTER", "otlp").split(",")):
+    _unset_empty_variables()
+    provider = TracerProvider(
+        resource=Resource.create({"service.name": service}).merge(OTELResourceDetector().detect())
+    )
+    protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL", os.environ.get("OTEL_EXPORTER_OTLP_PROTOCOL", ""))
+    for name in dict.fromkeys(os.environ.get("OTEL_TRACES_EXPORTER", "otlp").lower().replace(",", " ").split()):
         if name == "otlp":
-            name = "otlp_proto_grpc" if protocol == "grpc" else "otlp_proto_http"
+            name = "otlp_proto_grpc" if protocol.strip().lower() == "grpc" else "otlp_proto_http"
         exporter = next(iter(entry_points(group="opentelemetry_traces_exporter", name=name)), None)
         if exporter is not None:
             provider.add_span_processor(BatchSpanProcessor(exporter.load()()))
@@ -118,7 +130,11 @@ class _Tracing:
         if len(call.route) > 1:
             attributes["palm.route"] = call.route
         with self.span(f"{server}/{function}", trace.SpanKind.CLIENT, parent, attributes):
-            propagate.inject(call.headers)
+            injected: dict[str, str] = {}
+            propagate.inject(injected)
+            if "traceparent" in injected:
+                call.headers.pop("tracestate", None)  # it may belong to the trace that this one replaces
+            call.headers.update(injected)
             yield
 
     def around_function(self, call: ServerCall) -> Iterator[None]:

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Iterator
 
 import pytest
 from opentelemetry import baggage, context, trace
-from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
+from opentelemetry.sdk.trace import ReadableSpan, TracerProvider, export
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 from opentelemetry.semconv.attributes.error_attributes import ERROR_TYPE
@@ -149,3 +150,38 @@ def test_instrumenting_after_the_server_has_started_is_an_error() -> None:
         pytest.raises(palm.HandlerFailed, match="before the server starts"),
     ):
         sim.client().call("late.tenant", "")
+
+
+def test_tracing_headers_that_do_not_fit_are_dropped(traces: Traces) -> None:
+    with simulate(Stock, name="stock", seed=1) as sim:
+        client = sim.client()
+        token = context.attach(baggage.set_baggage("tenant", "x" * 4_000))
+        try:
+            assert client.call(Stock.tenant, "").startswith("xxx")
+            assert client.call(Stock.tenant, "", headers={"user": "u" * 5_000}).startswith("None ")
+            assert list(client.map([""], Stock.tenant, headers=dict.fromkeys(map(str, range(64)), ""))) == ["None "]
+        finally:
+            context.detach(token)
+        with pytest.raises(palm.errors.BadRequest, match="exceed the limit"):
+            client.call(Stock.tenant, "", headers={"user": "u" * 9_000})
+
+
+@pytest.mark.parametrize(
+    ("variables", "service", "exporters"),
+    [
+        (dict.fromkeys(["SERVICE_NAME", "TRACES_EXPORTER", "EXPORTER_OTLP_ENDPOINT"], ""), "given", ["OTLP"]),
+        ({"RESOURCE_ATTRIBUTES": "service.name=shop", "TRACES_EXPORTER": "Console, CONSOLE,"}, "shop", ["Console"]),
+        ({"RESOURCE_ATTRIBUTES": "service.name=shop", "SERVICE_NAME": "own", "TRACES_EXPORTER": "NONE"}, "own", []),
+    ],
+)
+def test_variables_are_read_as_the_specification_says(variables, service, exporters, traces, monkeypatch) -> None:
+    made = []
+    monkeypatch.setattr(trace, "set_tracer_provider", lambda provider: None)
+    monkeypatch.setattr(export, "BatchSpanProcessor", lambda one: made.append(one) or SimpleSpanProcessor(one))
+    for name, value in variables.items():
+        monkeypatch.setenv(f"OTEL_{name}", value)
+    provider = palm.otel.configure("given")
+    provider.shutdown()
+    assert provider.resource.attributes["service.name"] == service
+    assert [type(one).__name__.removesuffix("SpanExporter") for one in made] == exporters
+    assert "OTEL_EXPORTER_OTLP_ENDPOINT" not in os.environ

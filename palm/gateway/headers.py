@@ -9,6 +9,7 @@ from multidict import CIMultiDictProxy, istr
 
 from palm.errors import BadRequest
 from palm.wire.gateway import Begin
+from palm.wire.metadata import trace_in
 
 TRACE_HEADERS = {"traceparent": 256, "tracestate": 512, "baggage": 4096}
 """The W3C tracing headers that are always forwarded, with their maximum lengths. A header that is too long is dropped,
@@ -46,6 +47,9 @@ class ForwardedHeaders:
         for name in headers.keys() & TRACE_HEADERS if headers else ():
             if len(headers[name]) > TRACE_HEADERS[name] or not headers[name].isascii():
                 del headers[name]
+        if headers and not trace_in(headers):  # a malformed or repeated `traceparent` starts a new trace
+            headers.pop("traceparent", None)
+            headers.pop("tracestate", None)
         return headers or None
 
     def select_http(self, received: CIMultiDictProxy[str]) -> dict[str, str] | None:

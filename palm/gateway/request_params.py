@@ -68,8 +68,8 @@ def priority(request: web.Request) -> int:
 
 
 def trace(request: web.Request) -> bytes:
-    """Return the trace id in the W3C `traceparent` header. A malformed header is ignored, as the standard requires."""
-    return trace_in(request.headers) if _TRACEPARENT in request.headers else b""
+    """Return the trace id in the W3C `traceparent` header. A malformed or repeated header is ignored."""
+    return trace_in(request.headers) if len(request.headers.getall(_TRACEPARENT, ())) == 1 else b""
 
 
 def flag(request: web.Request, name: str) -> bool:

@@ -28,6 +28,9 @@ CLOSE_S = 0.1
 period.
 """
 
+MAX_FIELD_BYTES = 64 * 1024
+"""The limit on one HTTP header. It is generous, so that oversized baggage is dropped instead of failing its request."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ListenSettings:
@@ -100,6 +103,7 @@ async def serve(
         handler_cancellation=True,  # a client that disconnects cancels its call or job
         auto_decompress=False,
         read_bufsize=CHUNK_BYTES,
+        max_field_size=MAX_FIELD_BYTES,
         access_log=None,
         shutdown_timeout=CLOSE_S,
     )

@@ -6,7 +6,10 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from opentelemetry.trace import StatusCode
 
+from palm.gateway.headers import TRACE_HEADERS, ForwardedHeaders
 from palm.otel import server_span
+
+_W3C_HEADERS = ForwardedHeaders()
 
 
 @web.middleware
@@ -20,7 +23,11 @@ async def trace_requests(request: web.Request, handler: Handler) -> web.StreamRe
         "url.path": request.path,
         "url.scheme": request.scheme,
     }
-    with server_span(f"{request.method} {resource.canonical}", request.headers, attributes) as span:
+    carrier = request.headers.copy()  # other propagators read other headers
+    for name in TRACE_HEADERS:
+        carrier.popall(name, None)
+    carrier.update(_W3C_HEADERS.select_http(request.headers) or {})
+    with server_span(f"{request.method} {resource.canonical}", carrier, attributes) as span:
         response = await handler(request)
         span.set_attribute("http.response.status_code", response.status)
         if response.status >= 500:

@@ -34,7 +34,13 @@ MAX_METADATA_BYTES = 16 * 1024
 _TRACE_FIELD = MetadataMessage(trace=bytes(16)).SerializeToString()[:-16]
 """The protobuf tag and length that precede a trace id."""
 
-_TRACEPARENT = re.compile(r"(?!ff)[0-9a-f]{2}-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-.*)?")
+TRACE_HEADERS = ("baggage", "tracestate", "traceparent")
+"""The W3C tracing headers, in the order in which they are dropped if a message's headers exceed the limits."""
+
+# Only later versions may have more fields. A comma means that the values of a repeated header were joined.
+_TRACEPARENT = re.compile(
+    r"(?:(00)|(?!ff|00)[0-9a-f]{2})-(?!0{32})([0-9a-f]{32})-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?(1)|(?:-[^,]*)?)"
+)
 
 
 class Metadata(NamedTuple):
@@ -94,7 +100,7 @@ def _encode_headers(*items: tuple[str, str]) -> bytes:
 
 def _flatten_headers(headers: Mapping[str, str]) -> list[str]:
     """Flatten the headers into a list of the form `[name, value, name, value, ...]`. Raises `BadRequest` if a name or
-    value is not a string, or if the headers exceed the size limits.
+    value is not a string, or if the headers exceed the size limits even without the tracing headers.
     """
     if type(headers) is not dict and not isinstance(headers, Mapping):
         raise BadRequest(f"headers is of type {type(headers).__name__}; it must be a dict of strings")
@@ -111,6 +117,8 @@ def _flatten_headers(headers: Mapping[str, str]) -> list[str]:
     if "" in headers:
         raise BadRequest("a header has an empty name")
     if size > MAX_HEADERS_BYTES or len(headers) > MAX_HEADERS:
+        for dropped in filter(headers.__contains__, TRACE_HEADERS):  # tracing must never fail a call
+            return _flatten_headers({name: value for name, value in headers.items() if name != dropped})
         raise BadRequest(
             f"{len(headers)} headers of {size} bytes exceed the limit of {MAX_HEADERS} headers and "
             f"{MAX_HEADERS_BYTES} bytes: put large values in the payload"
@@ -142,7 +150,7 @@ def trace_in(headers: Mapping[str, str]) -> bytes:
     standard requires.
     """
     match = _TRACEPARENT.fullmatch(headers.get("traceparent", "").strip())
-    return bytes.fromhex(match[1]) if match else b""
+    return bytes.fromhex(match[2]) if match else b""
 
 
 def metadata_of(batch: Batch, index: int) -> Metadata:

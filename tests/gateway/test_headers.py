@@ -10,8 +10,11 @@ from typing import Any
 
 import pytest
 from aiohttp import ClientSession
+from aiohttp.test_utils import make_mocked_request
+from multidict import CIMultiDict
 
 from palm.errors import BadRequest
+from palm.gateway import request_params
 from palm.gateway.headers import ForwardedHeaders
 from palm.wire import gateway_pb2 as pb
 from tests.gateway.conftest import Served, gateway
@@ -49,6 +52,9 @@ async def test_chosen_headers_and_the_trace_cross_every_process(traced: tuple[Se
             assert json.loads(await response.read()) == ann | {"caller": "traced", "baggage": "tenant=acme"}
         async with session.post(f"{served.url}/call/traced.child") as response:
             assert response.status == 403
+        repeated = [*user.items(), ("baggage", "a=" + "x" * 20_000), *[("traceparent", context["traceparent"])] * 2]
+        async with session.post(f"{served.url}/call/traced.seen", headers=repeated) as response:
+            assert json.loads(await response.read()) == ann
         for kind in ("job", "stream"):
             url = f"{served.url}/{kind}/traced.seen"
             async with session.post(url, data=b"1\n", headers=user | {"Accept": "text/plain"}) as response:
@@ -67,6 +73,7 @@ async def test_chosen_headers_and_the_trace_cross_every_process(traced: tuple[Se
     while span := children.pop(parent, None):
         chain.append(f"{span['kind']} {span['name']}")
         parent = span["context"]["span_id"]
+    assert sum(span["parent_id"] == f"0x{PARENT}" for span in spans) == 1
     assert not children and chain == [
         "SpanKind.SERVER POST /call/{route}",
         "SpanKind.CLIENT traced/child",
@@ -85,3 +92,16 @@ def test_repeated_headers_are_joined_and_oversized_baggage_is_dropped() -> None:
     assert ForwardedHeaders(["X-User"]).select(received) == {"X-User": "ann,root"}
     with pytest.raises(BadRequest, match="not the name of one HTTP header"):
         ForwardedHeaders(["X-User,X-Role"])
+
+
+VALID = f"00-{TRACE}-{PARENT}-01"
+FUTURE = f"cc-{TRACE}-{PARENT}-01-more"
+
+
+@pytest.mark.parametrize("values", [[VALID], [FUTURE], [VALID, VALID], [FUTURE, FUTURE], [f"{VALID}-more"], []])
+def test_only_one_valid_traceparent_continues_the_trace(values: list[str]) -> None:
+    received = CIMultiDict([("tracestate", "a=1"), *(("TraceParent", value) for value in values)])
+    is_valid = values in ([VALID], [FUTURE])
+    expected = {"tracestate": "a=1", "traceparent": values[0]} if is_valid else None
+    assert ForwardedHeaders().select(received.items()) == expected
+    assert request_params.trace(make_mocked_request("POST", "/", received)).hex() == (TRACE if is_valid else "")
