@@ -11,6 +11,7 @@ from typing import Any
 
 from palm.cli.cluster import (
     add_client_options,
+    add_header_option,
     add_wait_option,
     as_json,
     open_client,
@@ -39,6 +40,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         metavar="S",
         help="seconds to wait for the result (default: %(default)g)",
     )
+    add_header_option(parser)
     add_wait_option(parser)
     add_client_options(parser)
     parser.set_defaults(run=run)
@@ -53,7 +55,7 @@ def run(args: argparse.Namespace) -> int:
         payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
         with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
             started_at = time.monotonic()
-            result = client.call(stages(args.route), payload) or b""
+            result = client.call(stages(args.route), payload, headers=dict(args.headers)) or b""
             elapsed_s = time.monotonic() - started_at
     except PalmError as error:
         print_error("call", error, debug=args.debug)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import re
 import sys
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,26 @@ def add_client_options(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--json", action="store_true", help="print the output as JSON")
     add_registry_options(parser)
     add_log_options(parser)
+
+
+def add_header_option(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--header",
+        dest="headers",
+        type=header,
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="header to send with each message; 'NAME: VALUE' works too; may be repeated",
+    )
+
+
+def header(text: str) -> tuple[str, str]:
+    """Parse `NAME=VALUE`, or `NAME: VALUE` as in curl."""
+    match = re.fullmatch(r"([^=:\s]+)(?:=|:\s*)(.*)", text, re.DOTALL)
+    if match is None:  # the text is not repeated, because it may be a token
+        raise argparse.ArgumentTypeError("expected a name and a value, as in user=ann")
+    return match[1], match[2]
 
 
 def add_wait_option(parser: argparse.ArgumentParser) -> None:

@@ -9,7 +9,7 @@ import sys
 import time
 from typing import Any, NamedTuple
 
-from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, print_error
+from palm.cli.cluster import add_client_options, add_header_option, add_wait_option, as_json, open_client, print_error
 from palm.cli.options import add_journal_option, name, seconds
 from palm.cli.output import escape_payload, print_notice, print_text, write_payload
 from palm.cli.ps import format_age
@@ -29,7 +29,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     ls = subcommands.add_parser("ls", help="list dead letters, one per line")
     _add_store_options(ls)
     ls.set_defaults(run=_with_error_handling(_ls))
-    show = subcommands.add_parser("show", help="show a dead letter's route, cause and payload")
+    show = subcommands.add_parser("show", help="show a dead letter's route, cause, headers and payload")
     show.add_argument("id", type=int, help="ID from `palm dlq ls`")
     show.add_argument("--payload", action="store_true", help="print only the raw payload")
     _add_store_options(show)
@@ -39,6 +39,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     )
     _add_selection_arguments(replay)
     replay.add_argument("--timeout", type=seconds, default=60.0, metavar="S", help="seconds to wait for each result")
+    add_header_option(replay)
     add_wait_option(replay)
     add_client_options(replay)
     _add_location_options(replay)
@@ -115,12 +116,13 @@ def _ls(args: argparse.Namespace) -> int:
 
 def _show(args: argparse.Namespace) -> int:
     [stored] = _store(args).get([args.id])
+    entry = _entry(stored) | {"headers": stored.headers}
     if args.payload:
         write_payload(stored.letter.payload)
     elif args.json:
-        print(json.dumps(_entry(stored) | {"payload": as_json(stored.letter.payload)}))
+        print(json.dumps(entry | {"payload": as_json(stored.letter.payload)}))
     else:
-        for key, value in _entry(stored).items():
+        for key, value in entry.items():
             print_text(f"{key:>10}  {value if isinstance(value, str) else json.dumps(value)}")
         print(f"{'payload':>10}  {stored.letter.payload[:200]!r}{' ...' if len(stored.letter.payload) > 200 else ''}")
     return 0
@@ -152,7 +154,7 @@ def _replay(args: argparse.Namespace) -> int:
     """Replay the selected dead letters. Returns exit code 0 if all were delivered, and 1 otherwise."""
     routes: dict[str, list[StoredDeadLetter]] = {}
     for stored in _selected_letters(args):
-        routes.setdefault(json.dumps(route_as_json(stored.letter.route)), []).append(stored)
+        routes.setdefault(json.dumps([route_as_json(stored.letter.route), stored.headers]), []).append(stored)
     total = _ReplayTotals([], [], {})
     results: list[dict[str, str]] = []
     with open_client(args, wait=args.wait) as client:
@@ -178,11 +180,14 @@ def _replay_route(
     total: _ReplayTotals,
     results: list[dict[str, str]],
 ) -> None:
-    """Replay the dead letters as one job.
+    """Replay dead letters that have the same route and headers as one job.
 
     If the whole job fails, all of the dead letters are kept, because it is unknown which of them were delivered.
     """
-    job = client.job([stored.letter.payload for stored in letters], letters[0].letter.route, errors="yield")
+    headers = {**letters[0].headers, **dict(args.headers)}
+    job = client.job(
+        [stored.letter.payload for stored in letters], letters[0].letter.route, errors="yield", headers=headers
+    )
     errors: dict[int, PalmError] = {}
     for result in client.submit(job, timeout=args.timeout):
         if isinstance(result, MessageFailed) and result.sequence is not None:

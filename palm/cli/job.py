@@ -13,6 +13,7 @@ from typing import Any, Iterator
 from palm.cli import named_job
 from palm.cli.cluster import (
     add_client_options,
+    add_header_option,
     add_wait_option,
     as_json,
     open_client,
@@ -56,6 +57,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument("--timeout", type=seconds, default=None, metavar="S", help="seconds to wait for each result")
     parser.add_argument("--record", default="", metavar="FILE", help="append a recording to FILE, for `palm calibrate`")
     named_job.add_options(parser)
+    add_header_option(parser)
     add_wait_option(parser)
     add_client_options(parser)
     parser.set_defaults(run=run)
@@ -95,7 +97,13 @@ def _run(args: argparse.Namespace, source: RawIOBase, target: ResultWriter | Non
     on_terminal = args.target == "-" and sys.stdout.isatty()  # a progress bar would garble the results
     try:
         with open_client(args, wait=args.wait) as client:
-            job = client.job(_messages(source, failures), stages(args.route), ordered=args.ordered, errors=args.errors)
+            job = client.job(
+                _messages(source, failures),
+                stages(args.route),
+                ordered=args.ordered,
+                errors=args.errors,
+                headers=dict(args.headers),
+            )
             try:
                 for result in client.submit(job, timeout=args.timeout, progress=not (args.json or on_terminal)):
                     if isinstance(result, PalmError):

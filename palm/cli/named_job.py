@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
         return 2
     try:
         with open_client(args, wait=args.wait) as client:
-            finished = client.run(args.name, source, stages(args.route), into=sinks)
+            finished = client.run(args.name, source, stages(args.route), into=sinks, headers=dict(args.headers))
         _report(args, finished, prints_results=not sinks)
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")

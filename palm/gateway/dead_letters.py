@@ -41,7 +41,7 @@ class DeadLetterRoutes:
         succeeds.
         """
         stored = await self._load(request)
-        job = self._client.job([stored.letter.payload], stored.letter.route)
+        job = self._client.job([stored.letter.payload], stored.letter.route, headers=stored.headers)
         count, first = 0, b""
         try:
             async with aclosing(self._client.submit(job, timeout=request_params.timeout(request))) as results:

@@ -11,6 +11,7 @@ import pytest
 
 from palm import Client, DeadLettered
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.wire.metadata import encode_metadata
 from tests.support.cluster import Cluster, cluster, palm
 
 FRAGILE = """
@@ -57,7 +58,7 @@ def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tm
     removed.
     """
     with Client(sick.endpoint, timeout=60, dead_letters=folder) as client:
-        job = client.job([b"one", b"", b"three"], ["clean.line", "sick.measure"], errors="yield")
+        job = client.job([b"one", b"", b"three"], ["clean.line", "sick.measure"], errors="yield", headers={"a": "b"})
         results = list(client.submit(job))
         assert sorted(r for r in results if isinstance(r, bytes)) == [b"3", b"5"]
         assert [type(r) for r in results if not isinstance(r, bytes)] == [DeadLettered]
@@ -68,10 +69,31 @@ def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tm
     assert "3 instances of sick died while they had this message" in entry["evidence"]
     details = json.loads(palm("dlq", "show", str(entry["id"]), "--json", *offline).stdout)
     assert details["payload"] == {"text": ""} and details["evidence"] == entry["evidence"]
+    assert details["headers"] == {"a": "b"}
     (tmp_path / "mended").touch()
     replayed = dlq(sick, "replay", str(entry["id"]), *offline)
     assert (replayed.returncode, replayed.stdout) == (0, b"0\n"), replayed.stderr
     assert json.loads(palm("dlq", "ls", "--json", *offline).stdout) == []
+
+
+def test_commands_send_headers_and_a_replay_repeats_them(folder: str, tmp_path: Path) -> None:
+    script = tmp_path / "guarded.py"
+    script.write_text(
+        "import palm\n"
+        "class Who(palm.RegisteredServer):\n"
+        "    def user(self, message: bytes) -> str:\n"
+        "        return self.message.headers['user']\n"
+        "palm.run_server(Who, 'who')\n"
+    )
+    (tmp_path / "in").write_text("x\n")
+    letters = [DeadLetter(n, b"", "who.user", "died") for n in range(3)]
+    DeadLetterStore(folder, "palm").save("me", 1, letters, lambda n: encode_metadata({"user": f"u{n}"}))
+    with cluster() as made:
+        made.serve(script=str(script))
+        assert made.palm("call", "who.user", "x", "--header", "user: a=b").stdout == b"a=b"
+        assert made.palm("job", "who.user", "--in", str(tmp_path / "in"), "--header", "user=a:b").stdout == b"a:b\n"
+        assert dlq(made, "replay", "3", "--header", "user=new", "--dlq", folder).stdout == b"new\n"
+        assert dlq(made, "replay", "--all", "--dlq", folder).stdout == b"u0\nu1\n"
 
 
 def test_dlq_option_rejects_a_file(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import lmdb
 from palm.client.dead_letters.file_store import FILE, DeadLetter, DeadLetterStore
 from palm.net.recording import Tape
 from palm.observe.record import read
+from palm.wire.metadata import encode_metadata
 from palm.wire.record import decode_instance, encode_instance, instance_key
 from tests.support.cluster import cluster
 
@@ -80,11 +81,12 @@ def test_dead_letters_are_listed_and_can_be_added_to(tmp_path: Path) -> None:
     with closing(sqlite3.connect(tmp_path / FILE)) as file:
         file.executescript(LETTER)
     letters = DeadLetterStore(str(tmp_path), "palm")
-    letters.save("client", 2, [DeadLetter(0, b"new", ["a.f"], "four died")])
+    letters.save("client", 2, [DeadLetter(0, b"new", ["a.f"], "four died")], lambda _: encode_metadata({"user": "ann"}))
     old, new = letters.all()
     assert (old.id, old.client, old.job, old.at_s) == (7, "aee70df5a86bccb42536", 1, 1797556314.5)
     assert old.letter == DeadLetter(4, b"bad", ["poison.eat"], "three died")
     assert (new.id, new.letter.payload) == (8, b"new")
+    assert (old.headers, new.headers) == ({}, {"user": "ann"})
 
 
 def test_recording_is_read_and_appended_to(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ from palm import Client, DeadLettered
 from palm.client.connection import dead_letters_in
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.client.dead_letters.journal_store import FILE_ID_OFFSET, JournalDeadLetterStore
+from palm.wire.metadata import encode_metadata
 from tests.support.cluster import cluster
 
 
@@ -33,8 +34,10 @@ def test_journal_keeps_the_newest_letters_of_each_namespace(kind: str, folder: s
         JournalDeadLetterStore(url, folder, "other"),
     )
     other.save("me", 1, [letter(b"theirs")])
-    store.save("me", 1, [letter(b"a"), letter(b"\xff\0"), letter(b"c")])
+    store.save("me", 1, [letter(b"a"), letter(b"\xff\0"), letter(b"c")], lambda _: encode_metadata({"a": "\0"}))
+    other.save("me", 1, [letter(b"later")])
     first, second = store.all()
+    assert [stored.headers for stored in [first, *other.all()]] == [{"a": "\0"}, {}, {}]
     assert (first.letter.payload, first.letter.route, second.payload_bytes) == (b"\xff\0", ["letters.shout"], 1)
     before = store.version()
     assert store.remove([first.id, other.all_without_payloads()[0].id]) == 1 and store.get([second.id]) == [second]

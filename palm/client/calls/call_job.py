@@ -271,7 +271,7 @@ class CallJob:
             return
         dead = dead_letters_of(sequences, payloads, statuses, self._route_text)
         if dead and self._letters is not None:
-            self._letters.save(self._engine.node.peer, self.number, dead)
+            self._letters.save(self._engine.node.peer, self.number, dead, lambda n: self._waiting[n].metadata)
         ok = size = 0
         for index, sequence in enumerate(sequences):
             status = statuses[index]

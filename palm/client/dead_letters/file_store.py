@@ -16,10 +16,11 @@ from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
 from threading import Lock, Thread
-from typing import Callable, Mapping, NamedTuple, Sequence
+from typing import Any, Callable, Mapping, NamedTuple, Sequence
 
 from palm.core.route import RouteText
 from palm.errors import BadRequest
+from palm.wire.metadata import decode_metadata
 
 FILE = "dead-letters.sqlite3"
 MAX_LETTERS = 10_000
@@ -45,8 +46,12 @@ CREATE TABLE IF NOT EXISTS letter (
 )
 """
 
+HAS_HEADERS = "SELECT 1 FROM pragma_table_info('{table}') WHERE name = 'headers'"
+"""The column `headers` is added for the first letter that has headers. Releases up to 0.3.0 ignore the column."""
 
-LetterRow = tuple[float, str, str, int, int, str, str, bytes]
+COLUMNS = ("at", "namespace", "client", "job", "sequence", "route", "evidence", "payload", "headers")
+
+LetterRow = tuple[float, str, str, int, int, str, str, bytes, str]
 """The columns of the dead letter table, except for the id column."""
 
 
@@ -71,6 +76,7 @@ class StoredDeadLetter(NamedTuple):
     job: int
     letter: DeadLetter
     payload_bytes: int
+    headers: Mapping[str, str]
 
 
 class _Writer:
@@ -143,15 +149,24 @@ class DeadLetterStore:
         """Return a value that is cheap to read and changes when dead letters are added or removed."""
         return self.path.stat().st_mtime_ns if self.path.exists() else 0
 
-    def save(self, client: str, job: int, letters: Sequence[DeadLetter]) -> None:
+    def save(
+        self, client: str, job: int, letters: Sequence[DeadLetter], metadata_of: Callable[[int], bytes] = lambda _: b""
+    ) -> None:
         """Save dead letters on a background thread. This process waits for the write to complete before it reads the
-        dead letter store or exits.
+        dead letter store or exits. `metadata_of` returns the encoded headers for a sequence number.
 
         A write error is only logged, because the job still has its dead letters in memory.
         """
         common_columns = (time.time(), self._namespace, client, job)
         rows = [
-            (*common_columns, letter.sequence, json.dumps(route_as_json(letter.route)), letter.evidence, letter.payload)
+            (
+                *common_columns,
+                letter.sequence,
+                json.dumps(route_as_json(letter.route)),
+                letter.evidence,
+                letter.payload,
+                json.dumps(decode_metadata(metadata_of(letter.sequence)).headers),
+            )
             for letter in letters
         ]
         _WRITER.add(partial(self._write, rows))
@@ -161,12 +176,11 @@ class DeadLetterStore:
         try:
             self.path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with closing(self._open()) as connection, connection:
+                connection.execute("BEGIN IMMEDIATE")
                 connection.execute(SCHEMA)
-                connection.executemany(
-                    "INSERT INTO letter (at, namespace, client, job, sequence, route, evidence, payload) "
-                    "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                    rows,
-                )
+                if needs_headers(rows) and not _has_headers(connection):
+                    connection.execute("ALTER TABLE letter ADD COLUMN headers TEXT")
+                connection.executemany(*insert_statement("letter", rows))
                 self._evict_oldest(connection)
         except (OSError, sqlite3.Error) as error:
             log = logging.getLogger("palm.client")
@@ -239,19 +253,15 @@ class DeadLetterStore:
             return []
         try:
             with closing(self._open()) as connection:
+                headers = "headers" if _has_headers(connection) else "NULL"
                 rows = connection.execute(
-                    f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload) "
-                    "FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
+                    f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
+                    f"{headers} FROM letter WHERE namespace = ? AND id = COALESCE(?, id) ORDER BY id",
                     (self._namespace, letter_id),
                 ).fetchall()
         except sqlite3.Error as error:
             raise self._unreadable_error(error) from error
-        return [
-            StoredDeadLetter(
-                id, at, name, client, job, DeadLetter(sequence, bytes(data), json.loads(route), evidence), size
-            )
-            for id, at, name, client, job, sequence, route, evidence, data, size in rows
-        ]
+        return list(map(stored_letter, rows))
 
     @property
     def _is_empty(self) -> bool:
@@ -269,6 +279,27 @@ class DeadLetterStore:
 
     def _unreadable_error(self, error: sqlite3.Error) -> BadRequest:
         return BadRequest(f"{self.path} cannot be read as a store of dead letters: {error} (choose another with --dlq)")
+
+
+def needs_headers(rows: Sequence[LetterRow]) -> bool:
+    return any(row[-1] != "{}" for row in rows)
+
+
+def insert_statement(table: str, rows: Sequence[LetterRow]) -> tuple[str, list[Sequence[Any]]]:
+    """Return the SQL that inserts the rows, and its parameters. The column `headers` is used only if it is needed."""
+    columns = COLUMNS if needs_headers(rows) else COLUMNS[:-1]
+    sql = f"INSERT INTO {table} ({', '.join(columns)}) VALUES ({', '.join('?' * len(columns))})"
+    return sql, [row[: len(columns)] for row in rows]
+
+
+def stored_letter(row: Sequence[Any]) -> StoredDeadLetter:
+    id, at, namespace, client, job, sequence, route, evidence, payload, size, headers = row
+    letter = DeadLetter(sequence, bytes(payload or b""), json.loads(route), evidence)
+    return StoredDeadLetter(id, at, namespace, client, job, letter, size, json.loads(headers or "{}"))
+
+
+def _has_headers(connection: sqlite3.Connection) -> bool:
+    return bool(connection.execute(HAS_HEADERS.format(table="letter")).fetchall())
 
 
 def route_as_json(route: object) -> object:

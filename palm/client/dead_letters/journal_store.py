@@ -2,20 +2,33 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from contextlib import closing
 from functools import cached_property
 from typing import Sequence
 
-from palm.client.dead_letters.file_store import MAX_LETTERS, DeadLetter, DeadLetterStore, LetterRow, StoredDeadLetter
+from palm.client.dead_letters.file_store import (
+    HAS_HEADERS,
+    MAX_LETTERS,
+    DeadLetterStore,
+    LetterRow,
+    StoredDeadLetter,
+    insert_statement,
+    needs_headers,
+    stored_letter,
+)
 from palm.errors import PalmError
-from palm.ports.journal import Journal
+from palm.ports.journal import Journal, Transaction
 
 FILE_ID_OFFSET = 1_000_000_000
 """An offset that is added to the ids of dead letters in the local file, so that they cannot collide with ids in the
 journal.
 """
+
+_HAS_HEADERS = {
+    "sqlite": HAS_HEADERS.format(table="palm_dead_letters"),
+    "postgresql": "SELECT 1 FROM pg_attribute WHERE attrelid = 'palm_dead_letters'::regclass AND attname = 'headers'",
+}
 
 
 class JournalDeadLetterStore(DeadLetterStore):
@@ -47,11 +60,11 @@ class JournalDeadLetterStore(DeadLetterStore):
     def _write(self, rows: Sequence[LetterRow]) -> None:
         try:
             with closing(self._journal) as journal, journal.transaction() as tx:
-                tx.executemany(
-                    "INSERT INTO palm_dead_letters (at, namespace, client, job, sequence, route, evidence, payload) "
-                    "VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                    [(*head, evidence.replace("\0", "\\0"), payload) for *head, evidence, payload in rows],
-                )
+                if needs_headers(rows) and not self._has_headers(tx):
+                    if_missing = "IF NOT EXISTS" if journal.dialect == "postgresql" else ""  # writers can overlap there
+                    tx.execute(f"ALTER TABLE palm_dead_letters ADD COLUMN {if_missing} headers TEXT")
+                storable = [(*row[:6], row[6].replace("\0", "\\0"), *row[7:]) for row in rows]
+                tx.executemany(*insert_statement("palm_dead_letters", storable))
                 tx.execute(
                     "DELETE FROM palm_dead_letters WHERE id IN (SELECT id FROM (SELECT id, COUNT(*) OVER newer AS "
                     "letters, SUM(LENGTH(payload)) OVER newer AS size FROM palm_dead_letters WHERE namespace = ? "
@@ -71,20 +84,13 @@ class JournalDeadLetterStore(DeadLetterStore):
     def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
         in_file = super()._select(with_payloads, None if letter_id is None else letter_id - FILE_ID_OFFSET)
         with self._journal.transaction(read_only=True) as tx:
+            payload, headers = "payload" if with_payloads else "NULL", "headers" if self._has_headers(tx) else "NULL"
             rows = tx.execute(
-                f"SELECT id, at, client, job, sequence, route, evidence, {'payload' if with_payloads else 'NULL'}, "
-                "LENGTH(payload) FROM palm_dead_letters WHERE namespace = ? AND id BETWEEN ? AND ? ORDER BY id",
+                f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "
+                f"{headers} FROM palm_dead_letters WHERE namespace = ? AND id BETWEEN ? AND ? ORDER BY id",
                 [self._namespace, letter_id or 0, letter_id or FILE_ID_OFFSET],
             )
-        return [stored._replace(id=stored.id + FILE_ID_OFFSET) for stored in in_file] + [
-            StoredDeadLetter(
-                id,
-                at,
-                self._namespace,
-                client,
-                job,
-                DeadLetter(sequence, data or b"", json.loads(route), evidence),
-                size,
-            )
-            for id, at, client, job, sequence, route, evidence, data, size in rows
-        ]
+        return [stored._replace(id=stored.id + FILE_ID_OFFSET) for stored in in_file] + list(map(stored_letter, rows))
+
+    def _has_headers(self, tx: Transaction) -> bool:
+        return bool(tx.execute(_HAS_HEADERS[self._journal.dialect]))

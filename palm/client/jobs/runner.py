@@ -360,7 +360,9 @@ class JobRunner:
         if dead_letters and not self.is_part_of_named_job:
             self._dead_letters.extend(dead_letters)
             if self._dead_letter_store is not None and self.engine is not None and self.number is not None:
-                self._dead_letter_store.save(self.engine.node.peer, self.number, dead_letters)
+                self._dead_letter_store.save(
+                    self.engine.node.peer, self.number, dead_letters, lambda _: self.spec.metadata
+                )
         if self._failure_log is not None:
             self._discard_chunk((sequences, payloads, statuses))
             return
