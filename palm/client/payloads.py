@@ -31,7 +31,7 @@ def _decoder_for(returns: Any, way: CodecName | None) -> tuple[ValueCodec | None
     """Return the decoder for results of the type `returns`. The result is cached, because building a decoder takes
     longer than decoding a value.
     """
-    return codec_of(returns, way), form_of(returns, way), allows_none(returns)
+    return codec_of(returns, way, "result"), form_of(returns, way), allows_none(returns)
 
 
 class ResultDecoder:

@@ -16,12 +16,12 @@ from typing import Any, Protocol, TypeVar, get_args
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
-from palm.runtime.user_code.declarations.introspection import defining_class
+from palm.runtime.user_code.declarations.introspection import cached_codec, defining_class
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import default_name, signature_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
 from palm.wire.declared import StringForm, convert
-from palm.wire.payloads import BadPayload, codec_of, describe_hint
+from palm.wire.payloads import BadPayload, describe_hint, without_validators
 
 Value = TypeVar("Value")
 _Item = TypeVar("_Item", covariant=True)
@@ -75,9 +75,11 @@ class RemoteMethod:
         }
         is_source = getattr(owner, "kind", "") == "SourceServer"
         self.signature = signature_of(_without_self(method), hooks, names_branches=is_source)
+        self.returns = self.signature.result._replace(type=without_validators(self.signature.result.type))
+        """The type as which results are decoded. The server has already run the validators in the return hint."""
         receiver = self.signature.receiver
         self._python_signature = inspect.signature(receiver)
-        self._parameters = parameters_of(receiver, self.name) if options_of(receiver).rpc else None
+        self._parameters = parameters_of(receiver, self.name, "argument") if options_of(receiver).rpc else None
 
     def route(self, server: str | None = None) -> str:
         return f"{self.server if server is None else check_name('server', server)}.{self.name}"
@@ -91,7 +93,7 @@ class RemoteMethod:
             if len(bound_arguments) != 1 or list(bound_arguments) != list(self._python_signature.parameters)[:1]:
                 raise TypeError("only the first parameter can be sent, because the method has no @palm.rpc")
             [value] = bound_arguments.values()
-            hint, codec = self.signature.payload.type, _codec(*self.signature.payload)
+            hint, codec = self.signature.payload.type, cached_codec(*self.signature.payload, "argument")
             if codec is None and get_args(hint) and not isinstance(value, bytes):
                 raise TypeError(
                     f"the {type(value).__name__} would arrive as bytes, because the hint {describe_hint(hint)} has no "
@@ -103,7 +105,7 @@ class RemoteMethod:
 
     def check_payload(self, payload: bytes, form: StringForm) -> None:
         """Raise TypeError if the server would reject this encoded payload because it does not fit the method."""
-        codec = self._parameters or _codec(*self.signature.payload)
+        codec = self._parameters or cached_codec(*self.signature.payload, "argument")
         if codec is not None and self.signature.payload.codec_name != "pickle":
             try:
                 codec.decode(convert(payload, form, self.signature.declared.argument))
@@ -111,7 +113,6 @@ class RemoteMethod:
                 raise TypeError(f"the payload does not fit {self.route()}: {error}") from error
 
 
-_codec = lru_cache(maxsize=256)(codec_of)
 _remote_method = lru_cache(maxsize=256)(RemoteMethod)
 
 
@@ -124,7 +125,7 @@ def remote_function(
 ) -> Callable[..., Any]:
     """Return a function that passes its arguments to `call`, or to `stream` if the method is a generator."""
     remote = inspect_method(method)
-    route, returns = remote.route(server), remote.signature.result
+    route, returns = remote.route(server), remote.returns
     send = stream if remote.signature.streams else call
 
     def function(*arguments: Any, **keywords: Any) -> Any:
@@ -146,7 +147,7 @@ def resolve(route: Any, returns: Any) -> tuple[RouteText, Any]:
                 _check_string_forms(inspect_method(first), inspect_method(second))
     last = route[-1] if isinstance(route, list | tuple) and route else route
     if returns is None and callable(last):
-        returns = inspect_method(last).signature.result
+        returns = inspect_method(last).returns
     return route_with_names(route), returns
 
 

@@ -1,126 +1,164 @@
 """JSON payloads for all types that msgspec supports, such as dataclasses, Structs, lists, numbers and dates.
 
 Values are validated against their type hint when they are encoded, in the same way as when they are decoded. An invalid
-value therefore causes an error in the function that produced it, and not in a later stage of the pipeline.
+value therefore causes an error in the function that produced it, and not in a later stage of the pipeline. If the
+decoded value equals the original, nothing was lost and no other check is needed. That is the usual case, and runs in C.
 """
 
 from __future__ import annotations
 
+import copy
 import math
 import os
 import re
+from base64 import b64encode
+from collections.abc import Callable
 from dataclasses import fields, is_dataclass
+from datetime import date, datetime, timedelta
 from functools import lru_cache
-from typing import Any
+from typing import Any, get_type_hints
 
 import msgspec
 import msgspec.inspect
 
+from palm.wire import marks
 from palm.wire.numpy_payloads import holds_array
-from palm.wire.pydantic_payloads import encode_model, is_model
-from palm.wire.values import BadPayload, ValueCodec, check_finite, nested_hints
+from palm.wire.pydantic_payloads import is_model, model_encoder, wants_pydantic
+from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints
 
-_SCALARS = (bool, int, float, str)
+_SCALARS = frozenset((bool, int, float, str, type(None)))
+_BINARY = (bytes, bytearray, memoryview)
+_DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
 
-def json_codec(hint: Any, name: str) -> ValueCodec:
+def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     """Return the JSON codec for a type hint. Raises TypeError if the hint contains a type that JSON cannot
     represent.
     """
     try:
-        decoder = msgspec.json.Decoder(hint, dec_hook=_read_date)
+        read = msgspec.json.Decoder(hint, dec_hook=_read_time).decode
         unsupported = _unsupported_type(msgspec.inspect.type_info(hint))
     except TypeError as error:
         raise TypeError(f"msgspec cannot represent {name} in JSON: {error}") from error
     if unsupported is not None:
         raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
-    has_defaults = any(_class_defaults(item) for item in nested_hints(hint) if isinstance(item, type))
+    classes = [part for part in nested_hints(hint, into_records=True) if isinstance(part, type)]
+    has_bytes = any(kind in _BINARY for kind in classes)
+    set_defaults = _defaults_setter(hint, [kind for kind in classes if _class_defaults(kind)])
+    schema = _json_schema(hint) if has_bytes else {}
+    # Equality proves nothing about bytes, which need a mark, or about a default that is missing from an instance.
+    can_compare = not has_bytes and set_defaults is None
+    has_classes = any(map(_field_names, classes))
 
     def decode(payload: bytes) -> Any:
         try:
-            value = decoder.decode(payload)
-        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+            value = read(_with_base64(payload, schema) if has_bytes and marks.UTF8 in payload else payload)
+        except _DECODE_ERRORS as error:
             raise BadPayload(_describe_error(error)) from None
-        if has_defaults:
-            _set_defaults(value)
+        if set_defaults is not None:
+            set_defaults(value)
         return value
 
     def encode(value: Any) -> bytes:
+        if can_compare:
+            try:
+                raw = _write_plain(value)
+                # A class can leave a field out of its comparison, and NaN is written as null.
+                if read(raw) == value and not (has_classes and b"null" in raw):
+                    return raw
+            except Exception:  # comparing arbitrary values may raise anything; the code below finds the cause
+                pass
         # Python treats True == 1 and 3.0 == 3, but JSON validation does not, so convert to the hinted type.
         if type(value) is bool and hint in (int, float):
             value = int(value)
         elif hint in (bool, int) and isinstance(value, int | float) and math.isfinite(value) and value == hint(value):
             value = hint(value)
-        raw = encode_json(value)
-        if hint is not Any and not (type(value) is hint and hint in _SCALARS):
-            try:
-                decoder.decode(raw)
-            except msgspec.DecodeError as error:
-                raise TypeError(_describe_error(error)) from None
+        raw = _encode_with_checks(value, role)
+        try:
+            read(_with_base64(raw, schema) if has_bytes and marks.UTF8 in raw else raw)
+        except msgspec.DecodeError as error:
+            raise TypeError(_describe_error(error)) from None
         return raw
 
     return ValueCodec(name, decode, encode)
 
 
+def encode_marked(value: Any, role: Role = "argument") -> bytes:
+    """Encode a value without a hint as JSON. Raises TypeError for an unsupported type, and ValueError for a value that
+    JSON would change, such as NaN.
+    """
+    if type(value) is dict and _SCALARS.issuperset(map(type, value.values())) or type(value) is list:
+        try:
+            raw = _write_plain(value)
+            if b"null" not in raw and type(value) is dict or _read_plain(raw) == value:
+                return raw
+        except Exception:  # as in `json_codec`
+            pass
+    return _encode_with_checks(value, role)
+
+
 def encode_json(value: Any) -> bytes:
-    """Encode a value as JSON. Raises TypeError for an unsupported type, and ValueError for NaN or infinity."""
+    """Encode a value as `encode_marked` does, but without marks, so that equal values have equal bytes."""
+    return marks.remove_marks(encode_marked(value, "value"))
+
+
+def _encode_with_checks(value: Any, role: Role) -> bytes:
     try:
-        raw = _ENCODER.encode(value)
+        prepared = _prepare(value, role)
+        raw = _ENCODER.encode(prepared)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
-        raise TypeError(f"{type(value).__name__} cannot be encoded as JSON: {error}") from error
+        raise TypeError(f"{type(value).__name__} cannot be encoded as JSON: {error}") from None
     if b"null" in raw:
-        check_finite(value, _to_encodable_for_check)
+        check_finite(prepared, _to_encodable)
     return raw
 
 
-def _describe_error(error: Exception) -> str:
-    """Return the text of a msgspec error without the value that it quotes for an enum, a literal or a tag."""
-    return re.sub(r"(?s)^(Invalid (?:enum )?value) .*?( - at `[^`]*`(?: in `[^`]*`)?)?$", r"\1\2", str(error))
-
-
-@lru_cache(maxsize=256)
-def _field_names(kind: Any) -> tuple[str, ...]:
-    """Return the field names of a dataclass, Struct or attrs class, and an empty tuple for any other class."""
-    if is_dataclass(kind):
-        return tuple(field.name for field in fields(kind))
-    return getattr(kind, "__struct_fields__", ()) or tuple(item.name for item in getattr(kind, "__attrs_attrs__", ()))
-
-
-@lru_cache(maxsize=256)
-def _class_defaults(kind: Any) -> dict[str, Any]:
-    """Return the defaults that a dataclass keeps as class attributes."""
-    declared = fields(kind) if is_dataclass(kind) else ()
-    return {field.name: field.default for field in declared if getattr(kind, field.name, declared) is field.default}
-
-
-def _set_defaults(value: Any) -> None:
-    """Store the defaults of decoded dataclasses in the instances, as `__init__` does. msgspec leaves them on the class,
-    where neither its own encoder nor `vars` finds them.
-    """
+def _prepare(value: Any, role: Role) -> Any:
+    """Return a copy of the value in which everything is replaced that msgspec would write wrongly or incompletely."""
     kind: Any = type(value)
-    for name, default in _class_defaults(kind).items():
-        vars(value).setdefault(name, default)
-    if isinstance(value, list | tuple | set | frozenset | dict):
-        children = value.values() if isinstance(value, dict) else value
-    else:
-        children = [getattr(value, name, None) for name in _field_names(kind)]
-    for child in children:
-        if type(child) not in _SCALARS:
-            _set_defaults(child)
+    if kind in _SCALARS:
+        return value
+    if names := _field_names(kind):
+        return _prepare_object(value, names, role)
+    if isinstance(value, dict):
+        return {key: item if type(item) in _SCALARS else _prepare(item, role) for key, item in value.items()}
+    if isinstance(value, list | tuple | set | frozenset):
+        return value if _SCALARS.issuperset(map(type, value)) else [_prepare(item, role) for item in value]
+    if isinstance(value, _BINARY) and value:
+        return msgspec.Raw(b'"%b"%b' % (b64encode(value), marks.BASE64))
+    if isinstance(value, datetime):
+        return exact_time(value) or value
+    return msgspec.Raw(model_encoder(kind, role)(value)) if is_model(value) else value
+
+
+def _prepare_object(value: Any, names: tuple[str, ...], role: Role) -> Any:
+    if _is_for_pydantic(type(value)):  # msgspec would ignore its aliases and serializers
+        return msgspec.Raw(model_encoder(type(value), role)(value))
+    if not isinstance(value, msgspec.Struct):
+        return {
+            name: item if type(item) in _SCALARS else _prepare(item, role)
+            for name in names
+            if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET
+        }
+    value = copy.copy(value)  # a Struct has options, such as a tag and other names for its fields
+    for name in names:
+        msgspec.structs.force_setattr(value, name, _prepare(getattr(value, name), role))
+    return value
 
 
 def _to_encodable(value: Any) -> Any:
     """Convert a value that msgspec cannot encode directly into one that it can.
 
-    The supported values are instances of `int`, `float` and `str` subclasses, numpy scalars, arrays, tensors and
-    pydantic models.
+    The supported values are subclasses of numbers, strings and times, numpy scalars, arrays and tensors.
     """
-    if is_model(value):
-        return msgspec.Raw(encode_model(value))
     if isinstance(value, float | int):
         return float(value) if isinstance(value, float) else int(value)
     if isinstance(value, str):
         return str.__str__(value)  # `str(value)` may return the subclass again
+    if isinstance(value, date):
+        return value.isoformat().replace("+00:00", "Z")
+    if isinstance(value, timedelta) and not getattr(value, "nanoseconds", 0):
+        return timedelta(value.days, value.seconds, value.microseconds)
     if (holds_array(value) or type(value).__module__.partition(".")[0] == "numpy") and hasattr(value, "tolist"):
         if getattr(getattr(value, "dtype", None), "str", "").endswith(("[ns]", "[ps]", "[fs]", "[as]")):
             raise TypeError(f"{value.dtype} would become a plain integer: convert it to microseconds")
@@ -130,22 +168,91 @@ def _to_encodable(value: Any) -> Any:
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")
 
 
-def _to_encodable_for_check(value: Any) -> Any:
-    return None if is_model(value) else _to_encodable(value)  # a model was checked when it was encoded
-
-
 _ENCODER = msgspec.json.Encoder(enc_hook=_to_encodable)
+_write_plain = msgspec.json.Encoder().encode
+_read_plain = msgspec.json.Decoder().decode
 
 
-def _real_date_type(kind: Any) -> Any:
-    """If `kind` is the simulator's replacement for the `date` or `datetime` class, return the real class. Return None
-    for any other type.
+def _describe_error(error: Exception) -> str:
+    """Return the text of a msgspec error without the value that it quotes for an enum, a literal or a tag."""
+    return re.sub(r"(?s)^(Invalid (?:enum )?value) .*?( - at `[^`]*`(?: in `[^`]*`)?)?$", r"\1\2", str(error))
+
+
+def _json_schema(hint: Any) -> marks.Json:
+    return msgspec.json.schema(hint, schema_hook=lambda kind: {"type": "string"})
+
+
+def _with_base64(payload: bytes, schema: marks.Json) -> bytes:
+    """Convert the bytes that pydantic has written as text to base64, if the schema has bytes in their position."""
+    root = [marks.parse_marked(payload)]
+    for container, key, members in marks.typed_positions(root, schema):
+        if marks.mark_of(container[key]) == marks.UTF8 and any("contentEncoding" in member for member in members):
+            container[key] = container[key].encode()
+    return marks.write_marked(root[0])
+
+
+@lru_cache(maxsize=256)
+def _is_for_pydantic(kind: type) -> bool:
+    try:
+        return is_dataclass(kind) and wants_pydantic(kind)
+    except NameError:  # no receiver can have this class as its hint
+        return False
+
+
+@lru_cache(maxsize=256)
+def _field_names(kind: Any) -> tuple[str, ...]:
+    """Return the fields that msgspec writes for a dataclass, Struct or attrs class, and none for any other class."""
+    if is_dataclass(kind):
+        return tuple(field.name for field in fields(kind))
+    attributes = tuple(item.name for item in getattr(kind, "__attrs_attrs__", ()) if not item.name.startswith("_"))
+    return getattr(kind, "__struct_fields__", attributes)
+
+
+@lru_cache(maxsize=256)
+def _class_defaults(kind: Any) -> dict[str, Any]:
+    """Return the defaults that a dataclass keeps as class attributes."""
+    declared = fields(kind) if is_dataclass(kind) else ()
+    return {field.name: field.default for field in declared if getattr(kind, field.name, declared) is field.default}
+
+
+def _defaults_setter(hint: Any, classes: list[type]) -> Callable[[Any], None] | None:
+    """Return a function that stores the defaults of decoded dataclasses in the instances, as `__init__` does. msgspec
+    leaves them on the class, where neither its own encoder nor `vars` finds them.
     """
-    return kind.__base__ if getattr(kind, "__module__", "") == "datetime" else None
+    if classes != [hint] or any(hint in nested_hints(field) for field in get_type_hints(hint).values()):
+        return _set_all_defaults if classes else None
+    # The usual case is a flat row with all of its fields, which needs no search.
+    count = len(_field_names(hint))
+    return lambda value: None if len(value.__dict__) == count else _set_all_defaults(value)
 
 
-def _read_date(kind: Any, value: Any) -> Any:
-    return msgspec.convert(value, _real_date_type(kind))
+def _set_all_defaults(value: Any) -> None:
+    pending = [value]
+    while pending:
+        value = pending.pop()
+        kind: Any = type(value)
+        for name, default in _class_defaults(kind).items():
+            vars(value).setdefault(name, default)
+        if isinstance(value, list | tuple | set | frozenset | dict):
+            children = value.values() if isinstance(value, dict) else value
+        else:
+            children = [getattr(value, name, None) for name in _field_names(kind)]
+        pending += [child for child in children if type(child) not in _SCALARS]
+
+
+def _time_base(kind: Any) -> Any:
+    """Return the standard class from which `kind` derives, if it is the simulator's `date` or `datetime`, or pandas'
+    `Timestamp` or `Timedelta`. Return None for any other type.
+    """
+    package = getattr(kind, "__module__", "").partition(".")[0]
+    if package == "pandas":
+        return next((base for base in kind.__mro__ if base.__module__ == "datetime"), None)
+    return kind.__base__ if package == "datetime" else None
+
+
+def _read_time(kind: Any, value: Any) -> Any:
+    time = msgspec.convert(value, _time_base(kind))
+    return time if kind.__module__ == "datetime" else kind(value if isinstance(time, datetime) else time)
 
 
 def _unsupported_type(info: Any) -> Any:
@@ -156,7 +263,7 @@ def _unsupported_type(info: Any) -> Any:
     while pending:
         node = pending.pop()
         if isinstance(node, msgspec.inspect.CustomType):
-            if _real_date_type(node.cls) is None:
+            if _time_base(node.cls) is None:
                 return node.cls
         elif isinstance(node, list | tuple):
             pending += node

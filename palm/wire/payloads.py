@@ -15,12 +15,10 @@ import sys
 import types
 import typing
 from collections.abc import Callable
-from contextlib import suppress
-from dataclasses import is_dataclass
+from dataclasses import replace
 from enum import Enum
 from functools import lru_cache, partial, reduce
-from itertools import islice
-from operator import or_
+from operator import methodcaller, or_
 from typing import Annotated, Any, Literal, Union, get_args, get_origin
 
 import msgspec
@@ -28,16 +26,25 @@ from google.protobuf.message import DecodeError, Message
 
 from palm.core.windows import WindowResult
 from palm.wire.declared import StringForm
-from palm.wire.json_payloads import encode_json, json_codec
+from palm.wire.json_payloads import encode_marked, json_codec
+from palm.wire.marks import remove_marks
 from palm.wire.numpy_payloads import array_codec, holds_array, is_array
-from palm.wire.pydantic_payloads import encode_model, is_model, pydantic_check, pydantic_codec, wants_pydantic
+from palm.wire.pydantic_payloads import (
+    has_validators,
+    holds_model,
+    model_encoder,
+    pydantic_check,
+    pydantic_codec,
+    wants_pydantic,
+)
 from palm.wire.table_payloads import is_table, table_codec
-from palm.wire.values import BadPayload, ValueCodec, nested_hints
+from palm.wire.values import BadPayload, Role, ValueCodec, nested_hints
 
 __all__ = [
     "BadPayload",
     "CodecName",
     "JsonOrBytes",
+    "Role",
     "ValueCodec",
     "allows_none",
     "codec_of",
@@ -54,13 +61,13 @@ __all__ = [
     "result_hint",
     "split_named_outputs",
     "unwrap_hint",
+    "without_validators",
 ]
 
 CodecName = Literal["bytes", "text", "json", "pickle"]
 
 _RAW_HINTS = (Any, object, bytes, types.NoneType, type(None))
 _ALIAS: Any = getattr(typing, "TypeAliasType", ())
-_SAMPLE_SIZE = 32
 _ITERATOR_TYPES = (
     collections.abc.Iterator,
     collections.abc.Generator,
@@ -75,7 +82,7 @@ class JsonOrBytes:
     """The type hint that PALM assumes for the result of an `rpc` method that has no return hint."""
 
 
-def codec_of(hint: Any, codec_name: CodecName | None = None) -> ValueCodec | None:
+def codec_of(hint: Any, codec_name: CodecName | None = None, role: Role = "value") -> ValueCodec | None:
     """Return the codec for a type hint, or None for raw bytes. Raises TypeError if no codec supports the hint."""
     hint = resolve_alias(hint)
     if codec_name == "bytes":
@@ -85,14 +92,16 @@ def codec_of(hint: Any, codec_name: CodecName | None = None) -> ValueCodec | Non
     if codec_name == "pickle":
         return PICKLE
     if codec_name == "json":
-        return json_codec_of(Any if hint is bytes or hint is None else hint)
+        return json_codec_of(Any if hint is bytes or hint is None else hint, role)
     value = unwrap_hint(remove_from_union(hint, types.NoneType))
+    if role == "result" and get_origin(value) is tuple and _mentions_bytes(value):
+        return _json_unless_bytes(json_codec_of(hint, role))
     if value is None or value in _RAW_HINTS or _mentions_bytes(value):
-        return _with_constraints(BYTES, hint) if value is bytes and value is not hint else None
+        return _with_constraints(BYTES, hint, role) if value is bytes and value is not hint else None
     if value is JsonOrBytes:
         return _JSON_OR_BYTES
     if value is str:
-        return _with_constraints(TEXT, hint)
+        return _with_constraints(TEXT, hint, role)
     if isinstance(value, type) and issubclass(value, Message):
         return _protobuf(value)
     if value in (bytearray, memoryview):
@@ -101,70 +110,32 @@ def codec_of(hint: Any, codec_name: CodecName | None = None) -> ValueCodec | Non
         return array_codec(value)
     if is_table(value):
         return table_codec(value)
-    return json_codec_of(hint)  # the full hint, since JSON can represent None
+    return json_codec_of(hint, role)  # the full hint, since JSON can represent None
 
 
 def encode_value(value: Any) -> bytes:
     """Encode a value according to its runtime type. Raises TypeError or ValueError if no codec supports it."""
-    if isinstance(value, bytes):
-        return value
-    if value is None:
-        raise TypeError("None cannot be a payload; to send JSON null, use b'null'")
-    if isinstance(value, str) and not isinstance(value, Enum):
-        return value.encode()
-    if isinstance(value, Message):
-        return value.SerializeToString()
-    if isinstance(value, bytearray | memoryview):
-        raise TypeError(f"a payload cannot be a {type(value).__name__}: convert it to bytes")
-    if holds_array(value):
-        return array_codec().encode(value)
-    if is_model(value):
-        return encode_model(value)
-    if is_table(type(value)):
-        return table_codec(type(value)).encode(value)
-    with suppress(RecursionError):  # `encode_json` reports a value that contains itself
-        if "pydantic" in sys.modules and _has_pydantic_dataclass(value):
-            value = _encode_pydantic_dataclasses(value)
-    return encode_json(value)
-
-
-def _has_pydantic_dataclass(value: Any) -> bool | None:
-    """Whether `value` is or contains a dataclass that the receiver will decode with pydantic. Returns None if that
-    cannot be determined, because the value consists only of None and empty containers.
-
-    For speed, this function does not check every item. In a list, it stops at the first item that gives a definite True
-    or False. In a dict or tuple, it checks only the first few items.
-    """
     kind: Any = type(value)
-    if kind is list:
-        return next((answer for answer in map(_has_pydantic_dataclass, value) if answer is not None), None)
-    if kind is dict or kind is tuple:
-        answers = set(map(_has_pydantic_dataclass, islice(value.values() if kind is dict else value, _SAMPLE_SIZE)))
-        return True in answers or (False if False in answers else None)
-    return None if value is None else _is_pydantic_dataclass(kind)
-
-
-def _encode_pydantic_dataclasses(value: Any) -> Any:
-    """Find the dataclasses in `value` that the receiver will decode with pydantic. Replace each of those dataclasses
-    with its JSON encoding, as produced by pydantic.
-
-    msgspec cannot encode these dataclasses, because msgspec writes bytes fields and field aliases differently from
-    pydantic.
-    """
-    kind: Any = type(value)
-    if kind is list or kind is tuple:
-        return list(map(_encode_pydantic_dataclasses, value))
-    if kind is dict:
-        return {key: _encode_pydantic_dataclasses(item) for key, item in value.items()}
-    return msgspec.Raw(encode_model(value)) if _is_pydantic_dataclass(kind) else value
+    return _encoder_of_class(kind)(value)
 
 
 @lru_cache(maxsize=256)
-def _is_pydantic_dataclass(kind: type) -> bool:
-    try:
-        return is_dataclass(kind) and wants_pydantic(kind)
-    except NameError:  # no receiver can have this class as its hint
-        return False
+def _encoder_of_class(kind: type) -> Callable[[Any], bytes]:
+    if issubclass(kind, bytes):
+        return _encode_bytes
+    if kind is types.NoneType:
+        raise TypeError("None cannot be a payload; to send JSON null, use b'null'")
+    if issubclass(kind, str) and not issubclass(kind, Enum):
+        return str.encode
+    if issubclass(kind, Message):
+        return methodcaller("SerializeToString")
+    if issubclass(kind, bytearray | memoryview):
+        raise TypeError(f"a payload cannot be a {kind.__name__}: convert it to bytes")
+    if hasattr(kind, "__dlpack__"):
+        return array_codec().encode
+    if hasattr(kind, "__pydantic_core_schema__"):
+        return model_encoder(kind, "argument")
+    return table_codec(kind).encode if is_table(kind) else encode_marked
 
 
 def is_json(hint: Any, codec_name: CodecName | None = None) -> bool:
@@ -346,7 +317,12 @@ def _encode_json_or_bytes(value: Any) -> bytes:
         return bytes(value)
     if holds_array(value) or is_table(type(value)) or isinstance(value, Message):
         raise TypeError(f"a result of type {type(value).__name__} needs a return type hint on the method")
-    return encode_json(value)
+    return encode_marked(value, "result")
+
+
+def _json_unless_bytes(codec: ValueCodec) -> ValueCodec:
+    """Let a function whose return hint is a tuple with bytes also return a payload that it has encoded itself."""
+    return replace(codec, encode=lambda value: value if type(value) is bytes else codec.encode(value))
 
 
 _JSON_OR_BYTES = ValueCodec("usable without a type hint", _decode_json_or_bytes, _encode_json_or_bytes)
@@ -355,18 +331,42 @@ TEXT = ValueCodec("str", _decode_text, _encode_text)
 PICKLE = ValueCodec("pickle", _decode_pickle, pickle.dumps)
 
 
-def json_codec_of(hint: Any) -> ValueCodec:
+def json_codec_of(hint: Any, role: Role = "value", constraint: Any = None) -> ValueCodec:
     """Return a JSON codec for a type hint, even if the hint is `str` or `bytes`. Raises TypeError if JSON cannot
     represent the type.
+
+    `constraint` is a pydantic `Field` that is given outside the hint. Like a constraint in a TypedDict, it is checked
+    after decoding, and does not change the encoding.
     """
+    name, full_hint = describe_hint(hint), hint if constraint is None else Annotated[hint, constraint]
     try:
-        make = pydantic_codec if wants_pydantic(hint) else json_codec
-        return make(hint, describe_hint(hint))
+        if wants_pydantic(hint) or holds_model(hint):
+            codec = pydantic_codec(full_hint, name, role)
+        elif wants_pydantic(full_hint, anywhere=True):
+            codec = _checked_afterwards(json_codec(hint, name, role), full_hint)
+        else:
+            codec = json_codec(hint, name, role)
     except NameError as error:  # an unresolvable hint on a field
-        raise TypeError(f"the type hints in {describe_hint(hint)} cannot be resolved: {error}") from error
+        raise TypeError(f"the type hints in {name} cannot be resolved: {error}") from error
+    return replace(codec, encode=lambda value: remove_marks(codec.encode(value))) if role == "key" else codec
 
 
-def _with_constraints(codec: ValueCodec, hint: Any) -> ValueCodec | None:
+def _checked_afterwards(codec: ValueCodec, hint: Any) -> ValueCodec:
+    """Add pydantic's constraints to a msgspec codec. A sender checks the decoded copy, because msgspec accepts more
+    types of values than pydantic, such as arrays for lists.
+    """
+    decode = _validating(codec.decode, pydantic_check(hint, strict=False))
+    if has_validators(hint):  # they must run only once, so they are left to the receiver
+        return replace(codec, decode=decode)
+
+    def encode(value: Any) -> bytes:
+        decode(payload := codec.encode(value))
+        return payload
+
+    return ValueCodec(codec.kind, decode, encode)
+
+
+def _with_constraints(codec: ValueCodec, hint: Any, role: Role) -> ValueCodec | None:
     """Wrap a codec so that it checks the constraints in a type hint, such as `Annotated[str,
     msgspec.Meta(min_length=1)]`.
 
@@ -380,18 +380,37 @@ def _with_constraints(codec: ValueCodec, hint: Any) -> ValueCodec | None:
     else:
         return None if codec is BYTES else codec
 
-    def decode(payload: bytes) -> Any:
-        value = codec.decode(payload)
-        try:
-            return check(value)
-        except ValueError as error:
-            raise BadPayload(str(error)) from error
-
     def encode(value: Any) -> bytes:
         codec.encode(value)  # reject the wrong type before `check` can coerce it
         return codec.encode(check(value))
 
-    return ValueCodec(codec.kind, decode, encode)
+    is_left_to_server = role == "argument" and wants_pydantic(hint) and has_validators(hint)
+    return ValueCodec(codec.kind, _validating(codec.decode, check), codec.encode if is_left_to_server else encode)
+
+
+def _validating(decode: Callable[[bytes], Any], check: Callable[[Any], Any]) -> Callable[[bytes], Any]:
+    def decode_and_check(payload: bytes) -> Any:
+        try:
+            return check(decode(payload))
+        except ValueError as error:
+            raise BadPayload(str(error)) from None
+
+    return decode_and_check
+
+
+def without_validators(hint: Any) -> Any:
+    """Remove pydantic's validators from the scalar types in a hint, for a value that has already been through them."""
+    origin, arguments = get_origin(hint), get_args(hint)
+    if origin is Annotated:
+        hooks = [type(item).__name__ for item in arguments[1:]]
+        is_validated = any(hook.endswith("Validator") for hook in hooks)
+        is_plain = arguments[0] in (str, int, float) and not any(hook.endswith("Serializer") for hook in hooks)
+        # The empty `Field` keeps pydantic's encoding for the rest of the value.
+        return Annotated[arguments[0], sys.modules["pydantic"].Field()] if is_validated and is_plain else hint
+    if origin not in (list, tuple, dict, set, frozenset, Union, types.UnionType):
+        return hint
+    replaced = tuple(map(without_validators, arguments))
+    return hint if replaced == arguments else (Union if origin is types.UnionType else origin)[replaced]
 
 
 def _protobuf(kind: type[Message]) -> ValueCodec:

@@ -1,177 +1,284 @@
 """JSON payloads for pydantic models and for values with pydantic constraints.
 
-A value does not always survive a round trip through pydantic's JSON. Secrets are masked, a field can have different
-aliases for encoding and decoding, and a union is decoded as the first member type that fits. To catch values that would
-change in transit, each value is decoded again and compared with the original before it is sent. pydantic is imported
-only if a type hint uses it.
+A value does not always survive pydantic's JSON. Secrets are masked, a field can be written and read under different
+aliases, unset fields become set, and a union is decoded as the first member that fits. The codec restores what it can
+with marks, and refuses the rest. pydantic is imported only if a type hint uses it.
 """
 
 from __future__ import annotations
 
 import re
+from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
-from dataclasses import fields, is_dataclass
-from enum import Enum
-from functools import lru_cache
-from typing import Any, get_args
+from contextlib import suppress
+from functools import cached_property, lru_cache
+from typing import Annotated, Any, get_origin
 
 import msgspec
 
-from palm.wire.values import BadPayload, ValueCodec, check_finite, nested_hints
+from palm.wire import marks
+from palm.wire.pydantic_fields import Position, add_marks, apply_marks, is_set, is_validated, positions, root_field
+from palm.wire.pydantic_traits import Traits, traits_of
+from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints
 
 MAX_PROBLEMS = 10
 """The number of invalid fields that one error lists."""
 
 _LIBRARIES = ("pydantic", "annotated_types")
+_LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
+"""Matches in a payload that has a number whose digits a float may not keep."""
 
 
-class _UnreadableError(Exception):
-    """Raised when a pydantic model fails to validate the JSON that was produced by serializing an instance of that
-    model.
+def wants_pydantic(hint: Any, *, anywhere: bool = False) -> bool:
+    """Whether the type hint contains a pydantic model or a pydantic constraint such as `Field(ge=1)`, which msgspec
+    would ignore. The fields of a TypedDict or NamedTuple count only with `anywhere`, because they do not decide the
+    encoding.
     """
-
-
-def wants_pydantic(hint: Any) -> bool:
-    """Whether the type hint contains a pydantic model or a pydantic constraint such as `Field(ge=1)`. Only pydantic's
-    codec checks such constraints, and the other codecs would ignore them.
-    """
-    return any(map(_belongs_to_pydantic, nested_hints(hint)))
+    return any(map(_belongs_to_pydantic, nested_hints(hint, into_records=anywhere)))
 
 
 def is_model(value: object) -> bool:
     return hasattr(type(value), "__pydantic_core_schema__")
 
 
-def pydantic_check(hint: Any) -> Callable[[Any], Any]:
+def holds_model(hint: Any) -> bool:
+    """Whether a type that only pydantic can decode is anywhere in the hint."""
+    return any(isinstance(part, type) and _belongs_to_pydantic(part) for part in nested_hints(hint, into_records=True))
+
+
+def has_validators(hint: Any) -> bool:
+    return traits_of(_adapter(hint).core_schema).has_validators
+
+
+def pydantic_check(hint: Any, *, strict: bool = True) -> Callable[[Any], Any]:
     """Return a function that validates a Python value against the hint and raises ValueError if it does not match."""
     adapter = _adapter(hint)
 
     def check(value: Any) -> Any:
         try:
-            return adapter.validate_python(value, strict=True)
+            return adapter.validate_python(value, strict=strict)
         except ValueError as error:
             raise ValueError(describe_error(error)) from None
 
     return check
 
 
-def pydantic_codec(hint: Any, name: str) -> ValueCodec:
-    adapter, check = _adapter(hint), pydantic_check(hint)
-
-    def decode(payload: bytes) -> Any:
-        try:
-            return adapter.validate_json(payload)
-        except ValueError as error:
-            raise BadPayload(describe_error(error)) from None
-
-    def encode(value: Any, round_trip: bool = False) -> bytes:
-        checked = check(value)
-        raw: bytes = adapter.dump_json(checked, by_alias=True, round_trip=round_trip)
-        if b"null" in raw:
-            check_finite(adapter.dump_python(checked, mode="json", by_alias=True))
-        try:
-            if adapter.validate_json(raw) == checked:
-                return raw
-        except ValueError:
-            pass  # perhaps a required field has a one-way alias
-        data = msgspec.json.Decoder(float_hook=lambda text: msgspec.Raw(text)).decode(raw)
-        aliased = msgspec.json.encode(data) if _add_aliases(checked, data) else raw
-        try:
-            decoded = adapter.validate_json(aliased)
-        except ValueError:
-            if round_trip:
-                raise _UnreadableError from None
-            try:  # the model may reject its own computed fields, or expect the text of a `Json` field
-                return encode(value, round_trip=True)
-            except _UnreadableError:
-                return raw  # a receiver with this hint rejects it with a reason; one in another language may accept it
-        if not _is_untyped(hint) or is_model(checked):
-            _check_same(checked, decoded, "$")
-        return aliased
-
-    return ValueCodec(name, decode, encode)
-
-
-def encode_model(value: object) -> bytes:
-    """Encode a pydantic model, or a dataclass that the receiver will decode with pydantic, as JSON."""
-    kind: Any = type(value)
-    return _codec_of_class(kind).encode(value)
+def pydantic_codec(hint: Any, name: str, role: Role) -> ValueCodec:
+    codec = _Codec(hint, role)
+    return ValueCodec(name, codec.decode, codec.encode)
 
 
 @lru_cache(maxsize=256)
-def _codec_of_class(kind: type) -> ValueCodec:
-    return pydantic_codec(kind, kind.__name__)
+def model_encoder(kind: type, role: Role) -> Callable[[Any], bytes]:
+    """Return the encoder for a pydantic model, or for a dataclass that the receiver will decode with pydantic."""
+    return _Codec(kind, role).encode
 
 
-def _fields_of(value: object) -> dict[str, Any]:
-    """Return a dict of the value's fields, keyed by name.
-
-    Each field maps to its `FieldInfo` for a pydantic class, or to None for a plain dataclass. For any other value the
-    dict is empty.
+class _Codec:
+    """Encodes and decodes the values of one type hint. The hint is examined on first use, because a model may still
+    have unresolved references before then.
     """
-    model_fields = getattr(type(value), "__pydantic_fields__", None) or getattr(type(value), "model_fields", None)
-    return model_fields or (dict.fromkeys(item.name for item in fields(value)) if is_dataclass(value) else {})
 
+    def __init__(self, hint: Any, role: Role) -> None:
+        self._hint, self._role = hint, role
+        self._adapter = _adapter(hint)
 
-def _add_aliases(value: Any, data: Any) -> bool:
-    """Make sure that `data`, the JSON form of `value`, stores each field under its validation alias. The validation
-    alias is the name that pydantic looks for when decoding.
+    @cached_property
+    def _traits(self) -> Traits:
+        return traits_of(self._adapter.core_schema)
 
-    `data` is modified in place. Returns True if any field had to be added.
-    """
-    if getattr(value, "__pydantic_root_model__", False):
-        return _add_aliases(value.root, data)
-    if isinstance(value, dict) and isinstance(data, dict):
-        value, data = list(value.values()), list(data.values())
-    if isinstance(value, list | tuple) and isinstance(data, list):
-        return any(list(map(_add_aliases, value, data)))
-    is_changed = False
-    for name, field in _fields_of(value).items() if isinstance(data, dict) else ():
-        written_name = getattr(field, "serialization_alias", None) or name
-        if written_name not in data:
-            continue
-        is_changed |= _add_aliases(getattr(value, name), data[written_name])
-        read_alias = getattr(field, "validation_alias", None) or name
-        choices = [item for item in getattr(read_alias, "choices", [read_alias]) if isinstance(item, str)]
-        if choices and written_name not in choices and choices[0] not in data:
-            ignores_extra = getattr(value, "model_config", {}).get("extra") in (None, "ignore")
-            data[choices[0]] = data[written_name] if ignores_extra else data.pop(written_name)
-            is_changed = True
-    return is_changed
+    @cached_property
+    def _has_floats(self) -> bool:
+        return self._traits.has_validators or not self._traits.kinds.isdisjoint(("float", "any", "computed-field"))
 
+    @cached_property
+    def _needs_comparison(self) -> bool:
+        """Whether the only way to find out how a value would arrive is to decode it."""
+        return bool(self._traits.unions or self._traits.has_bytes_option)
 
-def _check_same(sent: Any, received: Any, path: str) -> None:
-    """Raise ValueError if the decoded value `received` differs from the original value `sent`.
+    @cached_property
+    def _needs_marks(self) -> bool:
+        traits = self._traits
+        has_fields = traits.secrets or traits.has_aliases or traits.has_validators
+        return bool(self._needs_comparison or has_fields or traits.kinds & {"bytes", "datetime"})
 
-    Fields that the model's own serializers or validators may change are ignored.
-    """
-    if _fields_of(received) and isinstance(sent, type(received)):
-        for name, field in _fields_of(received).items():
-            if not _may_serialization_change(received, name, field) and not _may_validation_change(sent, name, field):
-                _check_same(getattr(sent, name), getattr(received, name), f"{path}.{name}")
-    elif isinstance(sent, list | tuple) and isinstance(received, list | tuple) and len(sent) == len(received):
-        for index, (item, other) in enumerate(zip(sent, received, strict=True)):
-            _check_same(item, other, f"{path}[{index}]")
-    elif isinstance(sent, dict) and isinstance(received, dict) and sent.keys() == received.keys():
-        for key in sent:
-            _check_same(sent[key], received[key], f"{path}.{key}")
-    elif type(sent) is type(received) and (_has_no_equality(type(sent)) or hasattr(sent, "__array__")):
-        return  # a custom type that cannot be compared
-    elif sent != received and not _is_same_time(sent, received):
-        if hasattr(sent, "get_secret_value"):
-            raise ValueError(
-                f"the secret at {path} would arrive as asterisks: to send it, add a field_serializer that returns "
-                "get_secret_value(); to leave it out, use Field(exclude=True)"
+    # -- encoding ------------------------------------------------------------------------------------------------------
+
+    def encode(self, value: Any) -> bytes:
+        if type(value) is not self._hint or not is_model(value) or self._revalidates:
+            value = self._checked(value)
+        raw = self._to_json(value)
+        if self._has_floats and b"null" in raw:
+            check_finite(self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False))
+        if self._traits.may_be_unreadable and self._read(raw) is None:
+            # Without computed fields, and with `Json` fields as text. If neither form is readable, a receiver with
+            # this hint gives the reason, and one in another language may accept the first.
+            other = self._marked(value, self._to_json(value, round_trip=True))
+            if self._read(other) is not None:
+                return other
+        if self._needs_marks or "default" in self._traits.kinds and self._to_json(value, exclude_unset=True) != raw:
+            return self._marked(value, raw)
+        return raw
+
+    @cached_property
+    def _revalidates(self) -> bool:
+        return bool(getattr(self._hint, "model_config", {}).get("revalidate_instances") == "always")
+
+    @cached_property
+    def _check(self) -> Callable[[Any], Any]:
+        return pydantic_check(self._hint)
+
+    @cached_property
+    def _classes(self) -> set[Any]:
+        parts = [get_origin(part) or part for part in nested_hints(self._hint, into_classes=False)]
+        return {part for part in parts if isinstance(part, type) or part is Annotated}
+
+    def _checked(self, value: Any) -> Any:
+        """Validate a value, unless that would run its validators twice: the server validates an argument, and pydantic
+        would run the model validators of a finished model again.
+        """
+        if not self._traits.has_validators:
+            return self._check(value)
+        if self._role != "argument":
+            return value if Annotated not in self._classes and self._is_finished(value) else self._check(value)
+        if type(value) is not dict and self._classes.isdisjoint(type(value).__mro__):
+            self._check(value)  # reports the wrong type
+        return value
+
+    def _is_finished(self, value: Any) -> bool:
+        if type(value) in (list, tuple, dict):
+            items = value.values() if type(value) is dict else value
+            return type(value) in self._classes and all(map(self._is_finished, items))
+        return (value is None or is_model(value)) and not self._classes.isdisjoint(type(value).__mro__)
+
+    def _to_json(self, value: Any, **options: bool) -> bytes:
+        try:
+            # A warning would quote the value. An argument may also be unchecked, such as a dict for a model.
+            return self._adapter.serializer.to_json(value, by_alias=True, warnings=False, **options)  # type: ignore[no-any-return]  # pydantic is optional
+        except ValueError as error:
+            if "utf-8" not in str(error):
+                raise
+        if isinstance(value, bytes):  # a parameter with a constraint, which has no model to set options on
+            return b'"%b"%b' % (b64encode(value), marks.BASE64)
+        path = _path_of_binary(self._adapter.dump_python(value, warnings=False), "$")
+        raise ValueError(
+            f"pydantic writes bytes as text, but those at {path} are not UTF-8: give the model the options "
+            'ser_json_bytes="base64" and val_json_bytes="base64"'
+        )
+
+    def _marked(self, value: Any, raw: bytes) -> bytes:
+        try:
+            root = [marks.parse_marked(raw)]
+        except msgspec.DecodeError:  # the model writes NaN as a constant, which only pydantic reads
+            return raw
+        found = positions(value, root, self._root_field)
+        problem = next(filter(None, map(_masked_secret, found)), "")
+        # A server runs validators whatever the sender claims, so they must leave an argument as it is.
+        validated = list(filter(is_validated, found)) if self._role == "argument" else []
+        add_marks(found, marks_validated=self._role == "result")
+        payload = marks.write_marked(root[0])
+        if self._needs_comparison and not problem:
+            problem = _changed_member(found, self._read_back(payload))
+        if validated:
+            problem = problem or self._changed_by_validator(validated, payload)
+        if problem and self._role != "result":
+            raise ValueError(problem)
+        return payload.rstrip() + marks.LOSSY if problem else payload
+
+    @cached_property
+    def _root_field(self) -> Any:
+        return root_field(self._hint)
+
+    def _read(self, payload: bytes) -> Any:
+        with suppress(BadPayload):
+            return self.decode(payload)
+
+    def _read_back(self, payload: bytes) -> dict[str, Any]:
+        """Return the parts of the value that a receiver with this hint would get, by path."""
+        found = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
+        return {position.path: position.value for position in found}
+
+    def _changed_by_validator(self, validated: list[Position], payload: bytes) -> str:
+        once = self._read_back(payload)
+        changed = [item for item in validated if once.get(item.path, item.value) != item.value]
+        if not changed:
+            return ""
+        # A value that was assigned after validation changes once, and then stays the same.
+        twice = self._read_back(self._to_json(self._read(payload)))
+        for path in (item.path for item in changed if twice.get(item.path) != once[item.path]):
+            return (
+                f"the field at {path} has been through its validator, and the server's validation would change it "
+                "again: send a dict with the original input, or make the validator leave its own output unchanged"
             )
-        raise ValueError(f"the {type(sent).__name__} at {path} would arrive as a different {type(received).__name__}")
+        return ""
+
+    # -- decoding ------------------------------------------------------------------------------------------------------
+
+    def decode(self, payload: bytes) -> Any:
+        try:
+            if b"\t" in payload or "decimal" in self._traits.kinds and _LONG_NUMBER.search(payload):
+                return self._decode_marked(payload)
+            return self._adapter.validator.validate_json(payload)
+        except (ValueError, RecursionError) as error:
+            raise BadPayload(describe_error(error)) from None
+
+    def _decode_marked(self, payload: bytes) -> Any:
+        traits = self._traits
+        if marks.LOSSY in payload and (names := traits.secrets + traits.unions):
+            raise BadPayload(
+                f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
+                "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
+            )
+        root = [marks.parse_marked(payload)]
+        if self._resolve_marks(root):  # JSON cannot hold the bytes
+            root = [marks.parse_marked(payload, keep_digits=False)]
+            self._resolve_marks(root)
+            data = msgspec.to_builtins(root[0], builtin_types=(bytes,), enc_hook=str)
+            value = self._adapter.validate_python(data, strict=False)
+        else:
+            value = self._adapter.validate_json(marks.write_marked(root[0]))
+        apply_marks(positions(value, root, self._root_field), trusts_sender=self._role == "result")
+        return value
+
+    def _resolve_marks(self, root: list[Any]) -> bool:
+        """Convert each value of a parsed payload to the form that pydantic expects. Returns True if one is bytes."""
+        has_bytes, traits = False, self._traits
+        raw_formats = {"binary", "base64url"} if traits.has_bytes_option else {"binary"}
+        for schema in self._json_schemas:
+            for container, key, members in marks.typed_positions(root, schema):
+                data, formats = container[key], {member.get("format") for member in members}
+                mark = marks.mark_of(data)
+                if marks.mark_of(key) == marks.UNSET and not traits.unions and _is_default(data, members):
+                    del container[key]  # so that validators see what they would see in the sender's process
+                elif mark in (marks.BASE64, marks.UTF8) and formats & raw_formats:
+                    has_bytes = True
+                    container[key] = urlsafe_b64decode(data) if mark == marks.BASE64 else data.encode()
+                elif mark == marks.UTF8 and formats & {"base64", "base64url"}:
+                    container[key] = b64encode(data.encode()).decode()
+                elif type(data) is msgspec.Raw and "decimal" in formats:
+                    container[key] = bytes(data).decode()  # pydantic would read the number as a float first
+        return has_bytes
+
+    @cached_property
+    def _json_schemas(self) -> list[marks.Json]:
+        """The JSON schemas of the hint, with aliases and, if that differs, with field names."""
+        from pydantic.json_schema import GenerateJsonSchema
+
+        class Generator(GenerateJsonSchema):  # type: ignore[misc]  # pydantic is optional
+            def emit_warning(self, kind: Any, detail: str) -> None:
+                pass
+
+            def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> marks.Json:
+                return {}
+
+            def decimal_schema(self, schema: Any) -> marks.Json:
+                return {"format": "decimal"}
+
+        first, second = (self._adapter.json_schema(by_alias=way, schema_generator=Generator) for way in (True, False))
+        return [first] if first == second else [first, second]
 
 
-def _is_same_time(sent: Any, received: Any) -> bool:
-    """Python treats a time in the hour that daylight saving repeats as unequal to every time in another zone."""
-    return hasattr(sent, "fold") and hasattr(received, "fold") and sent.isoformat() == received.isoformat()
-
-
-def describe_error(error: ValueError) -> str:
+def describe_error(error: Exception) -> str:
     """Return the fields and reasons of a validation error. pydantic's own text would quote the input."""
     if not hasattr(error, "errors"):
         return str(error)
@@ -187,45 +294,39 @@ def describe_error(error: ValueError) -> str:
     return "; ".join(problems)
 
 
-def _may_serialization_change(model: object, name: str, field: Any) -> bool:
-    if field is None:
-        return False
-    decorators = getattr(model, "__pydantic_decorators__")  # noqa: B009  # models and dataclasses share no base class
-    hooks = [type(item).__name__ for item in (*field.metadata, *nested_hints(field.annotation))]
-    has_serializer = (
-        decorators.model_serializers
-        or any({name, "*"} & set(item.info.fields) for item in decorators.field_serializers.values())
-        or any(hook.endswith("Serializer") for hook in hooks)
-        or getattr(model, "model_config", {}).get("json_encoders")
-    )
-    return bool(field.exclude or has_serializer or _is_untyped(field.annotation))
+def _is_default(data: Any, members: list[marks.Json]) -> bool:
+    """Whether the receiver can fill in a field by itself. A literal is always kept, because it may be a union's tag."""
+    defaults = [member["default"] for member in members if "default" in member]
+    is_literal = any("const" in member or "enum" in member for member in members)
+    return not is_literal and type(data) is not dict and defaults == [data]
 
 
-def _may_validation_change(sent: object, name: str, field: Any) -> bool:
-    """Whether pydantic's validation can legitimately change the value of this scalar field when it is decoded.
-
-    A change is legitimate if the value was never validated (for example, because it was assigned after the model was
-    created), or if the model has a validator that may set the field.
-    """
-    value = getattr(sent, name)
-    is_container = isinstance(value, list | tuple | dict | set | frozenset) or _fields_of(value)
-    if field is None or is_container or hasattr(value, "get_secret_value"):
-        return False
-    decorators = getattr(sent, "__pydantic_decorators__")  # noqa: B009  # as above
-    return bool(
-        value is field.default
-        or (isinstance(field.annotation, type) and field.annotation not in type(value).__mro__)
-        or decorators.model_validators
-        or any({name, "*"} & set(item.info.fields) for item in decorators.field_validators.values())
-        or any(type(item).__name__.endswith("Validator") for item in field.metadata)
+def _masked_secret(position: Position) -> str:
+    if not hasattr(position.value, "get_secret_value") or position.container[position.key] != "**********":
+        return ""
+    return (
+        f"the secret at {position.path} would arrive as asterisks: to send it, add a field_serializer that returns "
+        "get_secret_value(); to leave it out, use Field(exclude=True)"
     )
 
 
-def _is_untyped(hint: Any) -> bool:
-    """Whether any part of the type hint, such as `Any` or a bare `list`, accepts arbitrary JSON. If the hint accepts
-    arbitrary JSON, a tuple is decoded as a list and a date as a string.
-    """
-    return any(hint is item for item in (Any, object, dict, list, tuple, set)) or any(map(_is_untyped, get_args(hint)))
+def _changed_member(found: list[Position], received: dict[str, Any]) -> str:
+    """Describe the first part of a value that would arrive as another member of its union, or as other bytes."""
+    for position in found:
+        sent, other = position.value, received.get(position.path)
+        if other is None or position.field.is_custom or position.may_have_moved or not is_set(position):
+            continue
+        is_same_kind = isinstance(sent, type(other)) or isinstance(sent, list | tuple) and type(other) in (list, tuple)
+        if (isinstance(sent, bytes) or position.field.has_union and not is_same_kind) and sent != other:
+            return f"the {type(sent).__name__} at {position.path} would arrive as a different {type(other).__name__}"
+    return ""
+
+
+def _path_of_binary(data: Any, path: str) -> str:
+    if isinstance(data, bytes):
+        return "" if data.decode(errors="ignore").encode() == data else path
+    items = data.items() if isinstance(data, dict) else enumerate(data) if isinstance(data, list | tuple) else ()
+    return next(filter(None, (_path_of_binary(item, f"{path}.{key}") for key, item in items)), "")
 
 
 def _adapter(hint: Any) -> Any:
@@ -233,15 +334,25 @@ def _adapter(hint: Any) -> Any:
         from pydantic import TypeAdapter
     except ImportError as error:
         raise TypeError("annotated_types constraints need pydantic: install it, or use msgspec.Meta") from error
+    for part in nested_hints(hint, into_records=True):
+        if is_typed_dict(part) and type(part).__module__ == "typing":
+            _teach_typed_dict(part)
     return TypeAdapter(hint)
+
+
+def _teach_typed_dict(kind: Any) -> None:
+    """Make pydantic accept a `typing.TypedDict`, which it refuses before Python 3.12."""
+    import typing_extensions
+
+    hints = typing_extensions.get_type_hints(kind, include_extras=True)
+    twin = typing_extensions.TypedDict(kind.__name__, hints)  # type: ignore[misc]  # made at run time
+    twin.__required_keys__, twin.__optional_keys__ = kind.__required_keys__, kind.__optional_keys__  # type: ignore[misc]  # as above
+    kind.__get_pydantic_core_schema__ = staticmethod(lambda source, handler: handler.generate_schema(twin))
 
 
 def _belongs_to_pydantic(item: Any) -> bool:
     if isinstance(item, type):
         names = ("__pydantic_core_schema__", "__get_pydantic_core_schema__")
-        return item.__module__ != "datetime" and any(hasattr(item, name) for name in names)
+        is_own = item.__module__ == "datetime" or is_typed_dict(item)  # the simulator and this module add their hooks
+        return not is_own and any(hasattr(item, name) for name in names)
     return type(item).__module__.partition(".")[0] in _LIBRARIES
-
-
-def _has_no_equality(kind: Any) -> bool:
-    return kind.__eq__ is object.__eq__ and not issubclass(kind, Enum)

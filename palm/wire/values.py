@@ -8,9 +8,15 @@ import math
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, is_dataclass
-from typing import Any, get_args, get_type_hints
+from datetime import UTC, datetime
+from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
+
+Role = Literal["value", "argument", "result", "key"]
+"""What a codec is used for. An argument is validated by the server that receives it. A result may be read by callers
+that do not have its type, and a client trusts its validation. Equal keys must have equal bytes.
+"""
 
 
 class BadPayload(ValueError):
@@ -32,20 +38,46 @@ class ValueCodec:
     encode: Callable[[Any], bytes]
 
 
-def nested_hints(hint: Any) -> Iterator[Any]:
-    """Yield all types and annotations that are nested in a type hint, including the hints of dataclass and Struct
-    fields.
+def nested_hints(hint: Any, *, into_classes: bool = True, into_records: bool = False) -> Iterator[Any]:
+    """Yield all types and annotations that are nested in a type hint.
+
+    `into_classes` includes the fields of dataclasses and Structs. `into_records` also includes those of TypedDicts,
+    named tuples and attrs classes, and the types behind aliases.
     """
-    pending, seen = [hint], set[int]()
+    pending, seen = [hint], dict[int, Any]()  # the values keep the ids in use
     while pending:
         item = pending.pop()
         if id(item) in seen:
             continue
-        seen.add(id(item))
+        seen[id(item)] = item
         yield item
         pending += [*get_args(item), *getattr(item, "__metadata__", ())]
-        if isinstance(item, type) and (is_dataclass(item) or hasattr(item, "__struct_fields__")):
+        kind = get_origin(item) or item
+        if isinstance(item, type) and into_classes and (is_dataclass(item) or hasattr(item, "__struct_fields__")):
             pending += get_type_hints(item, include_extras=True).values()
+        elif into_records and (is_typed_dict(kind) or hasattr(kind, "_fields") or hasattr(kind, "__attrs_attrs__")):
+            pending += get_type_hints(kind, include_extras=True).values()
+        elif into_records:
+            pending += [getattr(item, name) for name in ("__supertype__", "__value__") if hasattr(item, name)]
+            pending += [kind] if is_dataclass(kind) or hasattr(kind, "__struct_fields__") else []
+
+
+def is_typed_dict(kind: Any) -> bool:
+    """Whether this is a TypedDict from `typing` or from `typing_extensions`."""
+    return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__required_keys__")
+
+
+def exact_time(time: datetime, where: str = "") -> str | None:
+    """Return a time as text in UTC if its offset has seconds, which RFC 3339 cannot express, and otherwise None.
+
+    Raises ValueError for a pandas `Timestamp` whose nanoseconds the receiver would drop.
+    """
+    if time != time:  # pandas' NaT
+        raise ValueError(f"JSON has no NaT{where}: replace it with None")
+    if getattr(time, "nanosecond", 0):
+        raise ValueError(f'the {type(time).__name__}{where} would lose its nanoseconds: send its .floor("us")')
+    offset = time.utcoffset()
+    return time.astimezone(UTC).isoformat() if offset and offset.total_seconds() % 60 else None
 
 
 def check_finite(value: Any, to_encodable: Callable[[Any], Any] | None = None) -> None:

@@ -222,19 +222,18 @@ def test_model_may_ask_for_a_change() -> None:
 
 def test_validators_and_assignments_are_not_mistaken_for_losses() -> None:
     class Hop(pydantic.BaseModel):
-        hops: int
+        name: str
         day: datetime.date
 
-        @pydantic.field_validator("hops")
+        @pydantic.field_validator("name")
         @classmethod
-        def count(cls, hops: int) -> int:
-            return hops + 1
+        def trim(cls, name: str) -> str:
+            return name.strip()
 
-    hop = Hop(hops=0, day=datetime.date.min)
-    hop.day = "2026-01-02"
-    with pytest.warns(UserWarning, match="serializer warnings"):
-        got = as_argument(hop, Hop)
-    assert (got.hops, got.day) == (2, datetime.date(2026, 1, 2))
+    hop = Hop(name="", day=datetime.date.min)
+    hop.name, hop.day = " a ", "2026-01-02"
+    got = as_argument(hop, Hop)
+    assert (got.name, got.day) == ("a", datetime.date(2026, 1, 2))
 
 
 def test_tables_keep_their_index_dtypes_and_missing_values() -> None:

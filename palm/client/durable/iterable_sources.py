@@ -13,6 +13,7 @@ from palm.client.durable.connector import Batch, Connector, Sink, Source
 from palm.client.durable.records import encode_payloads, escape_for_storage, pack
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import JobChanged
+from palm.wire.marks import remove_marks
 
 BATCH_RECORDS = 2048
 BATCH_BYTES = 1 << 20
@@ -169,4 +170,4 @@ class IterableSource(Connector):
 
 
 def _encoded(items: Sequence[Any]) -> list[bytes]:
-    return encode_payloads(items, PAYLOAD_CEILING_BYTES)[0]
+    return list(map(remove_marks, encode_payloads(items, PAYLOAD_CEILING_BYTES)[0]))

@@ -26,6 +26,7 @@ from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, ti
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
+from palm.wire.marks import remove_marks
 
 POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
@@ -143,7 +144,7 @@ class TaskOperations:
         is_unnamed = name is None
         if name is None:
             name = request.queue.text.replace(" -> ", ",")
-            name += f"-{hashlib.sha256(task.payload).hexdigest()[:8]}" if task.payload else ""
+            name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
         name = check_id(name, "schedule name")
         if len(name) > MAX_NAME_LENGTH:
             raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")

@@ -13,7 +13,7 @@ from functools import lru_cache, reduce
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
-from palm.wire.payloads import CodecName, ValueCodec, codec_of
+from palm.wire.payloads import CodecName, Role, ValueCodec, codec_of
 
 MAX_CACHED_METHODS = 256
 
@@ -51,13 +51,13 @@ def defining_class(method: Callable[..., Any]) -> Any:
     return reduce(lambda outer, inner: getattr(outer, inner, None), path[:-1], found)
 
 
-def cached_codec(hint: Any, name: CodecName | None) -> ValueCodec | None:
+def cached_codec(hint: Any, name: CodecName | None, role: Role) -> ValueCodec | None:
     """Return the result of `palm.wire.payloads.codec_of`."""
     try:
         hash(hint)
     except TypeError:
-        return codec_of(hint, name)
-    return _codec(hint, repr(hint), name)  # hints that are equal may list the members of a union in different orders
+        return codec_of(hint, name, role)
+    return _codec(hint, repr(hint), name, role)  # equal hints may list the members of a union in different orders
 
 
 def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
@@ -129,8 +129,8 @@ def _can_wrap(value: object) -> bool:
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
-def _codec(hint: Any, text: str, name: CodecName | None) -> ValueCodec | None:
-    return codec_of(hint, name)
+def _codec(hint: Any, text: str, name: CodecName | None, role: Role) -> ValueCodec | None:
+    return codec_of(hint, name, role)
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)

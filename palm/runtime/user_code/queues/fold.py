@@ -44,7 +44,7 @@ class ReductionSettings(NamedTuple):
         """Return the server's reduction settings, or None if it is not a reducer."""
         if not traits.kind.reduces:
             return None
-        return cls(None if traits.key is None else with_codec(traits.key, "key"), traits.every)
+        return cls(None if traits.key is None else with_codec(traits.key, "key", keys=True), traits.every)
 
 
 class FoldQueue:

@@ -1,0 +1,89 @@
+"""Finds out, once for each pydantic type, in which ways JSON could change one of its values.
+
+A codec checks a value only for the risks that its type has, so most models cost no more than pydantic's own encoding.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+_JSON_SCALARS = {"str", "int", "float", "bool", "none"}
+_NOT_SCHEMAS = {"metadata", "default", "serialization", "function", "config", "python_schema", "expected", "members"}
+
+
+@dataclass(frozen=True, slots=True)
+class Traits:
+    """The features of a pydantic type that matter to its codec.
+
+    Attributes:
+        kinds: The types of all parts of the core schema, such as "bytes", "datetime" and "default".
+        unions: The paths of the unions whose members JSON may not tell apart, such as `str | date`.
+        secrets: The paths of the fields that pydantic masks.
+        has_validators: Whether validation runs functions of the user, which may change a value each time.
+        has_aliases: Whether a field is written under another name than it is read.
+        has_bytes_option: Whether a model chooses how bytes are written or read.
+        may_be_unreadable: Whether the type may reject its own JSON, because of a `Json` field or a computed field.
+    """
+
+    kinds: frozenset[str]
+    unions: tuple[str, ...]
+    secrets: tuple[str, ...]
+    has_validators: bool
+    has_aliases: bool
+    has_bytes_option: bool
+    may_be_unreadable: bool
+
+
+def traits_of(schema: Mapping[str, Any]) -> Traits:
+    """Return the traits of a pydantic core schema."""
+    parts = list(_parts(schema, ""))
+    kinds = frozenset(part["type"] for part, _ in parts)
+    options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
+    return Traits(
+        kinds=kinds,
+        unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
+        secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
+        has_validators=any(_is_user_validator(part) for part, _ in parts),
+        has_aliases=any(part.get("validation_alias") != part.get("serialization_alias") for part, _ in parts),
+        has_bytes_option=any(key.endswith("_json_bytes") and value != "utf8" for key, value in options),
+        may_be_unreadable="json" in kinds
+        or ("computed-field" in kinds and ("extra_fields_behavior", "forbid") in options),
+    )
+
+
+def _parts(schema: Any, name: str) -> Iterator[tuple[Mapping[str, Any], str]]:
+    """Yield each part of a core schema, with the name of the field that it belongs to."""
+    if isinstance(schema, list | tuple):
+        for item in schema:
+            yield from _parts(item, name)
+    elif isinstance(schema, Mapping) and isinstance(schema.get("type"), str):
+        name = schema.get("name", name)
+        yield schema, name
+        for key, item in schema.items():
+            if key == "fields" and isinstance(item, dict):
+                for field_name, field in item.items():
+                    yield from _parts(field, field_name)
+            elif key not in _NOT_SCHEMAS:
+                yield from _parts(list(item.values()) if key == "choices" and isinstance(item, dict) else item, name)
+
+
+def _is_ambiguous(part: Mapping[str, Any]) -> bool:
+    if part["type"] != "union":
+        return False
+    choices = [choice[0] if isinstance(choice, tuple) else choice for choice in part["choices"]]
+    return part.get("mode") == "left_to_right" or not _JSON_SCALARS.issuperset(choice["type"] for choice in choices)
+
+
+def _serializer_name(part: Mapping[str, Any]) -> str:
+    function = part.get("serialization", {}).get("function")
+    return getattr(function, "__qualname__", "").lower()
+
+
+def _is_user_validator(part: Mapping[str, Any]) -> bool:
+    if not part["type"].startswith("function-"):
+        return False
+    package = (getattr(part["function"]["function"], "__module__", None) or "").partition(".")[0]
+    return package != "pydantic" and (package == "functools" or package not in sys.stdlib_module_names)

@@ -1,0 +1,307 @@
+"""A value arrives equal and with its type, however it is sent and however the function is hinted."""
+
+import dataclasses
+import enum
+import json
+import uuid
+from datetime import UTC, date, datetime, time, timedelta, timezone
+from decimal import Decimal
+from typing import Annotated, NamedTuple, TypedDict
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pandas
+import pydantic
+import pytest
+from hypothesis import Phase, example, given, settings
+from hypothesis import strategies as st
+from pydantic import AfterValidator, BaseModel, Field
+
+import palm
+from palm.testing import simulate
+from palm.wire.payloads import BadPayload, codec_of, encode_value
+
+
+class Colour(enum.Enum):
+    RED = "red"
+
+
+class Html(str):
+    def __str__(self):
+        return self
+
+
+ZONES = st.sampled_from([None, UTC, timezone(timedelta(hours=5, minutes=30)), timezone(timedelta(seconds=3208))])
+TYPES = {
+    "int": (int, st.integers()),
+    "float": (float, st.floats()),
+    "str": (str, st.text() | st.sampled_from(["YQ==", '"\t \t   ', Html("<b>")])),
+    "bytes": (bytes, st.binary() | st.sampled_from([b"abcd", b"hello"])),
+    "decimal": (Decimal, st.decimals(allow_nan=False, allow_infinity=False)),
+    "date": (date, st.dates()),
+    "time": (time, st.times()),
+    "datetime": (datetime, st.datetimes(datetime(1900, 1, 1), datetime(2200, 1, 1), timezones=ZONES)),
+    "timedelta": (timedelta, st.timedeltas(timedelta(-9999), timedelta(9999))),
+    "uuid": (uuid.UUID, st.uuids()),
+    "enum": (Colour, st.just(Colour.RED)),
+    "optional": (bytes | None, st.none() | st.just(b"abcd")),
+    "nested": (dict[str, list[bytes]], st.dictionaries(st.text(), st.lists(st.text().map(str.encode)), max_size=2)),
+    "pair": (tuple[str, bytes], st.tuples(st.text(), st.text().map(str.encode))),
+}
+RECORDS = {
+    "dataclass": lambda hint: dataclasses.make_dataclass("Row", [("cell", hint), ("count", int, 1)]),
+    "struct": lambda hint: msgspec.defstruct("Row", [("cell", hint), ("count", int, 1)]),
+    "model": lambda hint: pydantic.create_model("Row", cell=(hint, ...), count=(int, 1)),
+    "dict": lambda hint: TypedDict("Row", {"cell": hint, "count": int}, total=False),
+}
+ROWS = {(record, name): make(hint) for record, make in RECORDS.items() for name, (hint, _) in TYPES.items()}
+PARAMETERS = {"rpc": lambda hint: hint, "constrained": lambda hint: Annotated[hint, Field(description="a cell")]}
+HINTINGS = [*RECORDS, *PARAMETERS]
+
+
+def echo(hinting, name):
+    """Return a method that returns the row that it receives."""
+    if hinting in RECORDS:
+
+        def method(self, row):
+            return row
+
+        method.__annotations__ = dict.fromkeys(["row", "return"], ROWS[hinting, name])
+    else:
+
+        @palm.rpc
+        def method(self, cell, count=1):
+            return {"cell": cell, "count": count}
+
+        method.__annotations__ = {"cell": PARAMETERS[hinting](TYPES[name][0]), "return": ROWS["dict", name]}
+    method.__name__, method.__qualname__ = f"{hinting}_{name}", f"Echo.{hinting}_{name}"
+    return method
+
+
+METHODS = {f"{hinting}_{name}": echo(hinting, name) for hinting in HINTINGS for name in TYPES}
+CELLS = st.one_of(st.tuples(st.just(name), values) for name, (_, values) in TYPES.items())
+
+
+def send(client, way, method, row, returns):
+    if way == "remote":
+        is_rpc = "cell" in method.__annotations__
+        return client.remote(method)(**row) if is_rpc else client.remote(method)(row)
+    route = f"echo.{method.__name__}"
+    if way == "task":
+        return client.enqueue(route, row).result(returns=returns)
+    return (
+        client.call(route, row, returns=returns) if way == "call" else next(client.map([row], route, returns=returns))
+    )
+
+
+def is_unrepresentable(cell, records):
+    if isinstance(cell, bytes):
+        return "model" in records and cell.decode(errors="ignore").encode() != cell
+    return isinstance(cell, float) and cell - cell != 0
+
+
+@settings(max_examples=120, deadline=None, derandomize=True, phases=[Phase.explicit, Phase.generate])
+@given(
+    CELLS,
+    st.sampled_from(["call", "map", "task", "remote"]),
+    st.sampled_from(HINTINGS),
+    *[st.sampled_from(list(RECORDS))] * 2,
+)
+@example(("bytes", b"hello"), "task", "model", "dict", "dataclass")
+@example(("bytes", b"abcd"), "call", "rpc", "model", "model")
+@example(("bytes", b"\xff"), "remote", "constrained", "dict", "dict")
+@example(("bytes", b"\xff"), "map", "constrained", "struct", "dataclass")
+def test_value_arrives_unchanged_or_fails_with_its_field(typed_cell, way, hinting, sent_as, received_as):
+    name, cell = typed_cell
+    method = METHODS[f"{hinting}_{name}"]
+    if way == "remote":
+        sent_as = received_as = hinting if hinting in RECORDS else "dict"
+    server = type("Echo", (palm.RegisteredServer,), {method.__name__: method})
+    with simulate(server, name="echo", instances=1, seed=0) as sim:
+        try:
+            row = send(sim.client(), way, method, ROWS[sent_as, name](cell=cell), ROWS[received_as, name])
+        except (TypeError, palm.MessageFailed) as error:
+            assert is_unrepresentable(cell, (sent_as, hinting)) and "cell" in str(error), error
+            return
+    fields = row if received_as == "dict" else {"cell": row.cell, "count": row.count}
+    assert fields["cell"] == cell and isinstance(cell, type(fields["cell"]))
+    assert fields.get("count") == 1 or sent_as == hinting == received_as == "dict"
+
+
+def hashed(password):
+    return f"#{password}"
+
+
+class Address(BaseModel):
+    city: str | None = None
+    street: str = None
+
+
+class Change(BaseModel, extra="forbid"):
+    id: uuid.UUID = Field(default_factory=uuid.uuid4)
+    name: str | None = Field(None, alias="fullName")
+    is_active: bool = True
+    homes: list[Address] = []
+
+
+class User(BaseModel):
+    password: Annotated[str, AfterValidator(hashed)]
+
+
+class Account(BaseModel):
+    password: str
+
+    @pydantic.model_validator(mode="after")
+    def hash(self):
+        self.password = hashed(self.password)
+        return self
+
+
+class Login(BaseModel):
+    name: str
+    password: pydantic.SecretStr
+
+
+class Page(TypedDict):
+    size: Annotated[int, Field(ge=1)]
+    cursor: bytes
+
+
+class Span(NamedTuple):
+    days: Annotated[int, Field(ge=1)]
+
+
+class Site(palm.RegisteredServer):
+    @palm.rpc
+    def update(self, change: Change) -> Change:
+        return change
+
+    @palm.rpc
+    def search(
+        self, size: int = Field(10, ge=1), tags: list[str] = Field(default_factory=list), text: str = Field()
+    ) -> list:
+        return [size, tags, text]
+
+    @palm.rpc(batch=4)
+    def sizes(self, size: list[int] = Field(10, ge=1)) -> list[int]:
+        return size
+
+    @palm.rpc
+    def sign_up(self, password: Annotated[str, AfterValidator(hashed)]) -> Annotated[str, AfterValidator(hashed)]:
+        return password
+
+    def protect(self, password: Annotated[str, AfterValidator(hashed)]) -> str:
+        return password
+
+    def register(self, user: User) -> User:
+        return user
+
+    def open(self, account: Account) -> list[Account]:
+        return [account]
+
+    def profile(self, name: str) -> Login:
+        return Login(name=name, password="private")
+
+    def export(self, name: str) -> tuple[str, bytes]:
+        return name, b"\xff"
+
+    def tomorrow(self, at: pandas.Timestamp) -> dict[str, pandas.Timestamp]:
+        return {"at": at + pandas.Timedelta(days=1)}
+
+
+class Cities(palm.ReduceServer):
+    def key(self, address: Address) -> Address:
+        return address
+
+    def first(self, one: Address, other: Address) -> Address:
+        return one
+
+
+@pytest.fixture
+def client():
+    with simulate(Site, name="site", instances=1, seed=1) as sim:
+        yield sim.client()
+
+
+def test_unset_fields_stay_unset_and_are_still_sent(client):
+    change = Change(fullName="Anna", homes=[Address(city=None)])
+    for result in (
+        client.remote(Site.update)(change),
+        client.call("site.update", {"change": change}, returns=Change),
+        client.enqueue("site.update", {"change": change}).result(returns=Change),
+    ):
+        assert result == change
+        assert result.model_dump(exclude_unset=True) == {"name": "Anna", "homes": [{"city": None}]}
+    assert json.loads(encode_value(change)) == change.model_dump(mode="json", by_alias=True)
+
+
+def test_equal_models_are_one_key_whichever_fields_are_set():
+    with simulate(Cities, name="cities", seed=1) as sim:
+        assert len(list(sim.client().map([Address(), Address(city=None)], "cities.first"))) == 1
+
+
+def test_field_gives_a_parameter_its_default_and_bounds(client):
+    assert client.remote(Site.search)(text="a") == [10, [], "a"]
+    assert client.remote(Site.sizes)() == 10
+    for arguments, reason in ({"text": "a", "size": 0}, "'size'.*greater than or equal to 1"), ({}, "missing.*'text'"):
+        with pytest.raises(palm.MessageFailed, match=reason):
+            client.call("site.search", arguments)
+    with pytest.raises(TypeError, match="'size'.*greater than"):
+        client.remote(Site.search)(0, text="a")
+
+
+def test_constraints_in_records_hold_and_keep_the_encoding():
+    assert codec_of(Page).decode(b'{"size": 1, "cursor": "/w=="}') == {"size": 1, "cursor": b"\xff"}
+    for hint, value in (list[Page], [{"size": 0, "cursor": b""}]), (Span, Span(0)):
+        with pytest.raises(BadPayload, match="greater than or equal to 1"):
+            codec_of(hint).decode(encode_value(value))
+        with pytest.raises(ValueError, match="greater than or equal to 1"):
+            codec_of(hint).encode(value)
+
+
+def test_validators_take_effect_once(client):
+    assert client.remote(Site.sign_up)("a") == "##a"  # once for the parameter, and once for the result
+    assert client.remote(Site.protect)("a") == "#a"
+    assert client.remote(Site.register)({"password": "a"}).password == "#a"
+    assert client.call("site.open", {"password": "a"}, returns=list[Account])[0].password == "#a"
+    with pytest.raises(TypeError, match=r"\$.password has been through its validator.*send a dict"):
+        client.call("site.register", User(password="a"))
+
+
+def test_server_validates_whatever_the_sender_claims(client):
+    payload = codec_of(User, role="result").encode(User.model_construct(password="plain"))
+    assert client.call("site.register", payload, returns=dict) == {"password": "#plain"}
+
+
+def test_result_may_mask_a_secret_unless_the_caller_expects_it(client):
+    assert client.call("site.profile", "ann", returns=dict) == {"name": "ann", "password": "**********"}
+    with pytest.raises(palm.MessageFailed, match="masked a secret.*password"):
+        client.remote(Site.profile)("ann")
+
+
+def test_tuple_with_bytes_is_a_result(client):
+    assert client.remote(Site.export)("a") == ("a", b"\xff")
+
+
+def test_pandas_times_are_times(client):
+    at = pandas.Timestamp("2026-01-02 03:04:05.678", tz=ZoneInfo("Europe/Berlin"))
+    [result] = client.call("site.tomorrow", at, returns=dict[str, pandas.Timestamp]).values()
+    assert type(result) is pandas.Timestamp and result - at == timedelta(days=1)
+    assert encode_value([pandas.Timedelta(seconds=1)]) == encode_value([timedelta(seconds=1)])
+    for value, reason in (at + pandas.Timedelta(1), "nanoseconds"), (pandas.NaT, "replace it with None"):
+        with pytest.raises(TypeError, match=reason):
+            client.call("site.tomorrow", value)
+
+
+def test_decimal_field_keeps_the_digits_of_a_json_number():
+    price = pydantic.create_model("Price", amounts=(list[Decimal], ...))
+    decoded = codec_of(price).decode(b'{"amounts": [99999999999999.99, 1.50]}')
+    assert list(map(str, decoded.amounts)) == ["99999999999999.99", "1.50"]
+
+
+def test_bytes_reach_every_kind_of_pydantic_field():
+    options = pydantic.ConfigDict(ser_json_bytes="base64", val_json_bytes="base64")
+    for hint, config in (pydantic.Base64Bytes, None), (bytes, options), (str | bytes, None):
+        model = pydantic.create_model("Upload", __config__=config, content=(hint, ...))
+        received = codec_of(model).decode(encode_value({"content": b"abcd"}))
+        assert received.content == codec_of(model).decode(encode_value(received)).content == b"abcd"
