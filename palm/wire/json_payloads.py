@@ -132,8 +132,8 @@ def _prepare(value: Any, role: Role) -> Any:
 
 
 def _prepare_object(value: Any, names: tuple[str, ...], role: Role) -> Any:
-    if _is_for_pydantic(type(value)):  # msgspec would ignore its aliases and serializers
-        return msgspec.Raw(model_encoder(type(value), role)(value))
+    if _is_for_pydantic(value.__class__):  # msgspec would ignore its aliases and serializers
+        return msgspec.Raw(model_encoder(value.__class__, role)(value))
     if not isinstance(value, msgspec.Struct):
         return {
             name: item if type(item) in _SCALARS else _prepare(item, role)

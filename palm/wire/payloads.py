@@ -19,7 +19,7 @@ from dataclasses import replace
 from enum import Enum
 from functools import lru_cache, partial, reduce
 from operator import methodcaller, or_
-from typing import Annotated, Any, Literal, Union, get_args, get_origin
+from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
 
 import msgspec
 from google.protobuf.message import DecodeError, Message
@@ -120,7 +120,7 @@ def encode_value(value: Any) -> bytes:
 
 
 @lru_cache(maxsize=256)
-def _encoder_of_class(kind: type) -> Callable[[Any], bytes]:
+def _encoder_of_class(kind: Any) -> Callable[[Any], bytes]:
     if issubclass(kind, bytes):
         return _encode_bytes
     if kind is types.NoneType:
@@ -134,7 +134,7 @@ def _encoder_of_class(kind: type) -> Callable[[Any], bytes]:
     if hasattr(kind, "__dlpack__"):
         return array_codec().encode
     if hasattr(kind, "__pydantic_core_schema__"):
-        return model_encoder(kind, "argument")
+        return model_encoder(cast(Any, kind), "argument")
     return table_codec(kind).encode if is_table(kind) else encode_marked
 
 

@@ -15,6 +15,7 @@ from palm.wire import marks
 from palm.wire.values import exact_time, nested_hints
 
 _SCALARS = (str, int, float, Decimal)
+_LEAVES = {*_SCALARS, bool, bytes, type(None)}
 
 
 class Field(NamedTuple):
@@ -97,9 +98,11 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
     """Return the value and all of its parts that can be found in its parsed JSON, `root[0]`."""
     found = [Position(value, root, 0, "$", field)]
     for value, container, key, path, field, owner, _, has_moved in found:  # the list grows
-        data = container[key]
-        if getattr(value, "__pydantic_root_model__", False):
-            found.append(Position(value.root, container, key, path, _fields_of(type(value))[0], None, False, has_moved))
+        data, kind = container[key], value.__class__
+        if kind in _LEAVES:
+            continue
+        if getattr(kind, "__pydantic_root_model__", False):
+            found.append(Position(value.root, container, key, path, _fields_of(kind)[0], None, False, has_moved))
         elif type(data) is list and isinstance(value, list | tuple | set | frozenset | deque):
             if len(value) == len(data) and not marks.has_only_numbers(data):
                 has_moved = has_moved or field.has_validator or isinstance(value, set | frozenset)
@@ -109,7 +112,7 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
             has_moved = has_moved or field.has_validator
             for item, name in zip(value.values(), data, strict=True) if len(value) == len(data) else ():
                 found.append(Position(item, data, name, f"{path}.{name}", field, owner, False, has_moved))
-        elif type(data) is dict and (declared := _fields_of(type(value))):
+        elif type(data) is dict and (declared := _fields_of(kind)):
             keys = {name: name for name in data}  # the keys of `data` carry the marks
             for field in declared:
                 name = next((keys[name] for name in (field.written_as, *field.read_as) if name in keys), None)
@@ -141,6 +144,7 @@ def _as_type_of(position: Position) -> Any:
 
 def add_marks(found: list[Position], *, marks_validated: bool) -> None:
     """Change the parsed JSON of a value so that a receiver can restore the value."""
+    marked_keys: dict[int, tuple[Any, dict[str, str]]] = {}
     for position in reversed(found):  # parts first, because the keys that lead to them may be renamed
         value, container, key = position[:3]
         data = container[key]
@@ -153,21 +157,24 @@ def add_marks(found: list[Position], *, marks_validated: bool) -> None:
             container[key] = exact_time(value, f" at {position.path}") or data
         if position.is_field:
             is_restored = marks_validated and is_validated(position)
-            _rewrite_key(position, marks.VALIDATED if is_restored else b"" if is_set(position) else marks.UNSET)
-
-
-def _rewrite_key(position: Position, mark: bytes) -> None:
-    """Mark a field's key, and make sure that the field is also under the alias that pydantic reads."""
-    data, key, read_as = position.container, position.key, position.field.read_as
-    names = {key}
-    if read_as and key not in read_as and read_as[0] not in data:
-        ignores_extra = getattr(position.owner, "model_config", {}).get("extra") in (None, "ignore")
-        data[read_as[0]] = data[key] if ignores_extra else data.pop(key)
-        names.add(read_as[0])
-    if mark:
-        items = [(marks.marked(name, mark) if name in names else name, item) for name, item in data.items()]
+            mark = marks.VALIDATED if is_restored else b"" if is_set(position) else marks.UNSET
+            for name in _readable_keys(position):
+                if mark:
+                    marked_keys.setdefault(id(container), (container, {}))[1][name] = marks.marked(name, mark)
+    for data, keys in marked_keys.values():
+        items = [(keys.get(name, name), item) for name, item in data.items()]
         data.clear()
         data.update(items)
+
+
+def _readable_keys(position: Position) -> list[str]:
+    """Make sure that a field is also under the alias that pydantic reads, and return the field's keys."""
+    data, key, read_as = position.container, position.key, position.field.read_as
+    if not read_as or key in read_as or read_as[0] in data:
+        return [key]
+    ignores_extra = getattr(position.owner, "model_config", {}).get("extra") in (None, "ignore")
+    data[read_as[0]] = data[key] if ignores_extra else data.pop(key)
+    return [key, read_as[0]]
 
 
 def apply_marks(found: list[Position], *, trusts_sender: bool) -> None:

@@ -69,7 +69,7 @@ def pydantic_codec(hint: Any, name: str, role: Role) -> ValueCodec:
 
 
 @lru_cache(maxsize=256)
-def model_encoder(kind: type, role: Role) -> Callable[[Any], bytes]:
+def model_encoder(kind: Any, role: Role) -> Callable[[Any], bytes]:
     """Return the encoder for a pydantic model, or for a dataclass that the receiver will decode with pydantic."""
     return _Codec(kind, role).encode
 
@@ -264,7 +264,7 @@ class _Codec:
         """The JSON schemas of the hint, with aliases and, if that differs, with field names."""
         from pydantic.json_schema import GenerateJsonSchema
 
-        class Generator(GenerateJsonSchema):  # type: ignore[misc]  # pydantic is optional
+        class Generator(GenerateJsonSchema):
             def emit_warning(self, kind: Any, detail: str) -> None:
                 pass
 
@@ -346,7 +346,7 @@ def _teach_typed_dict(kind: Any) -> None:
 
     hints = typing_extensions.get_type_hints(kind, include_extras=True)
     twin = typing_extensions.TypedDict(kind.__name__, hints)  # type: ignore[misc]  # made at run time
-    twin.__required_keys__, twin.__optional_keys__ = kind.__required_keys__, kind.__optional_keys__  # type: ignore[misc]  # as above
+    twin.__required_keys__, twin.__optional_keys__ = kind.__required_keys__, kind.__optional_keys__
     kind.__get_pydantic_core_schema__ = staticmethod(lambda source, handler: handler.generate_schema(twin))
 
 

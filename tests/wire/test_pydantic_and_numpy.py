@@ -180,7 +180,8 @@ def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
         "def real():\n"
         "    model = pydantic.create_model('Bill', day=datetime.date, at=(datetime.datetime | None, None))\n"
         "    codec = codec_of(model)\n"
-        '    assert codec.encode(codec.decode(b\'{"day": "2026-12-31"}\')) == b\'{"day":"2026-12-31","at":null}\'\n'
+        '    payload = b\'{"day":"2026-12-31","at":null}\'\n'
+        "    assert codec.encode(codec.decode(payload)) == payload\n"
     )
     code += "simulated(); real()" if first == "simulated" else "real(); simulated()"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
