@@ -66,3 +66,4 @@ from palm.server.servers import SinkServer as SinkServer
 from palm.server.servers import SourceServer as SourceServer
 from palm.server.stream_servers import KeyedServer as KeyedServer
 from palm.server.stream_servers import WindowedServer as WindowedServer
+from palm.wire.source_record import Record as Record

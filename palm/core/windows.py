@@ -6,11 +6,13 @@ Times are whole microseconds internally, so that rounding cannot move an event i
 from __future__ import annotations
 
 from dataclasses import KW_ONLY, dataclass
-from typing import Generic, NamedTuple, TypeVar
+from numbers import Real
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from palm.errors import BadRequest
 
 US_PER_S = 1_000_000
+YEAR_S = 366 * 86_400
 
 MAX_TIME_S = 4e12
 """The limit on event times and window sizes, in seconds. The sum of an event time and a window size, in microseconds,
@@ -38,6 +40,8 @@ class Window:
         late: The allowed lateness in seconds. A window closes when the newest event time reaches its end plus `late`.
         idle: Close all open windows after this many seconds of real time without an event. By default a window stays
             open until a newer event arrives or the source is finished.
+        ahead: An event fails if its time is more than this many seconds ahead of both the clock and the watermark,
+            because it would make the events after it late. The default is a year, and None lifts the limit.
 
     Raises:
         palm.errors.BadRequest: A value is out of range.
@@ -51,11 +55,12 @@ class Window:
     step: float | None = None
     late: float = 0
     idle: float | None = None
+    ahead: float | None = YEAR_S
 
     def __post_init__(self) -> None:
-        for name, minimum in (("size", 1e-6), ("step", 1e-6), ("late", 0), ("idle", 1e-6)):
+        for name, minimum in (("size", 1e-6), ("step", 1e-6), ("late", 0), ("idle", 1e-6), ("ahead", 0)):
             value = getattr(self, name)
-            if value is None and name in ("step", "idle"):
+            if value is None and name in ("step", "idle", "ahead"):
                 continue
             if isinstance(value, bool) or not isinstance(value, int | float) or not minimum <= value <= MAX_TIME_S:
                 wanted = "above 0" if minimum else "of at least 0"
@@ -111,3 +116,18 @@ class WindowSpec(NamedTuple):
         """Return the ends of the windows that contain this time, in ascending order."""
         last = time_us - time_us % self.step_us + self.size_us
         return range(last - (last - time_us - 1) // self.step_us * self.step_us, last + 1, self.step_us)
+
+
+def microseconds_of(time: Any) -> int:
+    """Convert seconds or a `datetime` to an event time. A `datetime` without a time zone counts as UTC.
+
+    Raises ValueError, whose text says what was expected.
+    """
+    if type(time) not in (float, int):
+        if hasattr(time, "timestamp"):
+            time = time.timestamp() if time.tzinfo else (time - type(time)(1970, 1, 1)).total_seconds()
+        elif not isinstance(time, Real) or isinstance(time, bool):
+            raise ValueError("seconds or a datetime")
+    if not abs(time) <= MAX_TIME_S:  # also NaN
+        raise ValueError(f"seconds, at most {MAX_TIME_S:g}")
+    return int(round(time * US_PER_S))

@@ -296,8 +296,45 @@ TASK_OPTIONS: Migration = (
     {"postgresql": ["GRANT USAGE ON SEQUENCE palm_tasks_number_seq TO PUBLIC"]},
 )
 
+STREAM_REPLAYS: Migration = (
+    "ALTER TABLE palm_jobs ADD COLUMN source_id TEXT",
+    """CREATE TABLE palm_input_records (
+        job BIGINT NOT NULL,
+        start BIGINT NOT NULL,
+        data BYTEA NOT NULL,
+        PRIMARY KEY (job, start),
+        FOREIGN KEY (job, start) REFERENCES palm_inputs ON DELETE CASCADE
+    )""",
+    "ALTER TABLE palm_stream_stages ADD COLUMN partitions BYTEA",
+    "ALTER TABLE palm_stream_stages ADD COLUMN reopened_until BIGINT",
+    "ALTER TABLE palm_stream_stages ADD COLUMN reset_to BIGINT",
+    "ALTER TABLE palm_stream_failures ADD COLUMN is_queued INTEGER NOT NULL DEFAULT 0",
+    """CREATE TABLE palm_closed_windows (
+        number SERIAL_KEY,
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        stage INTEGER NOT NULL,
+        closed_at DOUBLE PRECISION NOT NULL,
+        first_end BIGINT NOT NULL,
+        last_end BIGINT NOT NULL,
+        data BYTEA NOT NULL
+    )""",
+    "CREATE INDEX palm_closed_windows_by_end ON palm_closed_windows (job, stage, last_end)",
+    "CREATE INDEX palm_closed_windows_by_age ON palm_closed_windows (job, closed_at)",
+    """CREATE TABLE palm_rejected_results (
+        number SERIAL_KEY,
+        job BIGINT NOT NULL REFERENCES palm_jobs ON DELETE CASCADE,
+        sequence BIGINT,
+        id BYTEA NOT NULL,
+        sink INTEGER,
+        is_queued INTEGER NOT NULL DEFAULT 0,
+        results BYTEA NOT NULL,
+        error BYTEA NOT NULL
+    )""",
+    "CREATE INDEX palm_rejected_results_by_sequence ON palm_rejected_results (job, sequence)",
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
-ADDITIONS: Sequence[Migration] = (TASK_OPTIONS,)
+ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -52,6 +52,8 @@ class Metadata(NamedTuple):
     trace: bytes
     id: str
     id_offset: int | None
+    record: bytes = b""
+    """The encoded `Record` of a message of a named job."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -64,7 +66,12 @@ _EMPTY = Metadata({}, b"", "", None)
 
 
 def encode_metadata(
-    headers: Mapping[str, str] | None = None, *, trace: bytes = b"", id: str = "", id_offset: int | None = None
+    headers: Mapping[str, str] | None = None,
+    *,
+    trace: bytes = b"",
+    id: str = "",
+    id_offset: int | None = None,
+    record: bytes = b"",
 ) -> bytes:
     """Encode message metadata, or return `b""` if there is none. Raises `BadRequest` if the headers are invalid or the
     ID is too long.
@@ -72,12 +79,12 @@ def encode_metadata(
     If `id_offset` is given, many messages can share the encoded metadata and still have distinct, consecutive IDs. The
     ID of each message is then the string `id`, followed by the sum of `id_offset` and the message's sequence number.
     """
-    if headers is None and not trace and not id and id_offset is None:
+    if headers is None and not trace and not id and id_offset is None and not record:
         return b""
     if id and len(id.encode()) > MAX_ID_BYTES:
         raise BadRequest(f"the message id {id[:40]!r}... is longer than {MAX_ID_BYTES} bytes")
     texts = None if headers is None else _flatten_headers(headers)
-    return MetadataMessage(header=texts, trace=trace, id=id, id_offset=id_offset).SerializeToString()
+    return MetadataMessage(header=texts, trace=trace, id=id, id_offset=id_offset, record=record).SerializeToString()
 
 
 def encode_call_metadata(headers: Mapping[str, str] | None, trace: bytes) -> bytes:
@@ -142,6 +149,7 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.trace if len(message.trace) == 16 else trace_in(headers),
         message.id,
         message.id_offset if message.HasField("id_offset") else None,
+        message.record,
     )
 
 
@@ -162,5 +170,5 @@ def metadata_of(batch: Batch, index: int) -> Metadata:
         message = decode_metadata(raw)
         id_source = message if message.id or message.id_offset is not None else metadata
         headers = {**metadata.headers, **message.headers} if metadata.headers else message.headers
-        metadata = Metadata(headers, message.trace or metadata.trace, id_source.id, id_source.id_offset)
+        metadata = id_source._replace(headers=headers, trace=message.trace or metadata.trace)
     return metadata._replace(trace=header.trace) if header.trace else metadata

@@ -12,8 +12,9 @@ from typing import Literal
 
 import msgspec
 
-from palm.core.windows import WindowSpec
+from palm.core.windows import YEAR_S, WindowSpec
 from palm.wire.declared import StringForm
+from palm.wire.source_record import Record
 
 REQUEST_PREFIX = b"\xc1palm-stream\n"
 """The prefix that distinguishes a stream request from a user's own payload. The first byte of the prefix is invalid in
@@ -42,6 +43,8 @@ class Request(msgspec.Struct, gc=False):
     slot_counts: list[int] = []
     slots: list[int] = []
     states: list[bytes | None] = []
+    records: list[Record] = []
+    """The source's record of each event, or no records at all."""
 
 
 class Description(msgspec.Struct):
@@ -56,6 +59,8 @@ class Description(msgspec.Struct):
     """The format in which a window's events are encoded. This format determines how the window's aggregated value is
     embedded in the JSON result.
     """
+    ahead_s: float | None = YEAR_S
+    """The `ahead` of the window. It is not in `WindowSpec`, which is encoded as an array of a fixed length."""
 
 
 class Reply(msgspec.Struct, gc=False):

@@ -15,6 +15,7 @@ from msgspec import Struct
 from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Status
 from palm.wire.metadata import metadata_of
+from palm.wire.source_record import NO_RECORD, Record, decode_record
 
 
 class Cancellable(Protocol):
@@ -53,6 +54,7 @@ class Work(Struct):
     """The id of the event being processed, while a `KeyedServer` or `WindowedServer` handles a message that contains
     several events.
     """
+    event_record: Record = NO_RECORD
 
     def status_if_unwanted(self) -> Status | None:
         """Return None if the running message's result is still needed. If the message was cancelled or has expired,
@@ -102,6 +104,15 @@ class Envelope:
     def headers(self) -> dict[str, str]:
         """A copy of the headers that the message was sent with. Names are case-sensitive."""
         return dict(metadata_of(self._work.batch, self._index).headers)
+
+    @property
+    def record(self) -> Record:
+        """Where a named job read the message: the key, headers and timestamp of a Kafka record, or the file and line of
+        a row. The attributes that the source does not have are None or empty.
+        """
+        if self._work.event_id:
+            return self._work.event_record
+        return decode_record(metadata_of(self._work.batch, self._index).record, self.sequence)
 
     @property
     def caller(self) -> str:

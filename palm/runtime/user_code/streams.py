@@ -12,12 +12,12 @@ import inspect
 import types
 from collections.abc import Callable, Iterator
 from functools import reduce, wraps
-from numbers import Real
+from itertools import repeat
 from operator import or_
 from typing import Any, Literal, Union, get_args, get_origin
 
 from palm.core.kinds import Traits
-from palm.core.windows import MAX_TIME_S, US_PER_S, WindowSpec
+from palm.core.windows import WindowSpec, microseconds_of
 from palm.errors import BadRequest
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
@@ -37,6 +37,7 @@ from palm.wire.payloads import (
     remove_from_union,
     unwrap_hint,
 )
+from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import MAX_KEY_BYTES, Description, Reply, Request
 
 Function = Callable[..., Any]
@@ -116,8 +117,10 @@ class _Call:
         """Yield the index of each event to handle. An event is counted as handled when the caller advances the
         generator past it.
         """
-        for index, id in enumerate(self.request.ids):
-            self._work.event_id = id
+        for index, (id, record) in enumerate(
+            zip(self.request.ids, self.request.records or repeat(NO_RECORD), strict=False)
+        ):
+            self._work.event_id, self._work.event_record = id, record
             yield index
             self.reply.answered += 1
             if self.results_bytes > MAX_RESULTS_BYTES or self._work.now() >= self._stop_at:
@@ -192,7 +195,7 @@ class _WindowedStage:
         if form_of(event, codec_name) is StringForm.TEXT:
             encoding = "text"
         self.description = Description(
-            form_of(event, codec_name), StringForm.OTHER, WindowSpec.of(traits.window), encoding
+            form_of(event, codec_name), StringForm.OTHER, WindowSpec.of(traits.window), encoding, traits.window.ahead
         )
 
     def classify(self, event: bytes, reply: Reply) -> None:
@@ -254,14 +257,10 @@ def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName 
 
 
 def _microseconds(time: Any) -> int:
-    if type(time) not in (float, int):
-        if hasattr(time, "timestamp"):
-            time = time.timestamp() if time.tzinfo else (time - type(time)(1970, 1, 1)).total_seconds()
-        elif not isinstance(time, Real) or isinstance(time, bool):
-            raise _bad_result(f"has the event time {time!r:.80}; `time` must return seconds or a datetime")
-    if not abs(time) <= MAX_TIME_S:  # also NaN
-        raise _bad_result(f"has the event time {time!r:.80}; `time` must return seconds, at most {MAX_TIME_S:g}")
-    return int(round(time * US_PER_S))
+    try:
+        return microseconds_of(time)
+    except ValueError as error:
+        raise _bad_result(f"has the event time {time!r:.80}; `time` must return {error}") from None
 
 
 def _as_bytes(value: object, kind: str) -> bytes:
