@@ -1,4 +1,8 @@
-"""Runs every example, in the simulator and on real processes, from one table of servers and expected results."""
+"""Runs every example, in the simulator and on real processes, from one table of servers and expected results.
+
+On real processes, each example has the size that its command in examples/README.md uses. A stall that is too short to
+notice with a small input can make that size take minutes.
+"""
 
 from __future__ import annotations
 
@@ -17,6 +21,7 @@ from palm.testing.simulate import simulate
 from tests.support.cluster import cluster
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
+MAX_SIMULATED_S = 5
 
 
 class Served(NamedTuple):
@@ -29,7 +34,9 @@ class Served(NamedTuple):
 
 class Example(NamedTuple):
     servers: list[Served]
-    use: Callable[[Client], None]
+    use: Callable[..., None]
+    simulated_size: tuple[int, ...] = ()
+    """The arguments after the client that make the example smaller, if its full size takes long to simulate."""
 
 
 def load(name: str) -> Any:
@@ -61,10 +68,10 @@ def named(served: Served) -> tuple[type, str]:
 # -- what a client gets -----------------------------------------------------------------------------------------------
 
 
-def single(client: Client) -> None:
+def single(client: Client, *size: int) -> None:
     """Each message gets the expected result."""
-    results = load("single/client.py").main(client, 2000)
-    assert sorted(results) == sorted(b"MESSAGE %d!" % number for number in range(2000))
+    results = load("single/client.py").main(client, *size)
+    assert sorted(results) == sorted(b"MESSAGE %d!" % number for number in range(*size or [100_000]))
 
 
 def chain(client: Client) -> None:
@@ -86,12 +93,13 @@ def parallel(client: Client) -> None:
 
 def source(client: Client) -> None:
     """Even numbers are halved, odd ones tripled and factorised, words end without a result."""
-    assert load("source/split.py").main(client, 5) == b"2 2 1 2 5 2 2 2 2 2".split()
+    results = load("source/split.py").main(client)
+    assert results[:10] == b"2 2 1 2 5 2 2 2 2 2".split() and results[-1] == b"10"
 
 
 def sink(client: Client) -> None:
     """Each message gets one joined result, and a job that ends in a sink has a correct ledger."""
-    assert load("sink/join.py").main(client, 3) == [b"0 and 4", b"1 and 7", b"1 and 10"]
+    assert load("sink/join.py").main(client) == [b"%d and %d" % (n // 2, 3 * n + 1) for n in range(1, 21)]
     job = client.job([b"%d" % number for number in range(200)], ["work.half", "book.write"])
     assert list(client.submit(job)) == []
     assert tuple(job.ledger) == (200, 200, 0, 0, 0, 0)
@@ -105,17 +113,17 @@ def flow(client: Client) -> None:
     )
 
 
-def nexmark(client: Client) -> None:
+def nexmark(client: Client, *size: int) -> None:
     """Each query gives the serial answer while its stream is still open."""
     check = load("nexmark/check.py")
     for query in (1, 2, 5, 7):
-        results, expected = check.run(client, query, 500)
+        results, expected = check.run(client, query, *size)
         assert results == expected and len(results) >= 3, query
 
 
-def risk(client: Client) -> None:
+def risk(client: Client, *size: int) -> None:
     """The result matches a serial run bit for bit, and the shortfall exceeds the value at risk."""
-    at_risk, same = load("risk/value_at_risk.py").main(client, 8)
+    at_risk, same = load("risk/value_at_risk.py").main(client, *size)
     assert same
     assert at_risk.expected_shortfall > at_risk.value_at_risk > 0
 
@@ -155,9 +163,9 @@ def sessions(client: Client) -> None:
 
 
 def reduce(client: Client) -> None:
-    """The word counts for part of the standard library match a local count."""
-    counted, serial = load("reduce/count.py").main(client, 6)
-    assert counted == serial and len(serial) > 1000
+    """The word counts for the standard library match a local count."""
+    counted, serial = load("reduce/count.py").main(client)
+    assert counted == serial and len(serial) > 10_000
 
 
 def upgrade(client: Client) -> None:
@@ -188,12 +196,12 @@ NEXMARK = [Served(f"nexmark/queries.py:{name}") for name in ("Bids", "Auctions",
 FLOW = [Served(f"flow/words.py:{name}") for name in ("Lines", "Tee", "Words")]
 
 RUNS: dict[str, list[Example]] = {
-    "single": [Example([Served("single/shout.py")], single)],
+    "single": [Example([Served("single/shout.py")], single, (2000,))],
     "text": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     "chain": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     # fragile.py is tested by scenarios/butterfly/poison.yaml.
     "parallel": [Example([Served("parallel/primes.py", WORKERS, 3)], parallel)],
-    "risk": [Example([Served("risk/futures.py", WORKERS, 3)], risk)],
+    "risk": [Example([Served("risk/futures.py", WORKERS, 3)], risk, (8,))],
     "reduce": [Example([Served("reduce/words.py:Words"), Served("reduce/words.py:Count", WORKERS, 3)], reduce)],
     # The Stuck server is tested by scenarios/scatter/silent-shard.yaml.
     "scatter": [
@@ -207,7 +215,7 @@ RUNS: dict[str, list[Example]] = {
     "sessions": [Example([Served("sessions/basket.py")], sessions)],
     "async": [Example([Served("async/desk.py"), Served("async/stock.py")], asks)],
     "upgrade": [Example([Served("upgrade/greet.py")], upgrade)],
-    "nexmark": [Example(NEXMARK, nexmark)],
+    "nexmark": [Example(NEXMARK, nexmark, (500,))],
     "errors": [Example([Served("errors/bank.py")], errors)],
 }
 """The examples by directory. Those with their own tests are in `TESTED_SEPARATELY` instead."""
@@ -239,18 +247,20 @@ def test_each_example_is_listed_and_run(folder: str) -> None:
 
 @pytest.mark.parametrize("name", ALL)
 def test_the_example_in_the_simulator(name: str) -> None:
-    servers, use = ALL[name]
+    """No example waits for timers: each function takes at most a millisecond."""
+    servers, use, size = ALL[name]
     with simulate(named(servers[0])[0], name=named(servers[0])[1], instances=servers[0].instances, seed=1) as sim:
         for served in servers[1:]:
             deployment, called = named(served)
             sim.serve(deployment, name=called, instances=served.instances, service_s=0.001)
-        use(sim.client(timeout=60))
+        use(sim.client(timeout=60), *size)
+        assert sim.now < MAX_SIMULATED_S
 
 
 @pytest.mark.parametrize("name", ALL)
 def test_the_example_with_processes(name: str) -> None:
     """The servers are started with `palm run`, as in examples/README.md."""
-    servers, use = ALL[name]
+    servers, use, _ = ALL[name]
     with cluster() as deployment:
         for served in servers:
             deployment.serve(*served.options, script=str(EXAMPLES / served.script))

@@ -73,7 +73,7 @@ def serial(query: int, bids: list[Bid]) -> list[Any]:
     return answer
 
 
-def run(client: Client, query: int, count: int) -> tuple[list[Any], list[Any]]:
+def run(client: Client, query: int, count: int = 20_000) -> tuple[list[Any], list[Any]]:
     """Return the results of the cluster and those of the serial computation, both sorted."""
     bids = generate(count)
     expected = serial(query, bids)
@@ -89,7 +89,7 @@ def run(client: Client, query: int, count: int) -> tuple[list[Any], list[Any]]:
 if __name__ == "__main__":
     with Client() as client:
         for query in ROUTES:
-            results, expected = run(client, query, int(sys.argv[1]) if sys.argv[1:] else 20_000)
+            results, expected = run(client, query, *map(int, sys.argv[1:2]))
             verdict = "matching" if results == expected else "NOT matching"
             last = f"; the last is {results[-1]}" if results else ""
             print(f"query {query}: {len(results)} results, {verdict} a serial computation{last}")

@@ -10,7 +10,7 @@ OUTCOMES = 500
 """Outcomes per message. That is about 5 ms of work, enough to make the messaging overhead negligible."""
 
 
-def main(client, seeds):
+def main(client, seeds=400):
     messages = [b"%d %d" % (seed, OUTCOMES) for seed in range(seeds)]
     packed = b"".join(client.map(messages, "futures.losses", ordered=True))
     at_risk = risk(packed)
@@ -24,4 +24,4 @@ def main(client, seeds):
 
 if __name__ == "__main__":
     with Client() as client:
-        main(client, int(sys.argv[1]) if len(sys.argv) > 1 else 400)
+        main(client, *map(int, sys.argv[1:2]))

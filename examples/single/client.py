@@ -5,7 +5,7 @@ import sys
 from palm import Client
 
 
-def main(client, count):
+def main(client, count=100_000):
     job = client.job((b"message %d" % number for number in range(count)), ["shout.loud"])
     results = list(client.submit(job))  # in completion order, unless the job has ordered=True
     print(job.ledger)
@@ -17,4 +17,4 @@ def main(client, count):
 
 if __name__ == "__main__":
     with Client() as client:
-        main(client, int(sys.argv[1]) if len(sys.argv) > 1 else 100_000)
+        main(client, *map(int, sys.argv[1:2]))

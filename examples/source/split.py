@@ -7,7 +7,7 @@ from palm import Client
 ROUTE = ["numbers.sort", {"even": ["work.half"], "odd": ["work.triple", "work.factors"]}]
 
 
-def main(client, count):
+def main(client, count=20):
     job = client.job([b"%d" % number for number in range(1, count + 1)] + [b"no number"], ROUTE, ordered=True)
     results = list(client.submit())
     print(" ".join(result.decode() for result in results))
@@ -17,4 +17,4 @@ def main(client, count):
 
 if __name__ == "__main__":
     with Client() as client:
-        main(client, int(sys.argv[1]) if len(sys.argv) > 1 else 20)
+        main(client, *map(int, sys.argv[1:2]))
