@@ -72,8 +72,8 @@ def decode_header(raw: bytes) -> Header:
         raise BadFrame("a header has an invalid stage name or route shape") from error
     if message.leg > Direction.FROM_WORKER or (message.leg and message.stage == len(message.route)):
         raise BadFrame("a header's leader-worker direction is unknown, or is set on a result")
-    if message.form > PayloadForm.TABLES or (message.form == PayloadForm.PARTS and not message.leg):
-        raise BadFrame("a header's payload form is unknown, or is set on a message that is not for a worker")
+    if message.form > PayloadForm.TABLES or (message.form == PayloadForm.PARTS and not message.stage):
+        raise BadFrame("a header's payload form is unknown, or has packed parts for the first stage")
     if message.task > TaskKind.GATHER or (message.task and not message.leg):
         raise BadFrame("a header's task is unknown, or is set on a message that is not for a worker")
     if abs(message.urgency // 2) > MAX_PRIORITY:

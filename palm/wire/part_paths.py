@@ -9,14 +9,16 @@ from __future__ import annotations
 
 import re
 from functools import cache, lru_cache
-from operator import add, attrgetter, ge, itemgetter
-from typing import Iterable, Sequence
+from itertools import groupby
+from operator import attrgetter, ge, itemgetter
+from typing import Sequence
 
 from google.protobuf.message import DecodeError
 
 from palm.core.delivery.parts import MAX_PARTS, FanOut, PartGroup, group_of_part, make_parts, position_of_part
 from palm.core.route import MAX_STAGES
 from palm.errors import BadFrame
+from palm.wire.consecutive import varint
 from palm.wire.palm_pb2 import Path as PathMessage
 
 _POSITION_TAG = PathMessage.DESCRIPTOR.fields_by_name["place"].number << 3
@@ -25,10 +27,14 @@ _TAIL_BYTES = 4
 _OUT_OF_RANGE = "the list of splits that produced a message part has a value that is out of range"
 
 
-def encode_paths(parts: Sequence[int]) -> Iterable[bytes]:
-    """Return the serialized `Path` of each part."""
-    heads = map(_encode_head, map(group_of_part, parts))
-    return map(add, heads, map(_encode_tail, map(position_of_part, parts)))
+def encode_paths_field(number: int, parts: Sequence[int]) -> bytes:
+    """Encode the `Path` of each part as a repeated protobuf field, whose field number is `number`."""
+    pieces = []
+    for group, siblings in groupby(parts, group_of_part):
+        head = _encode_head(group)
+        prefix = varint(number << 3 | 2) + varint(len(head) + _TAIL_BYTES) + head
+        pieces += [prefix, prefix.join(map(_encode_tail, map(position_of_part, siblings)))]
+    return b"".join(pieces)
 
 
 def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> list[int]:

@@ -66,7 +66,7 @@ def test_zip_inside_a_branch_joins_the_parts_of_what_entered_the_branch() -> Non
     """The message's other parts are in other branches."""
     into, within = FanOut(0, 1, 0, 2), FanOut(1, 2, 1, 3)
     header = Header(JOB, FORK, 2, parts=True)
-    assert Zip().joined_id(header, item_at(7, (into, within))) == (item_at(7, (into,)), (within,))
+    assert Zip().joined_id(header, item_at(7, (into, within))) == item_at(7, (into,))
     parts = [item_at(7, (into, within._replace(position=place))) for place in range(3)]
     [ready] = Zip().add_batch(header, DedupTable(header), batch_of(*parts, header=header), 0).ready
     assert ready.sequences == [item_at(7, (into,))] and ready.header.parts

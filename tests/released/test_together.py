@@ -161,3 +161,25 @@ def test_idle_client_reconnects_to_many_instances_of_an_older_release(released: 
         rows = [result.split() for result in client.map([b"%d" % number for number in range(300)], route)]
         assert sorted(int(row[0]) for row in rows) == list(range(300))
         assert {int(pid) for row in rows for pid in row[1:]} == {instance.pid for instance in instances}
+
+
+@pytest.mark.parametrize("release", [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[:2]), "334e9b3d"])
+def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
+    """Older releases read the current encoding of paths, and their reduce servers are sent no packed parts."""
+    servers = Path(__file__).with_name("fan_out.py")
+    with cluster() as deployment:
+        started = [
+            deployment.start("run", f"{servers}:{kind}", "--name", f"{age}{kind.lower()}", script=script)
+            for age, script in (("old", released), ("new", ""))
+            for kind in ("Split", "Join")
+        ]
+        for instance in started:
+            instance.wait_for("serves at")
+        with Client(deployment.endpoint, timeout=60) as client:
+            for route in (
+                ["newsplit.letters", "oldsplit.letters", "oldjoin.both"],
+                ["oldsplit.letters", "newsplit.letters", "newjoin.both"],
+                ["newsplit.letters", "oldjoin.both"],
+                ["newsplit.letters", "newjoin.both"],
+            ):
+                assert list(client.map([b"ab", b"cde"] * 3, route)) == [b"abcde" * 3], route

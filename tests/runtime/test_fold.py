@@ -297,3 +297,23 @@ def test_message_that_kills_its_child_fails_alone() -> None:
     tables = encode_table([FoldEntry(b"a", b"a", 1), FoldEntry(b"a", b"die", 2), FoldEntry(b"b", b"b", 3)])
     [table] = scene.outcomes({0: tables}, form=PayloadForm.TABLES).values()
     assert isinstance(table, dict) and table[b"b"] == (b"b", 3) and table[b"a"].startswith(f"key b'a': {expected}")
+
+
+def test_batches_that_wait_together_share_a_table() -> None:
+    """Each batch still reports its own messages. A gap, another job or a deadline starts a new table."""
+    scene = Scene(Joins)
+    scene.invoke({0: b"a0", 1: b"a1"})
+    scene.invoke({2: b"a2", 3: b"no key", 4: b"a4"})
+    scene.invoke({5: b"a5"})
+    scene.invoke({7: b"a7"})
+    scene.invoke({8: b"a8"}, job=JOB._replace(number=2))
+    scene.outcomes({9: b"a9"}, job=JOB._replace(number=2), expires=5 * NANOSECONDS)
+    assert [sorted(event.sequences) for event in scene.finished] == [[0, 1], [2, 3, 4], [5], [7], [8], [9]]
+    tables = [
+        (item.sequences, decode_tables(payload)[0].value)
+        for event in scene.finished
+        for item, payload, status in zip(event.sequences, event.payloads, event.statuses, strict=True)
+        if status == Status.FOLDED
+    ]
+    assert tables[:2] == [(range(3), b"a0a1a2"), (range(4, 6), b"a4a5")]
+    assert [value for _, value in tables[2:]] == [b"a7", b"a8", b"a9"]

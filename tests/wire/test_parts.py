@@ -13,7 +13,7 @@ from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.codec import Codec
 from palm.wire.frame import Body, pack
-from palm.wire.part_paths import decode_paths, encode_paths
+from palm.wire.part_paths import decode_paths, encode_paths_field
 
 JOB = JobId(Peer("client-000000000"), 7, 1)
 LINEAR = (Stage("a", "f"), Stage("b", "g"))
@@ -88,6 +88,10 @@ def test_invalid_path_is_a_bad_frame(wrong: dict[str, list[int]]) -> None:
         Codec().decode((pack(Body.SINGLE, single.SerializeToString()),))
 
 
+def encoded(parts: list[int]) -> list[bytes]:
+    return pb.Table.FromString(encode_paths_field(pb.Table.PART_FIELD_NUMBER, parts)).part[:]
+
+
 def canonical(part: int) -> pb.Path:
     stages, forks, positions, counts = zip(*path_of(part), strict=True)
     return pb.Path(stage=stages, fork=forks, place=positions, parts=counts)
@@ -97,13 +101,13 @@ def canonical(part: int) -> pb.Path:
 @example([item_at(1, (FanOut(0, 1, 0, 24), FanOut(1, 2, 0, 20_000)))])  # ends with what looks like a padded position
 def test_paths_are_ordinary_protobuf_in_both_directions(parts: list[int]) -> None:
     """Older releases read and write paths with the protobuf library."""
-    assert [pb.Path.FromString(path) for path in encode_paths(parts)] == list(map(canonical, parts))
+    assert [pb.Path.FromString(path) for path in encoded(parts)] == list(map(canonical, parts))
     assert decode_paths(list(map(int, parts)), [canonical(part).SerializeToString() for part in parts]) == parts
 
 
 def test_padded_position_is_checked_too() -> None:
     with pytest.raises(BadFrame):
-        decode_paths([1], list(encode_paths([item_at(1, (FanOut(0, 1, 2, 2),))])))
+        decode_paths([1], encoded([item_at(1, (FanOut(0, 1, 2, 2),))]))
 
 
 @pytest.mark.parametrize(

@@ -41,6 +41,7 @@ class DedupTable:
         "_destination_by_id",
         "_earlier_destinations",
         "_parts",
+        "_sent_parts",
         "_latest_attempts",
         "_rejected_attempts",
     )
@@ -75,6 +76,10 @@ class DedupTable:
         # The ids of each split message's parts, by sequence number. A part's id does not compare equal to its sequence
         # number, so the parts could not be found without this index.
         self._parts: dict[int, list[int]] = {}
+        self._sent_parts: list[tuple[int, list[int], Peer]] = []
+        """The batches of parts that were forwarded, each with its highest sequence number and its destination. They are
+        moved to `_destination_by_id` only if a destination is looked up, which is rare.
+        """
 
     @property
     def _outcomes(self) -> dict[int, bytes | Answer | None]:
@@ -86,6 +91,8 @@ class DedupTable:
     def _destinations(self) -> dict[int, Peer]:
         if self._ranges.ranges:
             self._expand_ranges()
+        if self._sent_parts:
+            self._index_sent_parts()
         return self._destination_by_id
 
     def _outcomes_with(self, sequences: Sequence[int]) -> dict[int, bytes | Answer | None]:
@@ -116,7 +123,7 @@ class DedupTable:
         self.floor = watermark
         if self._ranges.ranges:
             self._ranges.drop(range(watermark))
-        if self._parts:
+        if self._parts or self._sent_parts:
             self._forget_parts(watermark)
         if self.metadata:
             is_sparse = watermark - floor > len(self.metadata)
@@ -206,11 +213,12 @@ class DedupTable:
         each other.
         """
         forwarded: dict[Peer, dict[int, None]] = {}
+        destinations = self._destinations  # read first, because this adds the forwarded parts to `_parts`
         for sequence in sequences:
             for item in (sequence, *self._parts.get(sequence, ())):
                 if item in self._outcomes:
                     self._outcomes[item] = Answer(b"", Status.EXPIRED)
-                destination = self._destinations.pop(item, None)
+                destination = destinations.pop(item, None)
                 if destination is not None:
                     forwarded.setdefault(destination, {})[sequence] = None
         return {peer: list(destination) for peer, destination in forwarded.items()}
@@ -320,12 +328,17 @@ class DedupTable:
 
     def record_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
         """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
-        if min(sequences_of(parts), default=0) < self.floor:
-            parts = [part for part in parts if part >= self.floor]
-        self.record_parts(filterfalse(self._destination_by_id.__contains__, parts))
-        self._destination_by_id.update(zip(parts, repeat(peer)))
+        self._sent_parts.append((max(sequences_of(parts), default=0), list(parts), peer))
+
+    def _index_sent_parts(self) -> None:
+        for _, sent, peer in self._sent_parts:
+            parts = [part for part in sent if part >= self.floor]
+            self.record_parts(filterfalse(self._destination_by_id.__contains__, parts))
+            self._destination_by_id.update(zip(parts, repeat(peer)))
+        self._sent_parts = []
 
     def _forget_parts(self, watermark: int) -> None:
+        self._sent_parts = [sent for sent in self._sent_parts if sent[0] >= watermark]
         ended: list[int] = []
         for sequence in list(filter(watermark.__gt__, self._parts)):
             ended += self._parts.pop(sequence)
@@ -334,10 +347,6 @@ class DedupTable:
 
     def last_sent_to(self, sequence: int) -> Peer | None:
         return self._destinations.get(sequence)
-
-    def last_destinations(self, items: Sequence[int]) -> list[Peer | None]:
-        """Return `last_sent_to` for each of the messages."""
-        return list(map(self._destinations.get, items))
 
     def record_earlier_destination(self, items: Sequence[int], peer: Peer) -> None:
         """Record that the results of these messages, which are about to be resent, were previously sent to `peer`."""

@@ -15,8 +15,8 @@ from typing import Iterable, Iterator, Literal, Sequence
 from zlib import crc32
 
 from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.parts import Part, PartTree, Path, item_at, path_of, sibling_runs
-from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_items, select_messages
+from palm.core.delivery.parts import Part, PartGroup, PartTree, item_at, path_of, sibling_runs
+from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_messages
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Stage
 from palm.errors import did_you_mean
@@ -85,14 +85,30 @@ class Zip:
         will have once they are joined.
         """
 
-    def joined_id(self, header: Header, item: int) -> tuple[int, Path]:
-        """Return two values: the id that the part `item` will have after it is joined with its sibling parts, and the
-        splits that are undone by that join.
+    def kept_splits(self, header: Header, group: PartGroup) -> int:
+        """Return how many of the splits that produced a part are not undone by this join.
+
+        At a stage where branches meet, the join restores the message or part that was split into those branches. At a
+        stage inside one branch of the route, it restores the part that entered that branch. At any other stage, it
+        restores the whole message. A path lists splits in stage order, so the splits that remain are its first steps.
         """
-        return _base(header, item)
+        route = header.route
+        if not isinstance(route, Branching):
+            return 0
+        if header.stage in route.joins:
+            first_undone = route.joins[header.stage]
+        elif header.stage in route.within:
+            first_undone = route.within[header.stage] + 1
+        else:
+            return 0
+        return sum(step.stage < first_undone for step in group.parent) + (group.stage < first_undone)
+
+    def joined_id(self, header: Header, item: int) -> int:
+        """Return the id that the part `item` will have after it is joined with its sibling parts."""
+        return item_at(item, item.path[: self.kept_splits(header, item.group)]) if isinstance(item, Part) else item
 
     def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
-        return table.has_message(self.joined_id(header, item)[0])
+        return table.has_message(self.joined_id(header, item))
 
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
         joined = JoinResult()
@@ -109,21 +125,28 @@ class Zip:
                 tree.add(items, outcomes)
                 if tree.values:
                     del waiting[base]
-                    _mark_running(table, [base])
+                    table.mark_running(base)
                     payload, status = _joined(tree.values)
                     item_header = part if isinstance(base, Part) else whole
                     joined.add(item_header, [base], [payload], [status], batch.watermark, batch.remaining)
+        for ready in joined.ready:
+            if ready.header.parts:
+                table.record_parts(ready.sequences)
         joined.duplicates = list(duplicates)
         return joined
 
     def _by_joined_id(self, header: Header, batch: Batch) -> Iterator[tuple[int, list[int], Sequence[Outcome]]]:
         """Yield the runs of parts that will be joined with one another, each after the id that it will have."""
+        kept_by_group: dict[PartGroup, int] = {}
         for items, outcomes in sibling_runs(batch.sequences, batch.outcomes()):
-            base, undone = self.joined_id(header, items[0])
-            if undone:
-                yield base, items, outcomes
-            else:
-                yield from ((item, [item], [outcome]) for item, outcome in zip(items, outcomes, strict=True))
+            first = items[0]
+            if isinstance(first, Part):
+                if (kept := kept_by_group.get(group := first.group)) is None:
+                    kept = kept_by_group[group] = self.kept_splits(header, group)
+                if kept <= len(group.parent):
+                    yield item_at(first.sequence, group.parent[:kept]), items, outcomes
+                    continue
+            yield from ((item, [item], [outcome]) for item, outcome in zip(items, outcomes, strict=True))
 
     def forget(self, watermark: int) -> None:
         for sequence in [sequence for sequence in self._open if sequence < watermark]:
@@ -154,12 +177,14 @@ class JoinInOrder:
         joined = JoinResult()
         expires = None if batch.remaining is None else now + batch.remaining
         self._next = max(self._next, table.floor)
-        new_indices = _mark_running(table, batch.sequences)
+        new_indices = table.mark_all_running(batch.sequences)
         if len(new_indices) < len(batch):
             known = [batch.sequences[index] for index in sorted(set(range(len(batch))).difference(new_indices))]
             joined.duplicates = [item for item in known if item >= table.floor]
             joined.stale = len(known) - len(joined.duplicates)
             batch = select_messages(batch, new_indices)
+        if batch.sequences and isinstance(batch.sequences[0], Part):
+            table.record_parts(batch.sequences)
         rows = list(zip(batch.sequences, batch.payloads, batch.statuses or repeat(0), repeat(expires), strict=False))
         released: list[_Held] = []
         for items, run in sibling_runs(batch.sequences, rows):
@@ -232,35 +257,6 @@ def _in_a_branch(stage: Stage) -> str:
         f"stage {stage} joins in order, but is inside a branch, which not every message passes through: "
         "move it after the branches, or join by arrival"
     )
-
-
-def _mark_running(table: DedupTable, items: Sequence[int]) -> Sequence[int]:
-    """Mark the messages as running, and return the indices of those that were not duplicates."""
-    new_indices = table.mark_all_running(items)
-    if items and isinstance(items[0], Part):
-        table.record_parts(select_items(items, new_indices))
-    return new_indices
-
-
-def _base(header: Header, item: int) -> tuple[int, Path]:
-    """Return two values: the id that the part `item` will have after it is joined with its sibling parts, and the
-    splits that are undone by that join.
-
-    At a stage where branches meet, the join restores the message or part that was split into those branches. At a stage
-    inside one branch of the route, the joined id is the id that the part had when it entered that branch. At any other
-    stage, the join restores the whole message.
-
-    A part's id includes a path, which lists the splits that produced the part in stage order. The path of the joined id
-    is therefore a prefix of the path of `item`.
-    """
-    path, route = path_of(item), header.route
-    cut = 0
-    if path and isinstance(route, Branching):
-        if header.stage in route.joins:
-            cut = sum(step.stage < route.joins[header.stage] for step in path)
-        elif header.stage in route.within:
-            cut = sum(step.stage <= route.within[header.stage] for step in path)
-    return item_at(item, path[:cut]), path[cut:]
 
 
 def _joined(outcomes: Sequence[Outcome]) -> Outcome:

@@ -82,7 +82,8 @@ class ScatterUpdate:
             expires = message.parts_deadline
         key = message.invoke_id, kind, expires, message.attempt, message.deaths
         if key not in self._tasks:
-            header, attempts = message.header.with_task(kind, items[0]), None if message.attempt == 1 else []
+            header = message.header.with_task(kind, items[0])
+            attempts: list[int] | None = None if message.attempt == 1 else []
             batch = Batch(header, message.watermark, [], [], None, attempts, None, message.deaths)
             batch.metadata = message.metadata
             self._tasks[key] = Task(message.invoke_id, batch, expires)

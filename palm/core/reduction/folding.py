@@ -17,7 +17,7 @@ import msgspec
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinResult, Zip
-from palm.core.delivery.parts import Path, path_of, sequences_of
+from palm.core.delivery.parts import PartGroup, sequences_of
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
 
@@ -231,8 +231,8 @@ class PartsJoin(Zip):
         super().__init__()
         self._pack = pack
 
-    def joined_id(self, header: Header, item: int) -> tuple[int, Path]:
-        return int(item), path_of(item)
+    def kept_splits(self, header: Header, group: PartGroup) -> int:
+        return 0
 
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
         joined = super().add_batch(header, table, batch, now)

@@ -217,6 +217,6 @@ class Completion:
             effect
             for previous_peer, columns in answers_by_peer.items()
             for effect in self._results.forward(
-                table, batch.header, *columns, expires, now, previous_peer, batch.deaths
+                table, batch.header, *columns, expires, now, previous_peer, batch.deaths, is_repeat=True
             )
         ]

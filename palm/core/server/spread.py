@@ -6,10 +6,11 @@ The common case, with one result per message and a single next stage, bypasses t
 from __future__ import annotations
 
 from collections import defaultdict
+from operator import itemgetter
 from typing import Iterator, Sequence
 
 from palm.core.delivery.parts import Part, divide
-from palm.core.message import Header, Payload, Split
+from palm.core.message import Header, Payload, PayloadForm, Split
 from palm.core.route import branches_after, stage_after
 
 CHUNK_RESULTS = 2_048
@@ -17,11 +18,16 @@ CHUNK_RESULTS = 2_048
 at once would delay other messages.
 """
 
+MAX_PACKED_BYTES = 1024 * 1024
+"""The limit on the results of one message that are sent to a reduce server as one payload. Larger results travel as
+parts, so that they do not delay other messages.
+"""
+
 Columns = tuple[list[int], list[Payload], list[int]]
 """Three lists of equal length that hold the ids, payloads and statuses of some messages, in the same order."""
 
-_Chunk = dict[tuple[int, bool], Columns]
-"""Results by their destination stage, and by whether they are parts."""
+_Chunk = dict[tuple[int, bool, bool], Columns]
+"""Results by their destination stage, by whether they are parts, and by whether they are packed."""
 
 
 def targets_of(header: Header) -> list[int]:
@@ -31,13 +37,13 @@ def targets_of(header: Header) -> list[int]:
 
 
 def spread(
-    header: Header, items: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int]
+    header: Header, items: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int], *, may_pack: bool
 ) -> Iterator[dict[Header, Columns]]:
     """Yield the results of the messages in order, in chunks of about `CHUNK_RESULTS` results. Within a chunk, the
     results are grouped by their outgoing header.
 
     A message that produced no result skips any branches of the route, and goes directly to the stage that joins the
-    branches.
+    branches. If `may_pack` is true, the results of a message stay together as one payload (`PayloadForm.PARTS`).
     """
     chunk: _Chunk = defaultdict(lambda: ([], [], []))
     next_stage = stage_after(header.route, header.stage)
@@ -47,13 +53,18 @@ def spread(
             _put(chunk, next_stage, [item], [payload], status)
             continue
         count = len(payload.results)
-        for first in range(0, count, CHUNK_RESULTS):
+        is_packed = may_pack and sum(map(len, map(itemgetter(1), payload.results))) <= MAX_PACKED_BYTES
+        step = count if is_packed else CHUNK_RESULTS
+        for first in range(0, count, step):
             if size >= CHUNK_RESULTS:
                 yield _with_headers(header, chunk)
                 chunk.clear()
                 size = 0
-            stages, results = zip(*payload.results[first : first + CHUNK_RESULTS], strict=True)
+            stages, results = zip(*payload.results[first : first + step], strict=True)
             size += len(results)
+            if is_packed:
+                _put(chunk, next_stage, [item], [results], 0, is_packed=True)
+                continue
             positions = range(first, first + len(results))
             parts = divide(item, header.stage, payload.fork, count, positions)
             if stages.count(stages[0]) == len(stages):
@@ -64,12 +75,18 @@ def spread(
     yield _with_headers(header, chunk)
 
 
-def _put(chunk: _Chunk, stage: int, items: list[int], payloads: Sequence[Payload], status: int) -> None:
-    columns = chunk[stage, isinstance(items[0], Part)]
+def _put(
+    chunk: _Chunk, stage: int, items: list[int], payloads: Sequence[Payload], status: int, *, is_packed: bool = False
+) -> None:
+    columns = chunk[stage, isinstance(items[0], Part), is_packed]
     columns[0].extend(items)
     columns[1].extend(payloads)
     columns[2].extend([status] * len(items))
 
 
 def _with_headers(header: Header, chunk: _Chunk) -> dict[Header, Columns]:
-    return {header.at_stage(stage).for_item(columns[0][0]): columns for (stage, _), columns in chunk.items()}
+    by_header: dict[Header, Columns] = {}
+    for (stage, _, is_packed), columns in chunk.items():
+        outgoing = header.at_stage(stage).for_item(columns[0][0])
+        by_header[outgoing.with_form(PayloadForm.PARTS) if is_packed else outgoing] = columns
+    return by_header

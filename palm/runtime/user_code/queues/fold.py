@@ -2,21 +2,25 @@
 
 The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
 message that cannot be combined fails without affecting the other messages. The whole table is reported only once, as
-the result of the first message that was combined into the table.
+the result of the first message that was combined into the table. Batches of one job that are waiting together share
+their tables, which leaves fewer tables for the client to merge.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
+from bisect import bisect_right
 from collections.abc import Sequence
 from contextvars import copy_context
 from typing import Any, Callable, NamedTuple
+from weakref import ref
 
 from palm.core.effect import Invoke
 from palm.core.kinds import Traits
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.message import Failure, Payload, PayloadForm, Status
 from palm.core.reduction.folding import MAX_KEYS, Folding, PartialResult, Span, Table, UserCodeError, fold_tables
+from palm.core.server.spread import Columns
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
@@ -56,10 +60,14 @@ class FoldQueue:
         self._context = context
         self._name = name
         self._make = make
+        self._latest: ref[RunningFold] | None = None
 
     def submit(self, effect: Invoke) -> None:
         fold = self._make(effect)
         self._context.reporter.add(self._name, fold)
+        previous, self._latest = self._latest and self._latest(), ref(fold)
+        if isinstance(previous, FoldCall) and isinstance(fold, FoldCall):
+            fold.continue_from(previous)
         fold.start()
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
@@ -122,7 +130,13 @@ class RunningFold(Invocation, ABC):
         return None
 
     def _finish(self, partials: Sequence[PartialResult]) -> None:
-        self._context.reporter.finish_fold(self, *self._result_columns(partials), self.merge_failures.values())
+        self._report(*self._table_columns(partials))
+
+    def _report(self, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:
+        """Report the batch's outcomes. The arguments describe the messages that were added to partial results."""
+        own = self._own_columns()
+        columns = own[0] + sequences, own[1] + payloads, own[2] + statuses
+        self._context.reporter.finish_fold(self, *columns, self.merge_failures.values())
 
     def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
@@ -140,7 +154,8 @@ class RunningFold(Invocation, ABC):
     def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
         return self._context.outcomes.exception_failure(self._name, RefusedResult(reason, kind, text), attempt)
 
-    def _result_columns(self, partials: Sequence[PartialResult]) -> tuple[list[int], list[Payload], list[int]]:
+    def _own_columns(self) -> Columns:
+        """Return the outcomes of the messages that were not added to a partial result."""
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses: list[int] = []
@@ -160,6 +175,13 @@ class RunningFold(Invocation, ABC):
                 sequences.append(sequence)
                 payloads.append(outcome if isinstance(outcome, Failure) else b"")
                 statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
+        return sequences, payloads, statuses
+
+    def _table_columns(self, partials: Sequence[PartialResult]) -> Columns:
+        """Return the outcomes of the messages in these partial results, in order of sequence number."""
+        sequences: list[int] = []
+        payloads: list[Payload] = []
+        statuses: list[int] = []
         for partial in partials:
             table = encode_table(partial.table())
             if len(table) > PAYLOAD_CEILING_BYTES:
@@ -188,6 +210,23 @@ class FoldCall(RunningFold):
             check=getattr(self._function, DECODER_ATTRIBUTE, None),
         )
         self._work = Work(effect.batch, effect.expires, context.host.now)
+        self._sharing: list[FoldCall] = [self]
+        """The unreported batches that share `_folding`, in order. All are reported when the last has been handled."""
+
+    def continue_from(self, previous: FoldCall) -> None:
+        """Add this batch to the partial results of the previous batch, if that is still running and ends where this
+        batch begins. Batches with a deadline do not wait for one another.
+        """
+        earlier, later = previous.effect, self.effect
+        if (
+            previous._sharing
+            and earlier.batch.header == later.batch.header
+            and earlier.expires is later.expires is None
+            and max(earlier.batch.sequences) + 1 == min(later.batch.sequences)
+            and later.batch.header.form != PayloadForm.TABLES
+        ):
+            self._folding, self._sharing = previous._folding, previous._sharing
+            self._sharing.append(self)
 
     def start(self) -> None:
         self._context.executor.execute(self._name, self.run, self.order, self.done)
@@ -260,8 +299,14 @@ class FoldCall(RunningFold):
         handled.
         """
         self._item_outcomes += outcomes
-        if len(self._item_outcomes) == len(self.order):
-            self._finish(self._folding.partials)
+        if len(self._item_outcomes) < len(self.order) or self is not self._sharing[-1]:
+            return
+        folds, self._sharing[:] = self._sharing[:], []
+        sequences, payloads, statuses = self._table_columns(self._folding.partials)
+        stop = 0
+        for fold in folds:
+            start, stop = stop, bisect_right(sequences, max(fold.effect.batch.sequences))
+            fold._report(sequences[start:stop], payloads[start:stop], statuses[start:stop])
 
 
 def _message_ids(partial: PartialResult) -> list[int]:

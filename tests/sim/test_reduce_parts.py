@@ -1,0 +1,50 @@
+"""A reduction gets the same result whether parts arrive packed or one by one, and however batches share tables."""
+
+from __future__ import annotations
+
+import pytest
+
+from palm import HandlerFailed, ReduceServer, RegisteredServer
+from palm.core.server.spread import MAX_PACKED_BYTES
+from palm.testing.simulate import simulate
+
+
+class Letters(RegisteredServer):
+    def of(self, message):
+        """Yield the message's number under two keys. Every seventh message is too large to be packed."""
+        number = int(message)
+        yield from (b"a%d" % number, b"b%d" % number, b"a%d" % -number)
+        if number % 7 == 0:
+            yield b" " * MAX_PACKED_BYTES
+
+
+class Concatenate(ReduceServer):
+    def key(self, payload):
+        if payload == b"b13":
+            raise ValueError("unlucky")
+        return payload[:1]
+
+    def both(self, one, other):
+        return b" " if one.isspace() else one + other
+
+
+def expected(numbers) -> list[bytes]:
+    return [b"".join(b"a%da%d" % (n, -n) for n in numbers), b"".join(b"b%d" % n for n in numbers), b" "]
+
+
+@pytest.mark.parametrize(
+    ("seed", "reducers", "crashed"), [(1, 1, ""), (2, 3, ""), (3, 3, "letters[0]"), (4, 3, "join[1]")]
+)
+def test_parts_are_folded_in_order_and_a_failure_stays_with_its_message(seed: int, reducers: int, crashed: str) -> None:
+    with simulate(Letters, name="letters", instances=2, seed=seed, service_s=0.001) as sim:
+        sim.serve(Concatenate, name="join", instances=reducers, service_s=0.002)
+        client = sim.client(timeout=60)
+        list(client.map([b"1"], ["letters.of", "join.both"]))
+        if crashed:
+            sim.at(sim.now + 0.01, lambda: sim.crash(crashed))
+        job = client.job([b"%d" % n for n in range(1, 41)], ["letters.of", "join.both"], errors="yield")
+        outcomes = list(client.submit(job))
+    [error] = [outcome for outcome in outcomes if not isinstance(outcome, bytes)]
+    assert isinstance(error, HandlerFailed) and error.sequence == 12
+    assert [outcome for outcome in outcomes if outcome is not error] == expected([n for n in range(1, 41) if n != 13])
+    assert tuple(job.ledger) == (40, 39, 1, 0, 0, 0)
