@@ -72,13 +72,19 @@ function isJsonContainer(value) {
 
 /** Parses JSON, but rejects the integers that JSON.parse would round, such as 64-bit ids. */
 function parse(text) {
-  const value = JSON.parse(text);
+  let value;
+  try {
+    value = JSON.parse(text);
+  } catch (error) {
+    // The original message quotes the text, which may be secret.
+    throw new SyntaxError(`malformed JSON${error.message.match(/ at position \d+/)?.[0] ?? ""}`);
+  }
   if (/\d{16}/.test(text)) {
     const withoutStrings = text.replace(/\\./g, "").replace(/"[^"]*"/g, "");
     for (const [digits] of withoutStrings.matchAll(/(?<![\d.])\d{16,}(?![\d.eE])/g)) {
       const number = Number(digits);
       if (String(number) !== digits && !(Number.isFinite(number) && BigInt(number) === BigInt(digits))) {
-        throw new RangeError(`the integer ${digits.slice(0, 40)} does not fit a JavaScript number: send it as a string`);
+        throw new RangeError(`an integer of ${digits.length} digits does not fit a JavaScript number: send it as a string`);
       }
     }
   }

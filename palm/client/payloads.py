@@ -5,6 +5,7 @@ A payload is encoded according to its own type. A result is decoded as the type 
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import lru_cache
 from typing import Any
 
@@ -12,7 +13,8 @@ from palm.core.route import Route, branches_after, stage_after
 from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
 from palm.runtime.registry.directory import Directory
 from palm.runtime.user_code.declarations.signatures import Hint
-from palm.wire.declared import StringForm, convert
+from palm.wire.declared import DeclaredTypes, StringForm, convert
+from palm.wire.marks import tidy
 from palm.wire.payloads import (
     BadPayload,
     CodecName,
@@ -37,7 +39,7 @@ def _decoder_for(returns: Any, way: CodecName | None) -> tuple[ValueCodec | None
 class ResultDecoder:
     """Decodes the results of one job or call into the `returns` type."""
 
-    __slots__ = ("_codec", "_form", "allows_none", "source_form")
+    __slots__ = ("_codec", "_form", "allows_none", "has_marks", "source_form")
 
     def __init__(self, returns: Any) -> None:
         """Create a decoder. `returns` is a type, or the `Hint` for a method's return type."""
@@ -45,6 +47,7 @@ class ResultDecoder:
         """The encoding that the route's last stage uses for string results. This attribute is set once the stage's
         registry record has been read.
         """
+        self.has_marks = False
         hint = returns if type(returns) is Hint else (returns, None)
         try:
             self._codec, self._form, self.allows_none = _decoder_for(*hint)
@@ -53,12 +56,24 @@ class ResultDecoder:
                 f"returns is {describe_hint(returns)}: {error}; use bytes or a JSON-compatible type"
             ) from error
 
+    def read_declarations(self, directory: Directory, route: Route) -> None:
+        """Learn from the registry how the route encodes its results."""
+        self.source_form, self.has_marks = form_of_results(directory, route), results_have_marks(directory, route)
+
+    def column_decoder(self) -> Callable[[bytes], Any]:
+        """Return a function that does the work of `decode` with the least overhead, but raises any exception."""
+        if self._codec is None:
+            return tidy if self.has_marks else bytes
+        if StringForm.OTHER in (self.source_form, self._form):
+            return self._codec.decode
+        return lambda result: self.decode(0, result, "")
+
     def decode(self, sequence: int, result: bytes, stage: object) -> Any:
         """Decode a result. `stage` identifies the stage of the route that produced the result. Raises MessageFailed if
         the result is not of the expected type.
         """
         if self._codec is None:
-            return result
+            return tidy(result) if self.has_marks else result
         try:
             return self._codec.decode(convert(result, self.source_form, self._form))
         except BadPayload as error:
@@ -99,9 +114,18 @@ def encoded_payload(value: object, limit_bytes: int, description: str, form: Str
 
 def form_of_results(directory: Directory, route: Route) -> StringForm:
     """Return how the route encodes string results, or `OTHER` if its branches encode them differently."""
-    forms = {
-        directory.declared(stage).result
+    forms = {declared.result for declared in _declared_by_last_stages(directory, route)}
+    return forms.pop() if len(forms) == 1 else StringForm.OTHER
+
+
+def results_have_marks(directory: Directory, route: Route) -> bool:
+    """Whether all results of the route are JSON that may have marks, which only a decoder needs."""
+    return all(declared.has_marks for declared in _declared_by_last_stages(directory, route))
+
+
+def _declared_by_last_stages(directory: Directory, route: Route) -> list[DeclaredTypes]:
+    return [
+        directory.declared(stage)
         for index, stage in enumerate(route)
         if stage_after(route, index) == len(route) and not branches_after(route, index)
-    }
-    return forms.pop() if len(forms) == 1 else StringForm.OTHER
+    ]

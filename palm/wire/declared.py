@@ -33,15 +33,17 @@ class DeclaredTypes(NamedTuple):
     function's argument, and the field `result` to its result.
 
     `is_optional` is true if the function's return type hint allows None, and `is_none` if it allows nothing else.
+    `has_marks` is true if the result is JSON that may have marks (see `palm.wire.marks`).
     """
 
     argument: StringForm = StringForm.OTHER
     result: StringForm = StringForm.OTHER
     is_optional: bool = False
     is_none: bool = False
+    has_marks: bool = False
 
     def __str__(self) -> str:
-        return f"{self.argument}{self.result}{'?' * self.is_optional}{'!' * self.is_none}"
+        return f"{self.argument}{self.result}{'?' * self.is_optional}{'!' * self.is_none}{'*' * self.has_marks}"
 
 
 UNDECLARED = DeclaredTypes()
@@ -52,7 +54,9 @@ def parse_declared(text: str) -> DeclaredTypes:
     `UNDECLARED`, as if the function had no type hints.
     """
     try:
-        return DeclaredTypes(StringForm(text[:1]), StringForm(text[1:2]), text[2:3] == "?", text[3:4] == "!")
+        return DeclaredTypes(
+            StringForm(text[:1]), StringForm(text[1:2]), text[2:3] == "?", text[3:4] == "!", "*" in text
+        )
     except ValueError:
         return UNDECLARED
 

@@ -55,6 +55,13 @@ def remove_marks(payload: bytes) -> bytes:
     return _ANY_MARK.sub(b"", payload) if b"\t" in payload else payload
 
 
+def tidy(result: bytes) -> bytes:
+    """Remove the marks from a result for a caller that reads it as bytes, except for the one that Java needs."""
+    if b"\t" not in result:
+        return result
+    return _ANY_MARK.sub(lambda match: UTF8 if match[1] == UTF8 else b"", result)
+
+
 def parse_marked(payload: bytes, *, keep_digits: bool = True) -> Any:
     """Parse JSON, giving each marked string the type `Marked`. With `keep_digits`, floats are left as `msgspec.Raw`."""
     decoder = _EXACT_DECODER if keep_digits else _DECODER

@@ -193,6 +193,9 @@ class Site(palm.RegisteredServer):
     def protect(self, password: Annotated[str, AfterValidator(hashed)]) -> str:
         return password
 
+    def raw(self, payload):
+        return payload
+
     def register(self, user: User) -> User:
         return user
 
@@ -233,6 +236,18 @@ def test_unset_fields_stay_unset_and_are_still_sent(client):
         assert result == change
         assert result.model_dump(exclude_unset=True) == {"name": "Anna", "homes": [{"city": None}]}
     assert json.loads(encode_value(change)) == change.model_dump(mode="json", by_alias=True)
+
+
+def test_caller_without_returns_sees_plain_json(client):
+    payload = {"change": Change(id=uuid.UUID(int=1))}
+    plain = payload["change"].model_dump_json(by_alias=True).encode()
+    assert [client.call("site.update", payload), *client.map([payload] * 3, "site.update")] == [plain] * 4
+    assert client.call("site.raw", encode_value(payload)) == encode_value(payload)
+
+
+def test_result_that_does_not_fit_fails_alone(client):
+    results = client.map([b"1", b"2", b"x", b"4", b"5"], "site.raw", returns=int, errors="yield")
+    assert [getattr(result, "sequence", result) for result in results] == [1, 2, 2, 4, 5]
 
 
 def test_equal_models_are_one_key_whichever_fields_are_set():

@@ -16,6 +16,7 @@ from decimal import Decimal
 from pathlib import Path
 from uuid import UUID
 
+import pydantic
 import pytest
 
 from palm import Client, HandlerFailed, MessageFailed
@@ -145,14 +146,18 @@ class TestJavaServer:
         assert client.call("shop.anything", untyped).split(b",") == encode_value(untyped).split(b",")
         assert list(client.map(["tar", ""], "shop.nonEmpty")) == [b"tar"]
         assert client.call("shop.scalars", scalars) == encode_value(scalars)
-        assert_rejected(client, "shop.scalars", {**scalars, "size": "HUGE"}, "[SMALL, LARGE], got HUGE at $.size")
+        # pydantic and Java write bytes differently, and each reads the other's.
+        model = pydantic.create_model("Scalars", **{name: (type(value), ...) for name, value in scalars.items()})
+        sent = model(**{**scalars, "raw": b"abcd"})
+        assert client.call("shop.scalars", sent, returns=model).raw == b"abcd"
+        assert_rejected(client, "shop.scalars", {**scalars, "size": "HUGE"}, "[SMALL, LARGE] at $.size")
 
     def test_names_the_field_or_parameter_that_does_not_match(self, client: Client) -> None:
         assert_rejected(client, "shop.order", {**ORDER, "prices": [1, "2"]}, "got a string at $.prices[1]")
         assert_rejected(client, "shop.order", {**ORDER, "item": None}, "expected a string, got null at $.item")
         assert_rejected(client, "shop.order", {**ORDER, "next": {}}, "missing field item at $.next")
-        assert_rejected(client, "shop.add", {"a": 2**31}, "expected a 32-bit integer, got 2147483648 at $.a")
-        assert_rejected(client, "shop.add", {"a": 1.5}, "got 1.5 at $.a")
+        assert_rejected(client, "shop.add", {"a": 2**31}, "expected a 32-bit integer at $.a")
+        assert_rejected(client, "shop.add", {"a": 1.5}, "expected a 32-bit integer at $.a")
         assert_rejected(client, "shop.add", {"b": 1}, "missing parameter a")
         assert_rejected(client, "shop.add", {"a": 1, "c": 1}, "unknown parameter c")
         assert client.call("shop.ping", {}) == client.call("shop.ping", b"") == b"pong"
@@ -187,7 +192,7 @@ def test_node_refuses_values_that_json_would_change(program: list[str]) -> None:
         for kind, name in {"map": "Map", "bytes": "Buffer", "hole": "undefined", "date": "Date"}.items():
             with pytest.raises(HandlerFailed, match=f"JSON cannot represent {name}"):
                 client.call("shop.lossy", f'"{kind}"')
-        assert_rejected(client, "shop.order", {"id": 2**53 + 1}, "9007199254740993 does not fit")
+        assert_rejected(client, "shop.order", {"id": 2**53 + 1}, "16 digits does not fit")
         exact = [f'"{2**53 + 1}', 0.30000000000000004, 2**53]
         assert client.call("shop.order", exact) == encode_value(exact)
 

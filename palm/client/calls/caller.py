@@ -12,13 +12,14 @@ from palm.client.calls.call_job import CallJob, PendingCall, not_one_result
 from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
 from palm.client.options import CallSpec
-from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
+from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results, results_have_marks
 from palm.client.steps import EngineHandle, Steps, Wake
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout, with_definite
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.declared import StringForm
+from palm.wire.marks import tidy
 from palm.wire.metadata import encode_call_metadata
 from palm.wire.payloads import form_of_value
 
@@ -199,6 +200,12 @@ class Call(PendingCall):
                 self._caller.world.submit(forget)
             except PalmError:
                 pass  # the client is closed, so there is nothing to cancel
+
+    def set_answer(self, answer: bytes | PalmError | None) -> None:
+        if type(answer) is bytes and b"\t" in answer and self._decoder is None:
+            answer = tidy(answer) if results_have_marks(self._engine.directory, self._route) else answer
+        self.answer, self.is_answered = answer, True
+        self.wake()
 
     def result(self, answer: bytes) -> Any:
         """Decode the call's answer into the `returns` type."""

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Sequence
 
@@ -142,13 +144,18 @@ class ResultBuffer:
             self._result_count += 1
             self._result_bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
-    def prefetch(self) -> None:
+    def prefetch(self, decode: Callable[[bytes], Any] | None = None) -> None:
         """Move the available results from the current batch or message to the `ready` queue. Does nothing unless the
-        job is unordered and they are all successful results.
+        job is unordered and they are all successful results. A result that `decode` rejects is left for `pop`.
         """
         if self._has_only_results or (self._multi_results is not None and not self._ordered):
-            self.ready.extend(self._values[self._index : self._stop])  # type: ignore[arg-type]  # bytes only
-            self._index = self._stop
+            results: Any = self._values[self._index : self._stop]
+            if decode is not None:
+                decoded, results = map(decode, results), []
+                with suppress(Exception):  # raised again when it is that result's turn
+                    results.extend(decoded)
+            self.ready.extend(results)
+            self._index += len(results)
 
     def pop_results(self, max_count: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
         """Remove results from the batch that the caller is currently reading. Stop after `max_count` results, or once

@@ -56,8 +56,8 @@ class Results(Iterator[Result]):
                 if is_result or wait.should_yield_error(value):
                     if self._bar is not None:
                         self._bar.step()
-                    elif job.decoder is None:
-                        job.buffer.prefetch()
+                    else:
+                        job.buffer.prefetch(None if job.decoder is None else job.decoder.column_decoder())
                     return value  # type: ignore[no-any-return]  # an error only with errors="yield"
         except BaseException as error:  # re-raised
             if self._bar is not None:

@@ -16,7 +16,7 @@ from palm.client.jobs.streamed_results import StreamedResults
 from palm.client.message_errors import dead_letters_of, with_reduction_key
 from palm.client.middleware import JobScope
 from palm.client.options import Errors
-from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results
+from palm.client.payloads import ResultDecoder, encoded_payload, results_have_marks
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.message import Early, Status, results_bytes
@@ -277,8 +277,10 @@ class JobRunner:
         if self.engine is not None and self.number is not None:
             self.reduces = self.engine.reduces(self.number)
             self._form = self.engine.directory.declared(self.route[0]).argument
+            if self.decoder is None and results_have_marks(self.engine.directory, self.route):
+                self.decoder = ResultDecoder(bytes)
             if self.decoder is not None:
-                self.decoder.source_form = form_of_results(self.engine.directory, self.route)
+                self.decoder.read_declarations(self.engine.directory, self.route)
 
     def _offer(self, payloads: list[bytes], withheld: int) -> None:
         if self.engine is not None and self.number is not None:

@@ -14,11 +14,17 @@ final class Json {
     static final int MAX_DEPTH = 256;
     /** Python's limit. Converting a longer number takes quadratic time. */
     private static final int MAX_NUMBER_CHARS = 4300;
+    /** White space that follows a string which stands for bytes. Python's palm.wire.marks defines these marks. */
+    static final String BASE64_MARK = "\t \t   ";
+    private static final String UTF8_MARK = "\t \t  \t";
     private static final String ESCAPED = "\"\\\b\f\n\r\t";
     private static final String ESCAPES = "\"\\bfnrt";
 
     /** A number as it was written, so that no precision is lost before its type is known. */
     record Numeral(String text, boolean isInteger) {}
+
+    /** Bytes that pydantic has written as text, and not in base64. */
+    record Utf8Bytes(String text) {}
 
     private final String text;
     private int position;
@@ -27,7 +33,7 @@ final class Json {
         this.text = text;
     }
 
-    /** Returns a Map, List, String, Numeral, Boolean or null. Throws IllegalArgumentException if the text is not JSON. */
+    /** Returns a Map, List, String, Utf8Bytes, Numeral, Boolean or null. Throws IllegalArgumentException for malformed JSON. */
     static Object parse(String text) {
         Json parser = new Json(text);
         Object value = parser.value(0);
@@ -94,7 +100,8 @@ final class Json {
         } else if (token("[")) {
             return array(depth);
         } else if (token("\"")) {
-            return string();
+            String value = string();
+            return text.startsWith(UTF8_MARK, position) ? new Utf8Bytes(value) : value;
         } else if (token("true")) {
             return true;
         } else if (token("false")) {

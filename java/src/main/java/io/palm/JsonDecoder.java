@@ -1,6 +1,7 @@
 package io.palm;
 
 import io.palm.Json.Numeral;
+import io.palm.Json.Utf8Bytes;
 import java.lang.reflect.Array;
 import java.lang.reflect.Constructor;
 import java.lang.reflect.GenericArrayType;
@@ -9,6 +10,7 @@ import java.lang.reflect.RecordComponent;
 import java.lang.reflect.Type;
 import java.math.BigDecimal;
 import java.math.BigInteger;
+import java.nio.charset.StandardCharsets;
 import java.time.DateTimeException;
 import java.time.LocalDate;
 import java.time.OffsetDateTime;
@@ -177,7 +179,9 @@ interface JsonDecoder {
                 case "float", "java.lang.Float" -> number("a 32-bit float", text -> finite(Float.valueOf(text)));
                 case "double", "java.lang.Double" -> number("a 64-bit float", text -> finite(Double.valueOf(text)));
                 case "java.lang.String" -> json -> expect(String.class, "a string", json);
-                case "byte[]" -> string("base64", Base64.getDecoder()::decode);
+                case "byte[]" -> json -> json instanceof Utf8Bytes bytes
+                    ? bytes.text().getBytes(StandardCharsets.UTF_8)
+                    : string("base64", Builder::fromBase64).decode(json);
                 case "java.util.UUID" -> string("a UUID", text -> text.length() == 36 ? UUID.fromString(text) : null);
                 case "java.time.LocalDate" -> string("a date", LocalDate::parse);
                 case "java.time.Instant" -> string("a time with a UTC offset", text -> OffsetDateTime.parse(text).toInstant());
@@ -187,8 +191,15 @@ interface JsonDecoder {
             };
         }
 
+        /** Also reads the URL-safe alphabet, which pydantic writes. */
+        private static byte[] fromBase64(String text) {
+            return Base64.getDecoder().decode(text.replace('-', '+').replace('_', '/'));
+        }
+
         private static Object untyped(Object json) {
-            if (json instanceof Numeral number && number.isInteger()) {
+            if (json instanceof Utf8Bytes bytes) {
+                return bytes.text();
+            } else if (json instanceof Numeral number && number.isInteger()) {
                 BigInteger integer = new BigInteger(number.text());
                 return integer.bitLength() < Long.SIZE ? (Object) integer.longValue() : integer;
             } else if (json instanceof Numeral) {
@@ -220,13 +231,15 @@ interface JsonDecoder {
                 value = null;
             }
             if (value == null) {
-                throw new Mismatch("expected " + expected + ", got " + (text.length() > 40 ? text.substring(0, 40) + "..." : text), "");
+                throw new Mismatch("expected " + expected, ""); // the text may be secret
             }
             return value;
         }
 
         static <T> T expect(Class<T> type, String expected, Object json) {
-            if (type.isInstance(json)) {
+            if (json instanceof Utf8Bytes bytes) {
+                return expect(type, expected, bytes.text());
+            } else if (type.isInstance(json)) {
                 return type.cast(json);
             }
             String actual = json instanceof Map ? "an object" : json instanceof List ? "an array"

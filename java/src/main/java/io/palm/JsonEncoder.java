@@ -71,6 +71,7 @@ final class JsonEncoder {
             writeArray(IntStream.range(0, Array.getLength(value)).mapToObj(i -> Array.get(value, i)).toList(), depth);
         } else {
             Json.writeString(out, string(value));
+            out.append(value instanceof byte[] bytes && bytes.length > 0 ? Json.BASE64_MARK : "");
         }
     }
 
