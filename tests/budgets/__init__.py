@@ -1,0 +1,1 @@
+"""Budgets for the cost of each shape of route, counted in the simulator."""
