@@ -85,6 +85,15 @@ def test_context_variable_ends_with_its_message(function: str) -> None:
         assert set(sim.client().map(list("abcdef"), f"work.{function}", returns=str)) == {"nobody"}
 
 
+def test_context_variable_from_on_start_reaches_every_message() -> None:
+    class Named(Work):
+        def on_start(self) -> None:
+            USER.set("ann")
+
+    with simulate(Named, name="work", seed=1) as sim:
+        assert [sim.client().call("work.plain", name, returns=str) for name in "ab"] == ["ann", "ann"]
+
+
 def test_async_def_under_a_plain_decorator_is_awaited() -> None:
     with simulate(Work, name="work", seed=1) as sim:
         client = sim.client()
