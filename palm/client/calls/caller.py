@@ -97,7 +97,7 @@ class Caller:
         deadline_s, waits_for_deadline = DEADLINE_FACTOR * timeout_s, False
         if deadline is not None and deadline <= deadline_s:
             timeout_s, deadline_s, waits_for_deadline = DEADLINE_FACTOR * deadline + POLL_INTERVAL_S, deadline, True
-        ready_timeout_s = self._ready_timeout_s if self._ready_timeout_s < timeout_s else timeout_s
+        ready_timeout_s = min(self._ready_timeout_s, timeout_s, deadline_s)
         first_wait_s = POLL_INTERVAL_S if ready_timeout_s > POLL_INTERVAL_S else ready_timeout_s
         return _Limits(timeout_s, ready_timeout_s, first_wait_s, int(deadline_s * 1e9), waits_for_deadline)
 
@@ -268,6 +268,9 @@ class Call(PendingCall):
             return WaitTimeout(f"call to {route[0]}: the client's I/O thread did not respond within {waited_s:g} s")
         waited_s, number = round(waited_s, 2), self._job.number
         missing = yield from handle.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
+        if self.limits.waits_for_deadline and not all(map(engine.directory.is_listed, missing)):
+            text = f"call to {route[0]}: its deadline passed before the registry had listed the servers"
+            return with_definite(DeadlineExpired(text), self.sequence < 0)
         if missing:
             error = yield from self._caller.missing_servers.build_error(wake, missing, waited_s)
             return with_definite(error, self.sequence < 0)  # an instance may have run the call before it died

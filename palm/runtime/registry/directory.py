@@ -98,6 +98,10 @@ class Directory:
         for mirror in list(self._mirrors.values()):
             await mirror.aclose()
 
+    def is_listed(self, server: str) -> bool:
+        """Whether the registry's first list of the server's instances has arrived."""
+        return server in self._listed
+
     def _on_listed(self, server: str) -> None:
         if server not in self._listed:
             self._listed.add(server)
