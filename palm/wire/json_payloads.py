@@ -12,7 +12,6 @@ import math
 import os
 import re
 from base64 import b64encode
-from collections.abc import Callable
 from dataclasses import fields, is_dataclass
 from datetime import date, datetime, timedelta
 from functools import lru_cache
@@ -44,27 +43,34 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
         raise TypeError(f"msgspec cannot represent {getattr(unsupported, '__name__', unsupported)} in JSON")
     classes = [part for part in nested_hints(hint, into_records=True) if isinstance(part, type)]
     has_bytes = any(kind in _BINARY for kind in classes)
-    set_defaults = _defaults_setter(hint, [kind for kind in classes if _class_defaults(kind)])
     schema = _json_schema(hint) if has_bytes else {}
-    # Equality proves nothing about bytes, which need a mark, or about a default that is missing from an instance.
-    can_compare = not has_bytes and set_defaults is None
     has_classes = any(map(_field_names, classes))
+    with_defaults = [kind for kind in classes if _class_defaults(kind)]
+    # In the usual case, only the row itself has defaults, and counting its fields shows whether one is missing.
+    is_row = with_defaults == [hint] and all(hint not in nested_hints(item) for item in get_type_hints(hint).values())
+    defaults, count = (_class_defaults(hint), len(_field_names(hint))) if is_row else ({}, 0)
+    # Equality proves nothing about bytes, which need a mark, or about a default that is missing from an instance.
+    can_compare = not has_bytes and (is_row or not with_defaults)
 
     def decode(payload: bytes) -> Any:
         try:
             value = read(_with_base64(payload, schema) if has_bytes and marks.UTF8 in payload else payload)
         except _DECODE_ERRORS as error:
             raise BadPayload(_describe_error(error)) from None
-        if set_defaults is not None:
-            set_defaults(value)
+        if is_row:
+            if len(given := value.__dict__) < count:
+                given.update(defaults | given)
+        elif with_defaults:
+            _set_defaults(value)
         return value
 
     def encode(value: Any) -> bytes:
         if can_compare:
             try:
                 raw = _write_plain(value)
-                # A class can leave a field out of its comparison, and NaN is written as null.
-                if read(raw) == value and not (has_classes and b"null" in raw):
+                if read(raw) == value and (not is_row or len(value.__dict__) == count):
+                    if has_classes and b"null" in raw:  # NaN may be in a field that the class does not compare
+                        check_finite(value)
                     return raw
             except Exception:  # comparing arbitrary values may raise anything; the code below finds the cause
                 pass
@@ -215,18 +221,10 @@ def _class_defaults(kind: Any) -> dict[str, Any]:
     return {field.name: field.default for field in declared if getattr(kind, field.name, declared) is field.default}
 
 
-def _defaults_setter(hint: Any, classes: list[type]) -> Callable[[Any], None] | None:
-    """Return a function that stores the defaults of decoded dataclasses in the instances, as `__init__` does. msgspec
-    leaves them on the class, where neither its own encoder nor `vars` finds them.
+def _set_defaults(value: Any) -> None:
+    """Store the defaults of decoded dataclasses in the instances, as `__init__` does. msgspec leaves them on the class,
+    where neither its own encoder nor `vars` finds them.
     """
-    if classes != [hint] or any(hint in nested_hints(field) for field in get_type_hints(hint).values()):
-        return _set_all_defaults if classes else None
-    # The usual case is a flat row with all of its fields, which needs no search.
-    count = len(_field_names(hint))
-    return lambda value: None if len(value.__dict__) == count else _set_all_defaults(value)
-
-
-def _set_all_defaults(value: Any) -> None:
     pending = [value]
     while pending:
         value = pending.pop()

@@ -69,7 +69,7 @@ def _hint_parts(hint: Any) -> Iterator[Any]:
 
 
 @lru_cache(maxsize=256)
-def _fields_of(kind: Any) -> list[Field]:
+def fields_of(kind: Any) -> list[Field]:
     declared = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None)
     if not declared:
         plain = fields(kind) if is_dataclass(kind) else ()
@@ -102,7 +102,7 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
         if kind in _LEAVES:
             continue
         if getattr(kind, "__pydantic_root_model__", False):
-            found.append(Position(value.root, container, key, path, _fields_of(kind)[0], None, False, has_moved))
+            found.append(Position(value.root, container, key, path, fields_of(kind)[0], None, False, has_moved))
         elif type(data) is list and isinstance(value, list | tuple | set | frozenset | deque):
             if len(value) == len(data) and not marks.has_only_numbers(data):
                 has_moved = has_moved or field.has_validator or isinstance(value, set | frozenset)
@@ -112,7 +112,7 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
             has_moved = has_moved or field.has_validator
             for item, name in zip(value.values(), data, strict=True) if len(value) == len(data) else ():
                 found.append(Position(item, data, name, f"{path}.{name}", field, owner, False, has_moved))
-        elif type(data) is dict and (declared := _fields_of(kind)):
+        elif type(data) is dict and (declared := fields_of(kind)):
             keys = {name: name for name in data}  # the keys of `data` carry the marks
             for field in declared:
                 name = next((keys[name] for name in (field.written_as, *field.read_as) if name in keys), None)

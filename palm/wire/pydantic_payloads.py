@@ -12,18 +12,21 @@ from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache
+from math import isfinite
 from typing import Annotated, Any, get_origin
 
 import msgspec
 
 from palm.wire import marks
 from palm.wire.pydantic_fields import Position, add_marks, apply_marks, is_set, is_validated, positions, root_field
+from palm.wire.pydantic_flat import FlatModel, is_flat
 from palm.wire.pydantic_traits import Traits, traits_of
 from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints
 
 MAX_PROBLEMS = 10
 """The number of invalid fields that one error lists."""
 
+_NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
 """Matches in a payload that has a number whose digits a float may not keep."""
@@ -104,25 +107,55 @@ class _Codec:
 
     # -- encoding ------------------------------------------------------------------------------------------------------
 
+    @cached_property
+    def _flat(self) -> FlatModel | None:
+        traits = self._traits
+        if not isinstance(self._hint, type) or getattr(self._hint, "__pydantic_root_model__", True):
+            return None
+        if self._needs_comparison or traits.secrets or traits.has_aliases or "bytes" in traits.kinds:
+            return None
+        properties = self._json_schemas[0].get("properties", {}).items()
+        defaults = {key: item["default"] for key, item in properties if "default" in item and "$ref" not in item}
+        return FlatModel(self._hint, defaults, has_times="datetime" in traits.kinds)
+
     def encode(self, value: Any) -> bytes:
-        if type(value) is not self._hint or not is_model(value) or self._revalidates:
+        if type(value) is not self._finished_class:
             value = self._checked(value)
-        raw = self._to_json(value)
-        if self._has_floats and b"null" in raw:
+        traits, raw = self._traits, self._to_json(value)
+        if self._has_floats and b"null" in raw and not self._has_only_finite_fields(value):
             check_finite(self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False))
-        if self._traits.may_be_unreadable and self._read(raw) is None:
+        if traits.may_be_unreadable and self._read(raw) is None:
             # Without computed fields, and with `Json` fields as text. If neither form is readable, a receiver with
             # this hint gives the reason, and one in another language may accept the first.
             other = self._marked(value, self._to_json(value, round_trip=True))
             if self._read(other) is not None:
                 return other
-        if self._needs_marks or "default" in self._traits.kinds and self._to_json(value, exclude_unset=True) != raw:
+        if not self._needs_marks and "default" not in traits.kinds:
+            return raw
+        if self._flat is not None and type(value) is self._hint and is_flat(raw):
+            payload = self._flat.add_marks(value, raw, marks_validated=self._role == "result")
+            if payload and (self._role != "argument" or not traits.has_validators or self._is_stable(payload, raw)):
+                return payload
+        if self._needs_marks or self._to_json(value, exclude_unset=True) != raw:
             return self._marked(value, raw)
         return raw
 
+    def _has_only_finite_fields(self, value: Any) -> bool:
+        if type(value) is not self._hint or self._flat is None or "computed-field" in self._traits.kinds:
+            return False
+        items = [*value.__dict__.values(), *(value.__pydantic_extra__ or {}).values()]
+        return all(type(item) in _NOT_FLOATS or type(item) is float and isfinite(item) for item in items)
+
+    def _is_stable(self, payload: bytes, raw: bytes) -> bool:
+        """Whether validating the payload again leaves it as it is."""
+        decoded = self._read(payload)
+        return decoded is None or self._to_json(decoded) == raw
+
     @cached_property
-    def _revalidates(self) -> bool:
-        return bool(getattr(self._hint, "model_config", {}).get("revalidate_instances") == "always")
+    def _finished_class(self) -> Any:
+        """The hint, if it is a model whose instances pydantic does not validate again."""
+        config = getattr(self._hint, "model_config", None)
+        return None if config is None or config.get("revalidate_instances") == "always" else self._hint
 
     @cached_property
     def _check(self) -> Callable[[Any], Any]:
@@ -151,10 +184,13 @@ class _Codec:
             return type(value) in self._classes and all(map(self._is_finished, items))
         return (value is None or is_model(value)) and not self._classes.isdisjoint(type(value).__mro__)
 
-    def _to_json(self, value: Any, **options: bool) -> bytes:
+    def _to_json(self, value: Any, *, round_trip: bool = False, exclude_unset: bool = False) -> bytes:
         try:
             # A warning would quote the value. An argument may also be unchecked, such as a dict for a model.
-            return self._adapter.serializer.to_json(value, by_alias=True, warnings=False, **options)  # type: ignore[no-any-return]  # pydantic is optional
+            raw: bytes = self._adapter.serializer.to_json(
+                value, by_alias=True, warnings=False, round_trip=round_trip, exclude_unset=exclude_unset
+            )
+            return raw
         except ValueError as error:
             if "utf-8" not in str(error):
                 raise
@@ -214,9 +250,13 @@ class _Codec:
 
     # -- decoding ------------------------------------------------------------------------------------------------------
 
+    @cached_property
+    def _has_decimals(self) -> bool:
+        return "decimal" in self._traits.kinds
+
     def decode(self, payload: bytes) -> Any:
         try:
-            if b"\t" in payload or "decimal" in self._traits.kinds and _LONG_NUMBER.search(payload):
+            if b"\t" in payload or self._has_decimals and _LONG_NUMBER.search(payload):
                 return self._decode_marked(payload)
             return self._adapter.validator.validate_json(payload)
         except (ValueError, RecursionError) as error:
@@ -229,6 +269,13 @@ class _Codec:
                 f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
                 "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
             )
+        if self._flat is not None and is_flat(payload) and not (self._has_decimals and _LONG_NUMBER.search(payload)):
+            rest = self._flat.omit_defaults(payload)
+            value = self._adapter.validator.validate_json(rest)
+            is_changed = self._role == "result" and marks.VALIDATED in rest and not self._writes_as(value, payload)
+            if is_changed or marks.UNSET in rest:
+                self._apply_marks(value, [marks.parse_marked(rest)])
+            return value
         root = [marks.parse_marked(payload)]
         if self._resolve_marks(root):  # JSON cannot hold the bytes
             root = [marks.parse_marked(payload, keep_digits=False)]
@@ -237,8 +284,14 @@ class _Codec:
             value = self._adapter.validate_python(data, strict=False)
         else:
             value = self._adapter.validate_json(marks.write_marked(root[0]))
-        apply_marks(positions(value, root, self._root_field), trusts_sender=self._role == "result")
+        self._apply_marks(value, root)
         return value
+
+    def _writes_as(self, value: Any, payload: bytes) -> bool:
+        return self._to_json(value) == payload.replace(marks.VALIDATED, b"").replace(marks.UNSET, b"")
+
+    def _apply_marks(self, value: Any, root: list[Any]) -> None:
+        apply_marks(positions(value, root, self._root_field), trusts_sender=self._role == "result")
 
     def _resolve_marks(self, root: list[Any]) -> bool:
         """Convert each value of a parsed payload to the form that pydantic expects. Returns True if one is bytes."""
@@ -274,7 +327,12 @@ class _Codec:
             def decimal_schema(self, schema: Any) -> marks.Json:
                 return {"format": "decimal"}
 
-        first, second = (self._adapter.json_schema(by_alias=way, schema_generator=Generator) for way in (True, False))
+        try:
+            first, second = (
+                self._adapter.json_schema(by_alias=way, schema_generator=Generator) for way in (True, False)
+            )
+        except Exception:  # users' schema hooks can raise anything, and the type is usable without a schema
+            return [{}]
         return [first] if first == second else [first, second]
 
 
