@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import tomllib
 from pathlib import Path
 
 import nox
@@ -14,6 +15,17 @@ nox.options.reuse_existing_virtualenvs = True
 
 SYSTEM_CASES = "5000"
 SWEEP_SEEDS = "0..199"
+
+LOWEST_TESTS = (
+    "tests/conformance/test_journal.py",
+    "tests/conformance/test_journal_deployments.py",
+    "tests/conformance/test_journal_notifications.py",
+    "tests/tasks/test_schedules.py",
+    "tests/tasks/test_real.py",
+    "tests/django",
+    "tests/wire",
+)
+"""The tests that `lowest` runs by default."""
 
 
 def prepare(session: nox.Session) -> None:
@@ -45,6 +57,17 @@ def imports(session: nox.Session) -> None:
 def tests(session: nox.Session) -> None:
     prepare(session)
     session.run("pytest", *session.posargs)
+
+
+@nox.session(python="3.11")
+def lowest(session: nox.Session) -> None:
+    """Run tests with the lowest version that pyproject.toml allows of each library that users install."""
+    project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
+    extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
+    pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
+    session.install("--editable", ".[dev]")
+    session.install(*pins)  # a second step, because some development tools declare higher minimums
+    session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))
 
 
 @nox.session
