@@ -28,7 +28,7 @@ CLOSE_S = 0.1
 period.
 """
 
-MAX_FIELD_BYTES = 64 * 1024
+MAX_FIELD_BYTES = 32 * 1024
 """The limit on one HTTP header. It is generous, so that oversized baggage is dropped instead of failing its request."""
 
 

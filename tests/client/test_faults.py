@@ -6,11 +6,13 @@ import os
 import signal
 from collections import Counter
 from collections.abc import Callable
+from pathlib import Path
 from typing import Literal
 
 import pytest
 
 from palm import Client, DeadLettered
+from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.observe.ledger import Ledger
 from tests.support.cluster import LETTERS, Cluster, cluster
 
@@ -100,9 +102,11 @@ def test_registry_outage_does_not_stop_a_job() -> None:
     assert received == Counter(NUMBERS) and ledger == WHOLE
 
 
-def test_poison_message_is_dead_lettered() -> None:
+def test_poison_message_is_dead_lettered(tmp_path: Path) -> None:
     """The caller is told after three crashes. A supervisor restarts the instances."""
     with cluster() as real_cluster:
         real_cluster.start("run", LETTERS, "--workers", "3").wait_for("serves at", times=3)
-        with Client(real_cluster.endpoint, timeout=120) as client, pytest.raises(DeadLettered, match="no attempts"):
-            client.call("letters.die", b"x")
+        client = Client(real_cluster.endpoint, timeout=120, dead_letters=str(tmp_path))
+        with client, pytest.raises(DeadLettered, match="no attempts"):
+            client.call("letters.die", b"x", headers={"user": "ann"})
+    assert [stored.headers for stored in DeadLetterStore(str(tmp_path), "palm").all()] == [{"user": "ann"}]

@@ -126,7 +126,7 @@ def test_malformed_requests_do_not_put_a_token_in_the_log(served: Served) -> Non
         start + b"Authorization: Bearer s3cret-all\r\r\n\r\n",
         start + b"Authorization: Bearer s3cret-other\0\r\n\r\n",
         start + b"Authorization Bearer s3cret-all\r\n\r\n",
-        start + b"Authorization: Bearer " + b"s3cret-" * 2000 + b"\r\n\r\n",
+        start + b"Authorization: Bearer " + b"s3cret-" * 5000 + b"\r\n\r\n",
     ]
     for request in requests:
         with socket.create_connection(("127.0.0.1", urlsplit(served.url).port), timeout=30) as connection:

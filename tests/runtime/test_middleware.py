@@ -389,6 +389,7 @@ def test_decorator_that_discards_a_generator_middleware_is_refused() -> None:
 
     class Vault(Functions):
         @forgetful
+        @closure
         @palm.middleware
         def authorize(self, call: palm.ServerCall) -> Iterator[None]:
             yield

@@ -6,27 +6,27 @@ Functions are wrapped once at startup, and are left unwrapped if the server has 
 from __future__ import annotations
 
 import dis
+import gc
 import inspect
-from collections.abc import AsyncIterator, Callable, Generator, Iterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Generator, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, aclosing, closing, nullcontext
 from contextvars import Context, copy_context
 from dataclasses import dataclass
 from functools import wraps
 from itertools import pairwise
-from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar, cast
+from types import FunctionType, MappingProxyType
+from typing import Any, Protocol, TypeVar, cast
 
 from msgspec.structs import replace
 
+from palm.core.message import Split, Status
 from palm.errors import BadRequest, Forbidden
+from palm.runtime.user_code.declarations.decorated import runs_a_loop
 from palm.runtime.user_code.declarations.introspection import functions_behind, marked_methods
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
-from palm.runtime.user_code.results.routing import RefusedResult, ResultCollector
+from palm.runtime.user_code.results.routing import RefusedResult, ResultCollector, ResultRouter
 from palm.runtime.user_code.scope import Middleware, Scope, complete, is_async, raise_if
-
-if TYPE_CHECKING:
-    from palm.runtime.user_code.queues.invocation import Invocation
 
 _ATTRIBUTE = "_palm_middleware"
 
@@ -147,23 +147,34 @@ def with_middleware(server: object, name: str, function: Function) -> Function:
     return wraps(function)(chain.for_coroutine() if awaits else chain.for_plain())
 
 
-def _check_decorators(functions: Sequence[Callable[..., Any]], name: str, subject: str) -> None:
+def _check_decorators(functions: Sequence[FunctionType], name: str, subject: str) -> None:
     """Raise BadRequest if a decorator never returns a value, and so would discard the generator or coroutine of the
     middleware `name` without running it. `functions` are the decorators' wrappers and the method, outermost first.
     """
-    codes = [function.__code__ for function in functions]
-    method = next((code for code in codes if code.co_name == name), None)
-    for code in codes[: codes.index(method)] if method is not None and method.co_flags & _LAZY else ():
-        returns_value = any(
+    lazy = [function for function in functions if function.__code__.co_flags & _LAZY and function.__name__ == name]
+    for wrapper in reversed(functions):
+        code, held = wrapper.__code__, gc.get_referents(*wrapper.__closure__ or ())
+        if code.co_flags & _LAZY or runs_a_loop(wrapper) or set(map(id, held)).isdisjoint(map(id, lazy)):
+            continue
+        if not any(
             step.opname == "RETURN_VALUE" and (before.opname != "LOAD_CONST" or before.argval is not None)
             for before, step in pairwise(dis.get_instructions(code))
-        )
-        if code.co_freevars and not (returns_value or code.co_flags & _LAZY):
+        ):
             raise BadRequest(f"{subject} would never run: its decorator {code.co_qualname} must return its result")
+        lazy.append(wrapper)
 
 
 class TimedOut(TimeoutError):
     """Raised in middleware when the function has returned after its timeout."""
+
+
+class _Invocation(Protocol):
+    """The part of `Invocation` that checks a message's results."""
+
+    router: ResultRouter
+    timed_out: Collection[int]
+
+    def validate(self, outcome: bytes | Status | Split) -> None: ...
 
 
 class _ResultCheck:
@@ -172,7 +183,7 @@ class _ResultCheck:
     def __init__(self, work: Work | None, timeout_ns: int | None) -> None:
         assert work is not None, "functions run only for messages"
         self._work = work
-        self._invocation = cast("Invocation", work.invocation)
+        self._invocation = cast(_Invocation, work.invocation)
         self._ends_at = None if timeout_ns is None else work.now() + timeout_ns
         self._collector = ResultCollector(self._invocation.router)
 

@@ -28,7 +28,7 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
     """
     if _is_async(function):
         return function
-    inner = inspect.unwrap(function, stop=lambda wrapper: _is_async(wrapper) or _runs_a_loop(wrapper))
+    inner = inspect.unwrap(function, stop=lambda wrapper: _is_async(wrapper) or runs_a_loop(wrapper))
     if inspect.isasyncgenfunction(inner):
 
         @wraps(function)
@@ -58,7 +58,7 @@ def restore_wrapped(server_class: type) -> None:
     their wrappers hide their type hints.
     """
     for name, wrapper in vars(server_class).items():
-        if not inspect.isfunction(wrapper) or wrapper.__name__ == name or _runs_a_loop(wrapper):
+        if not inspect.isfunction(wrapper) or wrapper.__name__ == name or runs_a_loop(wrapper):
             continue
         for cell in wrapper.__closure__ or ():
             with suppress(ValueError):  # the cell is empty
@@ -74,6 +74,6 @@ def _is_async(function: object) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _runs_a_loop(wrapper: object) -> bool:
+def runs_a_loop(wrapper: object) -> bool:
     code = getattr(wrapper, "__code__", None)
     return code is not None and any(map(_RUNS_A_LOOP.search, code.co_names + code.co_freevars))
