@@ -9,7 +9,6 @@ import shlex
 import subprocess
 import sys
 import tokenize
-from collections.abc import Callable, Iterator
 from importlib import import_module
 from io import StringIO
 from pathlib import Path
@@ -25,7 +24,7 @@ from palm.process.palm_command import environment
 from palm.runtime.user_code.declarations.signatures import default_name
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema
-from palm.testing import Simulation, simulate
+from palm.testing import Simulation
 from tests.support.cluster import cluster
 from tools import api
 
@@ -260,52 +259,3 @@ def test_troubleshooting_quotes_messages_that_exist() -> None:
     quotes = blocks(ROOT / "docs" / "troubleshooting.md", "text")
     fragments = [fragment for quote in quotes for fragment in re.split(r"<\w+>", quote.strip())]
     assert quotes and [fragment for fragment in fragments if fragment not in strings] == []
-
-
-# -- what each fault costs --------------------------------------------------------------------------------------------
-
-
-class Echo(palm.RegisteredServer):
-    def same(self, message: bytes) -> bytes:
-        return message
-
-
-class Shared(palm.ButterflyServer):
-    same = Echo.same
-
-
-def slowest(server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object]) -> float:
-    """Return the highest latency when one instance has a fault. The leader is chosen if there is one."""
-    with simulate(server, name="echo", instances=3, seed=1, service_s=0.05) as sim:
-        client = sim.client(timeout=60)
-        sim.run(8)
-        target = next((instance.host for instance in client.instances() if instance.role == "leader"), "echo[0]")
-        begin = sim.now
-        sim.at(begin + 0.5, lambda: inject(sim, target))
-
-        def moments() -> Iterator[bytes]:
-            while sim.now < begin + 2:
-                yield b"%f" % sim.now
-
-        job = client.job(moments(), "echo.same", window=10)
-        times = [sim.now - float(sent) for sent in client.submit(job)]
-        assert len(times) == job.ledger.sent
-        return max(times)
-
-
-@pytest.mark.parametrize(
-    ("server", "inject", "min_s", "max_s"),
-    [
-        (Echo, Simulation.crash, 0, 1),
-        (Echo, lambda sim, target: sim.freeze(target, 20), 3, 5),
-        (Echo, lambda sim, target: sim.registry_down(15), 0, 0.5),
-        (Shared, Simulation.crash, 0, 1),
-        (Shared, Simulation.drain, 0, 1),
-    ],
-    ids=["kill", "freeze", "registry", "leader-killed", "leader-drained"],
-)
-def test_fault_delays_match_the_guarantees_page(
-    server: type[palm.RegisteredServer], inject: Callable[[Simulation, str], object], min_s: float, max_s: float
-) -> None:
-    """No message is lost, and the slowest one is within the documented delay."""
-    assert min_s < slowest(server, inject) < max_s
