@@ -69,7 +69,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
             try:
                 raw = _write_plain(value)
                 if read(raw) == value and (not is_row or len(value.__dict__) == count):
-                    if has_classes and b"null" in raw:  # NaN may be in a field that the class does not compare
+                    if has_classes and raw.find(b"null") >= 0:  # NaN may be in a field that the class does not compare
                         check_finite(value)
                     return raw
             except Exception:  # comparing arbitrary values may raise anything; the code below finds the cause
@@ -96,7 +96,7 @@ def encode_marked(value: Any, role: Role = "argument") -> bytes:
     if type(value) is dict and _SCALARS.issuperset(map(type, value.values())) or type(value) is list:
         try:
             raw = _write_plain(value)
-            if b"null" not in raw and type(value) is dict or _read_plain(raw) == value:
+            if raw.find(b"null") < 0 and type(value) is dict or _read_plain(raw) == value:
                 return raw
         except Exception:  # as in `json_codec`
             pass
@@ -114,7 +114,7 @@ def _encode_with_checks(value: Any, role: Role) -> bytes:
         raw = _ENCODER.encode(prepared)
     except (TypeError, ValueError, OverflowError, RecursionError) as error:
         raise TypeError(f"{type(value).__name__} cannot be encoded as JSON: {error}") from None
-    if b"null" in raw:
+    if raw.find(b"null") >= 0:
         check_finite(prepared, _to_encodable)
     return raw
 

@@ -122,7 +122,7 @@ class _Codec:
         if type(value) is not self._finished_class:
             value = self._checked(value)
         traits, raw = self._traits, self._to_json(value)
-        if self._has_floats and b"null" in raw and not self._has_only_finite_fields(value):
+        if self._has_floats and raw.find(b"null") >= 0 and not self._has_only_finite_fields(value):
             check_finite(self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False))
         if traits.may_be_unreadable and self._read(raw) is None:
             # Without computed fields, and with `Json` fields as text. If neither form is readable, a receiver with
@@ -256,7 +256,7 @@ class _Codec:
 
     def decode(self, payload: bytes) -> Any:
         try:
-            if b"\t" in payload or self._has_decimals and _LONG_NUMBER.search(payload):
+            if marks.TAB in payload or self._has_decimals and _LONG_NUMBER.search(payload):
                 return self._decode_marked(payload)
             return self._adapter.validator.validate_json(payload)
         except (ValueError, RecursionError) as error:

@@ -19,7 +19,7 @@ from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout, with_definite
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.declared import StringForm
-from palm.wire.marks import tidy
+from palm.wire.marks import TAB, tidy
 from palm.wire.metadata import encode_call_metadata
 from palm.wire.payloads import form_of_value
 
@@ -202,7 +202,7 @@ class Call(PendingCall):
                 pass  # the client is closed, so there is nothing to cancel
 
     def set_answer(self, answer: bytes | PalmError | None) -> None:
-        if type(answer) is bytes and b"\t" in answer and self._decoder is None:
+        if type(answer) is bytes and TAB in answer and self._decoder is None:
             answer = tidy(answer) if results_have_marks(self._engine.directory, self._route) else answer
         self.answer, self.is_answered = answer, True
         self.wake()
