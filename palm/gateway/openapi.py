@@ -48,7 +48,11 @@ _SCHEMAS = {
         "type": "object",
         "description": "A task that is in the journal",
         "required": ["id", "url"],
-        "properties": {"id": _STRING, "url": _STRING | {"description": "The path of the task's status"}},
+        "properties": {
+            "id": _STRING,
+            "url": _STRING | {"description": "The path of the task's status"},
+            "warning": _STRING | {"description": "Why the task may never run"},
+        },
     },
     "Task": {
         "type": "object",

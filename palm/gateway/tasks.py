@@ -35,6 +35,8 @@ MAX_LISTED = 1_000
 
 _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
+NO_JOURNAL = "the gateway was started without --journal, so the task is in a file that servers do not read by default"
+
 
 class TaskRoutes:
     """The HTTP handlers of `POST /enqueue/ROUTE` and of the paths under `/tasks` and `/schedules`."""
@@ -80,7 +82,7 @@ class TaskRoutes:
             if id is not None and await self._route_of(id) != parse_route(route):
                 text = f"the id {id!r:.200} belongs to a task for another route: use a new id or Idempotency-Key"
                 raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
-        return _accepted(request, {"id": task.id})
+        return _accepted(request, {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL}))
 
     async def _route_of(self, id: str) -> Route:
         return await self._client.use_tasks(lambda table: table.route(id))

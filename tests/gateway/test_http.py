@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 from aiohttp import ClientSession, ClientTimeout
 from yarl import URL
@@ -299,3 +300,9 @@ def test_gateway_without_a_registry_is_healthy_but_not_ready() -> None:
         assert made.registry is not None
         made.registry.kill()
         asyncio.run(run(gateway(made)))
+
+
+def test_sender_of_a_task_is_warned_if_the_gateway_has_no_journal(served: Served) -> None:
+    accepted = httpx.post(f"{served.url}/enqueue/nobody.home", timeout=60, trust_env=False)
+    assert accepted.status_code == 202 and "--journal" in accepted.json()["warning"]
+    assert httpx.delete(served.url + accepted.json()["url"], timeout=60, trust_env=False).status_code == 204
