@@ -162,7 +162,7 @@ BUGS = (
     Planted(
         "given-again-and-not-noted",
         "core.parallel.unit_table:UnitTable.requeue",
-        remove_statements("update"),
+        remove_statements("index"),
         "the result from the worker that a message was reassigned to is ignored",
         {"real/worker-crash": "exactly-once", "butterfly/worker-crash": "exactly-once"},
     ),
