@@ -11,6 +11,8 @@ import pytest
 import palm
 from palm import Files, RegisteredServer
 from palm.client.durable.connector import JobContext
+from palm.client.durable.job_types import JobTypes
+from palm.core.route import parse_route
 from palm.journal.urls import open_journal
 from palm.testing import Simulation
 
@@ -86,7 +88,7 @@ def test_explicit_types_override_the_hint(sim: Simulation, tmp_path: Path) -> No
 def test_unknown_hints_give_a_warning_that_names_the_option(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "a.csv").write_text("count\n21\n")
     files = Files(tmp_path / "a.csv")
-    files.open(JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), field_types=lambda: None))
+    files.open(JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), types=JobTypes(parse_route("a.b"))))
     assert files.read(None).payloads == [b'{"count":"21"}']
     files.close()
     assert "pass types=" in caplog.text

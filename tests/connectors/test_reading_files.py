@@ -181,12 +181,12 @@ def test_a_line_that_is_too_long_fails_alone(tmp_path: Path, monkeypatch: pytest
 def test_types_convert_columns_and_never_guess(tmp_path: Path) -> None:
     types = {"n": int, "x": float, "day": date, "ok": bool, "price": Decimal}
     content = (
-        "n;x;day;ok;price;zip\n007; .5;2024-02-01;TRUE;0.10;01234\n;;;;;x\n1;1,5;;;;x\n1;nan;;;;x\n;;1/2/2024;;;x\n"
+        "n;x;day;ok;price;zip\n007; .5;2024-02-01;TRUE;0.10;01234\n;;;;;x\n1;1,5,;;;;x\n1;nan;;;;x\n;;1/2/2024;;;x\n"
     )
     full, empty, comma, nan, day = records(tmp_path / "a.csv", content, types=types)
     assert full == {"n": 7, "x": 0.5, "day": "2024-02-01", "ok": True, "price": "0.10", "zip": "01234"}
     assert empty == dict.fromkeys(types) | {"zip": "x"}
-    assert "'1,5' in column 'x'" in comma and "'nan' in column 'x'" in nan and "is not a valid date" in day
+    assert "'1,5,' in column 'x'" in comma and "'nan' in column 'x'" in nan and "is not a valid date" in day
 
 
 @pytest.mark.parametrize(
@@ -228,9 +228,11 @@ def test_an_invalid_option_is_refused_at_once(options: dict[str, Any]) -> None:
 
 
 def test_parquet_values_become_json(tmp_path: Path) -> None:
-    row = {"at": datetime(2024, 2, 1, 3), "price": Decimal("0.10"), "x": float("nan"), "tags": ["a"], "none": None}
-    expected = {"at": "2024-02-01T03:00:00", "price": "0.10", "x": None, "tags": ["a"], "none": None}
+    row = {"at": datetime(2024, 2, 1, 3), "price": Decimal("0.10"), "x": 0.1, "tags": ["a"], "none": None}
+    expected = {"at": "2024-02-01T03:00:00", "price": "0.10", "x": 0.1, "tags": ["a"], "none": None}
     assert records(tmp_path / "a.parquet", parquet([row])) == [expected]
+    [reason] = records(tmp_path / "a.parquet", parquet([row | {"x": float("nan")}]))
+    assert reason == "a.parquet, row 1: column 'x' cannot be sent: JSON cannot represent nan"
 
 
 def test_a_directory_is_read_in_order_without_hidden_files(tmp_path: Path) -> None:

@@ -76,7 +76,7 @@ def test_text_stays_text_and_a_binary_result_fails_alone(sim: Simulation, simula
 def test_a_parquet_column_with_mixed_types_becomes_text(simulated: Client, tmp_path: Path) -> None:
     rows = [{"a": 1, "b": {}, "c": 2**70}, {"a": "x"}]
     simulated.run("job", rows, "letters.echo", into=Files(tmp_path / "out.parquet"), window=1)
-    expected = {"a": ["1", "x"], "b": ["{}", None], "c": [str(2**70), None]}
+    expected = {"a": ["1", "x"], "b": ["{}", None], "c": [2**70, None]}
     assert pyarrow.parquet.read_table(tmp_path / "out.parquet").to_pydict() == expected
 
 

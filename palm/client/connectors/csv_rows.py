@@ -7,79 +7,89 @@ from __future__ import annotations
 
 import csv
 import io
-import math
 import re
 from collections import Counter, deque
+from functools import partial
 from itertools import islice
-from typing import Any, Iterator, Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Callable, ContextManager, Iterator, Mapping
 
 import msgspec
 
+from palm.client.connectors.csv_cells import NUMBER_KINDS, OMITTED, THREE_DECIMALS, CellParser, find_evidence
+from palm.client.connectors.csv_writer import CsvWriter, mark_nulls, without_formula_escape
 from palm.client.connectors.text import BLANK, TextFile
 from palm.client.durable.connector import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, did_you_mean
+from palm.wire.column_types import ColumnType, Field, kind_of, type_of_hint
+
+if TYPE_CHECKING:
+    from palm.client.connectors.readers import ReadOptions
 
 _DELIMITERS = ",;\t|"
 _SAMPLE_ROWS = 50
+_SURVEY_ROWS = 1024
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
+_QUOTED_CELL = re.compile(rf'(?:^|(?<=[{_DELIMITERS}])) *"(?:[^"]|"")*"(?=[{_DELIMITERS}\r\n]|\Z)', re.MULTILINE)
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
 
 
 class CsvRows:
-    """Iterates over the rows after the header. A row that cannot be parsed becomes an `Unreadable`."""
+    """Iterates over the rows after the header. A row that cannot be parsed becomes an `Unreadable`.
+
+    Attributes:
+        types: The types to which columns are converted.
+    """
 
     def __init__(
         self,
         text: TextFile,
-        skip_lines: int,
-        delimiter: str | None,
-        columns: Sequence[str] | None,
-        types: Mapping[str, Any],
-        hinted_types: Mapping[str, Any],
+        options: ReadOptions,
+        fields: Mapping[str, Field],
+        *,
+        is_tsv: bool,
+        reopen: Callable[[], ContextManager[io.TextIOWrapper]],
     ) -> None:
         """Read the header row. Raises BadRequest if the header does not match the rows below it.
 
-        `types` holds the column types that the user specified. They override `hinted_types`, the column types from the
-        type hints of the function that receives the rows.
+        `fields` come from the type hints of the function that receives the rows, and `options.types` overrides them.
+        `reopen` opens the file a second time, to look at a whole column.
         """
         csv.field_size_limit(max(csv.field_size_limit(), MAX_PAYLOAD_BYTES))
         self._text = text
+        self._options = options
+        self._reopen = reopen
         self._row_lines: list[str] = []
         self._lines_to_reparse: deque[str] = deque()
-        """Lines that must be parsed again, because an unclosed quote made the parser treat them as part of one
-        field.
-        """
+        """Lines that must be parsed again, because a stray quote made the parser treat them as part of one field."""
+        self._evidence: dict[int, set[str]] | None = None
+        self._has_commas = False
+        skip_lines, delimiter = options.skip_lines, options.delimiter
         sample = io.StringIO(text.sample, newline="").readlines()[skip_lines:]
         if sample and (declared := _EXCEL_DELIMITER_LINE.fullmatch(sample[0])):
             delimiter, sample, skip_lines = delimiter or declared[1], sample[1:], skip_lines + 1
         deque(islice(text, skip_lines), maxlen=0)
-        self._delimiter = delimiter or max(
-            _DELIMITERS, key=lambda candidate: _delimiter_score(_sample_rows(sample, candidate))
-        )
+        self._delimiter = delimiter or ("\t" if is_tsv else _guess_delimiter(sample, has_header=not options.columns))
+        self._is_tsv = self._delimiter == "\t" and (is_tsv or delimiter is not None)
         rows = _sample_rows(sample, self._delimiter)
-        self._is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
-        self._columns = list(columns) if columns else self._read_header(rows[1:])
-        for name in types if self._columns else ():
-            if name not in self._columns:
-                raise BadRequest(
-                    f"types= names {name!r}, but there is no such column{did_you_mean(name, self._columns)}"
-                )
-        self._types = {name: hinted_types[name] for name in self._columns if name in hinted_types} | dict(types)
+        first_line = next((line for line in sample if line.strip(BLANK)), "")
+        is_padded = bool(rows and rows[0][1:]) and all(cell[:1] in " " for cell in rows[0][1:])
+        self._is_padded = is_padded and f'{self._delimiter}"' not in first_line
+        self._width = 0
+        self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
+        self._width = len(self._columns)
+        self._choose_parsers(fields)
 
     def __iter__(self) -> Iterator[bytes | Unreadable]:
-        columns, width, encode = self._columns, len(self._columns), msgspec.json.encode
+        width, convert = self._width, self._converter()
         for row in self._rows():
             if isinstance(row, Unreadable):
                 yield row
-            elif len(row) < width or len(row) > width and "".join(row[width:]).strip():
+            elif len(row) != width and (len(row) < width or "".join(row[width:]).strip()):
                 yield self._unreadable(f"expected {width} fields separated by {self._delimiter!r}, found {len(row)}")
             else:
-                record: dict[str, Any] = dict(zip(columns, row, strict=False))
                 try:
-                    for name, column_type in self._types.items():
-                        record[name] = _convert_cell(record[name], column_type, name)
-                    yield encode(record)
+                    yield convert(row)
                 except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
                     yield self._unreadable(str(error))
 
@@ -89,13 +99,106 @@ class CsvRows:
     def seek(self, offset: Any) -> None:
         self._text.seek(offset)
 
+    # -- cells --------------------------------------------------------------------------------------------------------
+
+    def _choose_parsers(self, hinted: Mapping[str, Field]) -> None:
+        options = self._options
+        self._columns = _match_names(self._columns, [*hinted, *options.types])
+        for name in options.types if self._columns else ():
+            if name not in self._columns and f"/{name}=" not in f"/{self._text.name}":  # or a partition column
+                raise BadRequest(
+                    f"types= names {name!r}, but there is no such column{did_you_mean(name, self._columns)}"
+                )
+        explicit = {name: Field(type_of_hint(cls), cls is not str) for name, cls in options.types.items()}
+        fields = [explicit.get(name) or hinted.get(name) or Field(None) for name in self._columns]
+        self.types: dict[str, ColumnType] = {name: one.type for name, one in zip(self._columns, fields, strict=True)}
+        self._parsers = {
+            index: CellParser(
+                name, field, options.types.get(name), options.decimal, options.date_format, partial(self._survey, index)
+            )
+            for index, (name, field) in enumerate(zip(self._columns, fields, strict=True))
+            if field.is_nullable or field.type not in (None, "string")
+        }
+
+    def _converter(self) -> Callable[[list[str]], bytes]:
+        """Return a function that encodes a row as JSON.
+
+        msgspec converts plain numbers and booleans much faster than `CellParser`, which gets the other columns, and all
+        columns of a row that msgspec rejects or could misread.
+        """
+        columns, encode, row_lines = self._columns, msgspec.json.encode, self._row_lines
+        classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
+        plain = {
+            index: classes[kind]
+            for index in self._parsers
+            if (kind := kind_of(self.types[columns[index]])) in classes
+            and self._options.types.get(columns[index]) in (None, classes[kind])
+        }
+        others = [(index, one.parse) for index, one in self._parsers.items() if index not in plain]
+        others = [(index, parse) for index, parse in others if self.types[columns[index]] not in (None, "string")]
+        has_nullable_text = len(plain) + len(others) < len(self._parsers)
+        fields = [(f"cell_{index}", plain.get(index, str)) for index in range(self._width)]
+        cells_class = msgspec.defstruct("Cells", fields, array_like=True, gc=False)
+        names = {field: name for (field, _), name in zip(fields, columns, strict=True)}
+        can_be_struct = not any(re.search(r'["\\\0-\x1f]', name) for name in columns)
+        record_class = msgspec.defstruct("Record", list(names), rename=names if can_be_struct else None, gc=False)
+
+        def convert_carefully(row: list[str]) -> bytes:
+            if self._options.spreadsheet:
+                row = list(map(without_formula_escape, row))
+            record: dict[str, Any] = dict(zip(columns, row, strict=False))
+            cells = mark_nulls(row, "".join(row_lines), self._delimiter) if self._parsers else []
+            for index, parser in self._parsers.items():
+                record[columns[index]] = parser.parse(cells[index])
+            return encode({name: value for name, value in record.items() if value is not OMITTED})
+
+        def convert(row: list[str]) -> bytes:
+            if (has_nullable_text or others) and "" in row or plain and self._may_be_ambiguous():
+                return convert_carefully(row)
+            try:
+                values: Any = msgspec.structs.astuple(msgspec.convert(row, cells_class, strict=False))
+            except msgspec.ValidationError:
+                return convert_carefully(row)
+            if others:
+                values = list(values)
+                for index, parse in others:
+                    values[index] = parse(values[index])
+            payload = encode(record_class(*values))
+            # msgspec accepts NaN as a float, and encodes it as null.
+            return convert_carefully(row) if plain and b"null" in payload else payload
+
+        return convert if can_be_struct and not self._options.spreadsheet else convert_carefully
+
+    def _may_be_ambiguous(self) -> bool:
+        if self._options.decimal or self._evidence is not None and not self._has_commas:
+            return False
+        return len(self._row_lines) > 1 or THREE_DECIMALS.search(self._row_lines[0]) is not None
+
+    def _survey(self, index: int) -> set[str]:
+        """Return what the cells of a column prove about its spelling. The first call reads the whole file."""
+        if self._evidence is None:
+            kinds = (*NUMBER_KINDS, "date32", "timestamp")
+            found = {i: set[str]() for i in self._parsers if kind_of(self.types[self._columns[i]]) in kinds}
+            with self._reopen() as file:
+                quoting = csv.QUOTE_NONE if self._is_tsv else csv.QUOTE_MINIMAL
+                reader = csv.reader(file, delimiter=self._delimiter, skipinitialspace=self._is_padded, quoting=quoting)
+                while rows := _read_leniently(reader):
+                    for column, evidence in found.items():
+                        evidence |= find_evidence([row[column].strip('"') for row in rows if len(row) >= self._width])
+            self._evidence, self._has_commas = found, any({",", "any comma"} & one for one in found.values())
+        return self._evidence[index]
+
+    # -- rows ---------------------------------------------------------------------------------------------------------
+
     def _read_header(self, rows: list[list[str]]) -> list[str]:
         header = next(self._rows(), [])
         if isinstance(header, Unreadable):
             raise BadRequest(f"its header cannot be read: {header.reason}")
         if problem := self._text.encoding_problem("".join(header)):
             raise BadRequest(f"in its header, {problem}")
-        names = _without_trailing_blanks([name.strip() for name in header])
+        is_exact = "".join(self._row_lines) == CsvWriter(self._delimiter).format_header(header)  # as PALM writes it
+        names = header if is_exact else _without_trailing_blanks([name.strip() for name in header])
+        names = list(map(without_formula_escape, names)) if self._options.spreadsheet else names
         header_location = f"line {self._text.line_number} ({self._delimiter.join(names)!r:.60})"
         if _is_title(names, rows):
             raise BadRequest(f"{header_location} does not name all the columns of the rows below it: {_HEADER_ADVICE}")
@@ -112,27 +215,62 @@ class CsvRows:
 
     def _rows(self) -> Iterator[list[str] | Unreadable]:
         """Yield the rows that are not blank."""
+        lines = self._row_lines
         while True:
-            self._row_lines.clear()
+            lines.clear()
+            problem = "a quote mark joins it with the next lines, which look like rows of their own"
             try:
                 for row in csv.reader(
                     self._lines(), delimiter=self._delimiter, skipinitialspace=self._is_padded, strict=True
                 ):
-                    if "".join(row).strip(BLANK):
+                    if len(lines) > 1 and self._has_stray_quotes(row) or self._is_tsv and self._hides_tabs(row):
+                        break
+                    if row and row[0].strip(BLANK) or "".join(row).strip(BLANK) or self._is_quoted_blank(row):
                         yield row
-                    self._row_lines.clear()
-                return
+                    lines.clear()
+                else:
+                    return
             except csv.Error as error:
-                self._lines_to_reparse.extendleft(reversed(self._row_lines[1:]))
-                del self._row_lines[1:]
-                yield self._unreadable(f"a quoted field is not closed properly ({error})")
+                problem = str(error)
+            self._lines_to_reparse.extendleft(reversed(lines[1:]))
+            del lines[1:]
+            # Databases export tab-separated files without quoting, so a quote mark is then part of the text.
+            row = lines[0].rstrip("\r\n").split("\t")
+            if self._delimiter == "\t" and self._width in (0, len(row)) and len(lines[0]) <= MAX_PAYLOAD_BYTES:
+                yield row
+            else:
+                yield self._unreadable(f"a quoted field is not closed properly ({problem})")
+
+    def _has_stray_quotes(self, row: list[str]) -> bool:
+        """Whether a row of several lines is more likely several rows, two of which have a quote mark in their text."""
+        lines, delimiter = self._row_lines, self._delimiter
+        is_row = [line.count(delimiter) == self._width - 1 for line in lines if line.strip(BLANK)]
+        if len(row) != self._width:
+            return sum(is_row) > 1
+        if not (is_row[0] and is_row[-1] and 2 * sum(is_row) > len(is_row)):
+            return False
+        is_crlf = [line.endswith("\r\n") for line in lines if line.endswith(("\r", "\n"))]
+        if len(set(is_crlf)) > 1 or self._width > 1 and lines[0][0] == lines[-1].rstrip("\r\n")[-1] == '"':
+            return False  # a program that quotes properly has written the line breaks, or the other cells
+        if self._width == 1:
+            return self._is_tsv and not is_crlf[0]
+        is_prose = not self._is_padded and any(f"{delimiter} " in line for line in lines)
+        return self._is_tsv or len(lines) * self._width > 4 and not (is_prose and len(lines) < 5)
+
+    def _hides_tabs(self, row: list[str]) -> bool:
+        return len(row) < self._width == self._row_lines[0].count("\t") + 1 and bool(self._row_lines[0].strip(BLANK))
+
+    def _is_quoted_blank(self, row: list[str]) -> bool:
+        """Whether a row without text is a record, as opposed to an empty row of a spreadsheet."""
+        return len(row) == self._width and '"' in self._row_lines[0]
 
     def _lines(self) -> Iterator[str]:
+        lines = self._row_lines
         while self._lines_to_reparse:
-            self._row_lines.append(self._lines_to_reparse.popleft())
-            yield self._row_lines[-1]
+            lines.append(self._lines_to_reparse.popleft())
+            yield lines[-1]
         for line in self._text:
-            self._row_lines.append(line)
+            lines.append(line := line if lines else line.lstrip("\ufeff"))
             if len(line) > MAX_PAYLOAD_BYTES:
                 raise csv.Error("line too long")
             yield line
@@ -142,26 +280,38 @@ class CsvRows:
         return self._text.unreadable(number, "".join(self._row_lines), problem)
 
 
-def _convert_cell(cell: str, column_type: Any, name: str) -> Any:
-    if column_type is str:
-        return cell
-    if not cell.strip():
-        return None
+def _match_names(columns: list[str], fields: list[str]) -> list[str]:
+    """Rename each column to the field whose name differs only in case and spaces, as `order_id` from `Order ID`."""
+
+    def simplified(name: str) -> str:
+        return re.sub(r"[\s_-]+", "_", name.strip().casefold())
+
+    missing = {simplified(field): field for field in fields if field not in columns}
+    names = [name if name in fields else missing.get(simplified(name), name) for name in columns]
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise BadRequest(f"{count} columns match the field {name!r}: name them with skip_lines=1 and columns=[...]")
+    return names
+
+
+def _read_leniently(reader: Iterator[list[str]]) -> list[list[str]]:
+    """Read the next rows. A row that cannot be parsed is empty."""
+    rows: list[list[str]] = []
     try:
-        # Parse numbers with Python, because msgspec follows JSON and rejects "007", "+1" and ".5".
-        number = re.fullmatch(r"[-+]?\d+" if column_type is int else r"[-+.\deE]+", cell.strip())
-        value = (
-            column_type(cell)
-            if number and column_type in (int, float)
-            else msgspec.convert(cell.strip(), column_type, strict=False)
-        )
-    except ValueError:
-        value = None
-    if value is None or isinstance(value, float) and not math.isfinite(value):
-        raise ValueError(
-            f"{cell!r:.60} in column {name!r} is not a valid {getattr(column_type, '__name__', column_type)}"
-        )
-    return value
+        rows.extend(islice(reader, _SURVEY_ROWS))
+    except csv.Error:
+        rows.append([])
+    return rows
+
+
+def _guess_delimiter(lines: list[str], *, has_header: bool) -> str:
+    """Return the delimiter that splits the sample `lines` best. Delimiters inside quoted cells do not count."""
+    lines = io.StringIO(_QUOTED_CELL.sub("x", "".join(lines)), newline="").readlines()
+    samples = {candidate: _sample_rows(lines, candidate) for candidate in _DELIMITERS}
+    best = max(samples, key=lambda candidate: _delimiter_score(samples[candidate]))
+    first, *rows = samples[best] or [[]]
+    # If the first row is not split, it is either a title, which `_read_header` reports, or the only column's name.
+    return best if len(first) > 1 or has_header and _is_title(first, rows) else ","
 
 
 def _sample_rows(lines: list[str], delimiter: str) -> list[list[str]]:

@@ -6,6 +6,7 @@ changes to the data that was already read. The size of a position does not depen
 
 from __future__ import annotations
 
+import csv
 import io
 import zlib
 from contextlib import ExitStack
@@ -14,11 +15,14 @@ from typing import Any, Callable, Iterator, Mapping
 import msgspec
 
 from palm.client.connectors.locations import FileInfo, Location
+from palm.client.connectors.parquet import ParquetRows
+from palm.client.connectors.partitions import Partitions, add_columns
 from palm.client.connectors.readers import Format, Reader, ReadOptions, open_reader
-from palm.client.connectors.writers import encode_lines, write_file
 from palm.client.durable.connector import Batch, Unreadable
+from palm.client.durable.job_types import JobTypes
+from palm.client.durable.row_values import as_text
 from palm.errors import BadRequest, ConnectorError, JobChanged
-from palm.wire.declared import StringForm
+from palm.wire.column_types import Field
 
 BATCH_RECORDS = 4096
 BATCH_FILES = 32
@@ -55,12 +59,20 @@ class FileSource:
     """The implementation of `Files` as a source. It keeps the current file open between calls to `read`."""
 
     def __init__(
-        self, location: Location, options: ReadOptions, chunk: int | None, hinted_types: Callable[[], Mapping[str, Any]]
+        self,
+        location: Location,
+        options: ReadOptions,
+        types: JobTypes,
+        hinted_fields: Callable[[], Mapping[str, Field]],
     ) -> None:
-        self._hinted_types = hinted_types
+        self._types = types
+        self._hinted_fields = hinted_fields
         self._location = location
         self._options = options
-        self._chunk = chunk
+        self._chunk = options.chunk
+        self._partitions = Partitions([])
+        self._constants: dict[str, Any] = {}
+        """The partition columns of the current file."""
         self._stack = ExitStack()
         self._files: list[FileInfo] = []
         self._next_file = 0
@@ -137,24 +149,27 @@ class FileSource:
             self._current.is_at_end = True
         self._current.records += len(records)
         self._current.checksum = checksum
-        return records, size
+        return (add_columns(records, self._constants) if self._constants else records), size
 
     def _as_chunk(self, records: list[bytes | Unreadable]) -> list[bytes | Unreadable]:
         failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
         if len(failures) == len(records):
             return failures
-        lines, chunk = (
-            encode_lines([record for record in records if isinstance(record, bytes)], StringForm.OTHER, "lines"),
-            io.BytesIO(),
-        )
-        write_file(chunk, self._format, [lambda: io.BytesIO(lines)])
-        return [chunk.getvalue(), *failures]
+        if isinstance(self._reader, ParquetRows):
+            return [self._reader.last_rows(len(records), self._constants)]
+        readable = [record for record in records if isinstance(record, bytes)]
+        if self._format != "csv":
+            return [b"\n".join([*readable, b""]), *failures]
+        rows, text = list(map(msgspec.json.decode, readable)), io.StringIO()
+        names = list({name: None for row in rows for name in row})
+        csv.writer(text).writerows([names, *([as_text(row.get(name)) for name in names] for row in rows)])
+        return [text.getvalue().encode(), *failures]
 
     def _position(self) -> Any:
         self._current.mark = None if self._current.is_at_end or self._reader is None else self._reader.tell()
         return msgspec.structs.asdict(self._current)
 
-    def _open_next(self) -> bool:
+    def _open_next(self, *, use_hints: bool = True) -> bool:
         if self._next_file == len(self._files):
             return False
         file, current = self._files[self._next_file], self._current
@@ -171,9 +186,13 @@ class FileSource:
             False,
         )
         self._stack.close()
+        fields = self._hinted_fields if use_hints else dict
         self._reader, self._format = open_reader(
-            self._location, file.name, self._options, self._hinted_types, self._stack
+            self._location, file.name, self._options, self._types, fields, self._stack
         )
+        self._constants = {}
+        if self._format in ("csv", "jsonl", "parquet"):
+            self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
         self._records = iter(self._reader)
         return True
 
@@ -188,7 +207,10 @@ class FileSource:
         self._files = files = self._location.matches()
         if position is None and not files:
             raise ConnectorError(f"no file matches {self._location.url}")
+        self._partitions = Partitions([file.name for file in files])
         saved = _Position(**position or {})
+        if self._location.is_http:
+            saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string
         earlier = [file for file in files if file.name < saved.file]
         self._check_earlier(earlier, saved)
         self._next_file = len(earlier)
@@ -227,15 +249,29 @@ class FileSource:
             self._reader.seek(saved.mark)
             self._current.records, self._current.checksum = saved.records, saved.checksum
             return
-        while self._current.records < saved.records and not self._current.is_at_end:
-            self._read_records(min(saved.records - self._current.records, BATCH_RECORDS), BATCH_BYTES)
-        if (self._current.records, self._current.checksum) != (saved.records, saved.checksum):
+        if not self._skip_to(saved) and not self._matches_without_hints(saved):
             raise JobChanged(
                 f"the first {saved.records} records of {self._location.root}{saved.file} have changed since the job "
                 f"read them: restore the file, and the options with which it was read"
             )
         if self._format == "whole" and saved.records:
             self._current.is_at_end = True
+
+    def _skip_to(self, saved: _Position) -> bool:
+        """Skip the records that an earlier run has read, and return whether they are the same."""
+        while self._current.records < saved.records and not self._current.is_at_end:
+            self._read_records(min(saved.records - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        return (self._current.records, self._current.checksum) == (saved.records, saved.checksum)
+
+    def _matches_without_hints(self, saved: _Position) -> bool:
+        """Like `_skip_to`, for records that the earlier run sent as strings, before the function had its type hints."""
+        self._next_file -= 1
+        self._open_next(use_hints=False)
+        is_same = self._skip_to(saved)
+        self._next_file -= 1
+        self._open_next()
+        self._skip_to(saved)
+        return is_same
 
 
 def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:

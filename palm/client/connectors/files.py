@@ -5,14 +5,16 @@ from __future__ import annotations
 import logging
 import os
 from functools import cache
-from typing import Any, Callable, ClassVar, Mapping, Sequence
+from typing import Any, ClassVar, Mapping, Sequence
 
 from palm.client.connectors.file_sink import FileSink
 from palm.client.connectors.file_source import FileSource
 from palm.client.connectors.locations import Location, absolute_url, without_secrets
 from palm.client.connectors.readers import Format, ReadOptions
-from palm.client.durable.connector import Batch, Connector, JobContext, Output
+from palm.client.durable.connector import Batch, Connector, JobContext, Output, Sink
+from palm.client.durable.job_types import JobTypes
 from palm.errors import BadRequest
+from palm.wire.column_types import Field
 
 MAX_CHUNK_RECORDS = 65_536
 """The maximum value of `chunk`. This limit equals the number of results that a function may yield for one message, so a
@@ -46,6 +48,12 @@ class Files(Connector):
         types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None. By
             default, the column types come from the payload type hint of the route's first function. Columns without a
             hint are strings.
+        decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
+            numbers that can be read in two ways, such as `1,250`.
+        date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
+            that can be read in two ways, or have an uncommon format.
+        spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
+            such as `=1+1`. A source removes these apostrophes.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
 
     Raises:
@@ -65,6 +73,9 @@ class Files(Connector):
         delimiter: str | None = None,
         columns: Sequence[str] | None = None,
         types: Mapping[str, type] | None = None,
+        decimal: str | None = None,
+        date_format: str | None = None,
+        spreadsheet: bool = False,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
         if not isinstance(path, str | os.PathLike) or not os.fspath(path):
@@ -80,10 +91,12 @@ class Files(Connector):
         self._chunk = chunk
         self._options = ReadOptions(
             format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
-            types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX,
+            types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX, decimal=decimal,
+            date_format=date_format, spreadsheet=spreadsheet, chunk=chunk,
         )  # fmt: skip
         self._storage_options = dict(storage_options or {})
-        self._field_types: Callable[[], Mapping[str, Any] | None] = dict
+        self._types = JobTypes()
+        self._sinks: Sequence[Sink] = ()
         self._source: FileSource | None = None
         self._sink: FileSink | None = None
 
@@ -105,7 +118,7 @@ class Files(Connector):
 
     def open(self, job: JobContext) -> None:
         """Internal: prepare for a run of the job. A sink checks its output path."""
-        self._field_types = job.field_types
+        self._types, self._sinks = job.types or JobTypes(), job.sinks
         if job.is_sink:
             if self._is_directory or self._chunk:
                 raise BadRequest(
@@ -124,11 +137,17 @@ class Files(Connector):
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
             location = Location(self._url, self._storage_options)
-            self._source = FileSource(location, self._options, self._chunk, cache(self._hinted_types))
+            self._source = FileSource(location, self._options, self._types, cache(self._hinted_fields))
+            self._check_sinks(location)
         return self._source.read(position)
 
-    def _hinted_types(self) -> Mapping[str, Any]:
-        hinted = self._field_types()
+    def _check_sinks(self, location: Location) -> None:
+        for sink in self._sinks:
+            if isinstance(sink, Files) and sink._sink and (path := sink._sink.find_overwritten(location)):
+                raise BadRequest(f"{path} is both an input and an output of the job: choose another output path")
+
+    def _hinted_fields(self) -> Mapping[str, Field]:
+        hinted = self._types.payload()
         if hinted is None and not (self._options.types or self._chunk):
             logging.getLogger("palm.client").warning(
                 "the CSV values of %s are sent as strings, because the server does not report its function's types: "

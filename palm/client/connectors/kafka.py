@@ -9,9 +9,8 @@ import time
 from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Iterable, Iterator, Mapping
 
-from palm.client.connectors.parquet import as_text
-from palm.client.connectors.writers import decode_result
 from palm.client.durable.connector import Batch, Connector, JobContext, Output, Unreadable
+from palm.client.durable.row_values import as_text, decode_result
 from palm.core.route import RouteText
 from palm.errors import BadRequest, ConnectorError, ResultRejected
 

@@ -16,6 +16,12 @@ from palm.errors import BadRequest
 _COMPRESSIONS = {".gz": "gzip", ".bz2": "bz2", ".xz": "xz", ".zip": "zip", ".zst": "zstd", ".lz4": "lz4"}
 _PACKAGES = {"zstd": "backports.zstd", "lz4": "lz4"}
 _SECRETS = re.compile(r"(?<=://)[^/]*@|(?<=[?&])[^=&/]+=[^&]*")
+_BOOKKEEPING = re.compile(
+    r"(^|/)_(SUCCESS|temporary|metadata|common_metadata|delta_log|spark_metadata|(started|committed)_\w+)(/|$)"
+    r"|_\$folder\$$|(^|/)$"
+)
+"""Matches the files that Spark, Hadoop and pyarrow write beside their data, and the objects that mark folders in S3."""
+_OBJECT_STORES = {"s3", "gs", "gcs", "abfs"}
 _TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
 
 
@@ -56,14 +62,20 @@ class Location:
         from fsspec.implementations.local import LocalFileSystem
 
         self.url = without_secrets(url)
+        self.is_http = url.startswith(("http://", "https://"))
+        url, mark, query = url.partition("?") if self.is_http else (url, "", "")
+        self._query = mark + query
+        """The query string of a URL. It is not part of the file's name, and may hold a signature that changes."""
         try:
             self.fs, path = url_to_fs(url, **storage_options)
         except (ImportError, ValueError) as error:
             raise BadRequest(f"{self.url} cannot be opened: {error}") from error
+        protocols = [self.fs.protocol] if isinstance(self.fs.protocol, str) else self.fs.protocol
+        self._has_buckets = not _OBJECT_STORES.isdisjoint(protocols)
         self.is_local = type(self.fs) is LocalFileSystem
         if is_output and self.is_local:
             path = os.path.realpath(path)  # replace a link's target, and not the link
-        if not is_output and not url.startswith("http") and self.fs.isdir(path):
+        if not is_output and not self.is_http and self.fs.isdir(path):
             path = f"{path.rstrip('/')}/**"
         parts = path.split("/")
         root_length = 0
@@ -79,7 +91,7 @@ class Location:
     def matches(self) -> list[FileInfo]:
         """Return the matching files, sorted by name. As in a shell, wildcards do not match hidden files."""
         self.fs.invalidate_cache()
-        path = self.root + self.pattern
+        path = self.root + self.pattern + self._query
         if self.fs.isfile(path):
             return [_file_info(self.pattern, self.fs.info(path))]
         matched = self.fs.glob(glob.escape(self.root) + self.pattern, detail=True)
@@ -89,9 +101,18 @@ class Location:
             name = path.removeprefix(self.root)
             if info.get("islink") and self.fs.isfile(path):
                 info = self.fs.info(os.path.realpath(path))
-            if info["type"] == "file" and (wants_hidden or "/." not in f"/{name}"):
+            is_hidden = not wants_hidden and "/." in f"/{name}" or _BOOKKEEPING.search(name)
+            if info["type"] == "file" and not is_hidden and not (self._has_buckets and self._is_folder_marker(info)):
                 files.append(_file_info(name, info))
         return sorted(files)
+
+    def _is_folder_marker(self, info: Mapping[str, Any]) -> bool:
+        return not info.get("size") and (str(info.get("Key")).endswith("/") or bool(self.fs.isdir(info["name"])))
+
+    def check_bucket(self) -> None:
+        """Raise BadRequest if the path is in a bucket that does not exist. fsspec would create the bucket."""
+        if self._has_buckets and not self.fs.exists(bucket := self.root.partition("/")[0]):
+            raise BadRequest(f"{self.url} cannot be written, because the bucket {bucket!r} does not exist")
 
     def is_special(self) -> bool:
         """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
@@ -171,10 +192,10 @@ class Location:
         if self.fs.protocol == "memory" and mode == "rb":
             return io.BytesIO(self.fs.cat_file(self.root + name))
         # Python's own file objects are much faster than fsspec's wrapper around them.
-        return open(self.root + name, mode) if self.is_local else self.fs.open(self.root + name, mode)
+        return open(self.root + name, mode) if self.is_local else self.fs.open(self.root + name + self._query, mode)
 
     def _make_parent(self, name: str) -> None:
-        if not self.fs.isdir(parent := posixpath.dirname(self.root + name)):
+        if not self._has_buckets and not self.fs.isdir(parent := posixpath.dirname(self.root + name)):
             self.fs.makedirs(parent, exist_ok=True)
 
     def _sync(self, name: str) -> None:

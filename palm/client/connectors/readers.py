@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import codecs
+import io
 import posixpath
 import re
 from collections import deque
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 from typing import Any, BinaryIO, Callable, Iterator, Literal, Mapping, Protocol, Sequence, get_args
 
@@ -18,8 +20,10 @@ from palm.client.connectors.locations import Location
 from palm.client.connectors.parquet import ParquetRows
 from palm.client.connectors.text import BLANK, SAMPLE_BYTES, TextFile
 from palm.client.durable.connector import Unreadable
+from palm.client.durable.job_types import JobTypes
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
+from palm.wire.column_types import Field
 
 Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
 
@@ -46,12 +50,21 @@ class ReadOptions:
     delimiter: str | None = None
     columns: Sequence[str] | None = None
     types: Mapping[str, Any] = field(default_factory=dict)
+    # A saved position has a hash of this class's repr. These options do not move records, so they are left out of it.
+    decimal: str | None = field(default=None, repr=False)
+    date_format: str | None = field(default=None, repr=False)
+    spreadsheet: bool = field(default=False, repr=False)
+    chunk: int | None = field(default=None, repr=False)
 
     def __post_init__(self) -> None:
         if self.format not in (None, *get_args(Format)):
             raise BadRequest(f"format is {self.format!r}: use one of {', '.join(get_args(Format))}")
         if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
             raise BadRequest(f"delimiter is {self.delimiter!r}: use one character, such as ';'")
+        if self.decimal not in (None, ".", ","):
+            raise BadRequest(f"decimal is {self.decimal!r}: use '.' or ','")
+        if self.date_format is not None and not (isinstance(self.date_format, str) and "%" in self.date_format):
+            raise BadRequest(f"date_format is {self.date_format!r}: use a format of strptime, such as '%d/%m/%Y'")
         if not isinstance(self.skip_lines, int) or self.skip_lines < 0:
             raise BadRequest(f"skip_lines is {self.skip_lines!r}: use a number of lines, such as 2")
         if isinstance(self.columns, str) or self.columns and len(set(self.columns)) < len(self.columns):
@@ -86,11 +99,17 @@ class Reader(Protocol):
 
 
 def open_reader(
-    location: Location, name: str, options: ReadOptions, hinted_types: Callable[[], Mapping[str, Any]], stack: ExitStack
+    location: Location,
+    name: str,
+    options: ReadOptions,
+    types: JobTypes,
+    hinted_fields: Callable[[], Mapping[str, Field]],
+    stack: ExitStack,
 ) -> tuple[Reader, Format]:
     """Open a file for parsing, and register it with `stack` to be closed.
 
-    `hinted_types` returns the field types that the receiving function expects, and is called only for a CSV file.
+    The file's column types are added to `types`. `hinted_fields` returns the fields that
+    the receiving function expects, and is called only for a CSV file.
 
     Raises BadRequest if the file as a whole is not in the expected format.
     """
@@ -99,14 +118,17 @@ def open_reader(
     if format == "whole":
         return _WholeFile(name, file), format
     if format == "parquet":
-        return ParquetRows(name, file), format
+        parquet = ParquetRows(name, file, types.encode_row, options.chunk)
+        types.add_source(None if options.chunk else parquet.types)
+        return parquet, format
     with location.open_for_reading(name) as second_handle:  # some decompressors cannot seek backwards
         head = second_handle.read(SAMPLE_BYTES)
     text = TextFile(name, file, head, options.encoding, any_newline=format == "csv")
     if format == "csv":
-        return CsvRows(
-            text, options.skip_lines, options.delimiter, options.columns, options.types, hinted_types()
-        ), format
+        is_tsv = location.inner_name(name).lower().endswith(".tsv")
+        rows = CsvRows(text, options, hinted_fields(), is_tsv=is_tsv, reopen=partial(_open_text, location, text))
+        types.add_source(None if options.chunk else rows.types)
+        return rows, format
     deque(islice(text, options.skip_lines), maxlen=0)
     if format == "jsonl" and _JSON_DOCUMENT.match(text.sample):
         raise BadRequest(
@@ -114,6 +136,12 @@ def open_reader(
             "convert it with `jq -c '.[]'`, or send it as one message with format='whole'"
         )
     return _Lines(text, is_json=format == "jsonl"), format
+
+
+@contextmanager
+def _open_text(location: Location, text: TextFile) -> Iterator[io.TextIOWrapper]:
+    with location.open_for_reading(text.name) as file:
+        yield io.TextIOWrapper(file, text.encoding, "replace", "")
 
 
 def _detect_format(location: Location, name: str) -> Format | None:
@@ -141,7 +169,7 @@ class _Lines:
         for line in self._text:
             if len(line) > MAX_PAYLOAD_BYTES:
                 yield self._text.unreadable(self._text.line_number, line)
-            elif line.strip(BLANK):
+            elif (line := line.lstrip("\ufeff")).strip(BLANK):
                 try:
                     payload = line.rstrip("\r\n").encode()
                     if check:

@@ -3,28 +3,28 @@
 from __future__ import annotations
 
 import re
+import zlib
 from itertools import groupby
 from typing import Any, NamedTuple, Sequence
 
-import msgspec
-
+from palm.client.connectors.column_mapping import for_postgres, for_sqlite, postgres_type_for, sqlite_type_for
+from palm.client.connectors.row_order import RowOrder
 from palm.client.connectors.sql import UserDatabase, column_names, database_error_text, quoted
-from palm.client.connectors.writers import decode_result
 from palm.client.durable.connector import Connector, JobContext, Output
+from palm.client.durable.row_values import as_text, decode_result, fits_float, typed_value
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.ports.journal import Dialect, Journal, Transaction
+from palm.wire.column_types import ColumnType
 
 ID_COLUMN = "palm_id"
-_POSTGRES_TYPES = (
-    ({bool}, "BOOLEAN"),
-    ({int}, "BIGINT"),
-    ({int, float}, "DOUBLE PRECISION"),
-    ({dict, list}, "JSONB"),
-    ({bytes}, "BYTEA"),
-)
+INFERRED = "PALM inferred this type from the first results, and may widen it"
+"""The comment on the PostgreSQL columns whose type PALM may change."""
+
+_WIDENINGS = ("bigint", "double precision", "numeric")
 _COLUMNS = {
-    "sqlite": "SELECT name, type, pk > 0 FROM pragma_table_info(?)",
-    "postgresql": """SELECT attname::text, format_type(atttypid, NULL), coalesce(attnum = ANY (indkey), false)
+    "sqlite": "SELECT name, upper(type), pk > 0, NULL FROM pragma_table_info(?)",
+    "postgresql": """SELECT attname::text, format_type(atttypid, atttypmod), coalesce(attnum = ANY (indkey), false),
+        col_description(attrelid, attnum)
         FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary
         WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
 }
@@ -34,6 +34,7 @@ class _Column(NamedTuple):
     name: str
     type: str
     is_primary_key: bool
+    comment: str | None
 
 
 class Table(Connector):
@@ -41,7 +42,7 @@ class Table(Connector):
 
     Each result becomes a row, and the fields of a JSON object go into the columns of the same names. A result that the
     table rejects fails only its own message. If the table does not exist, it is created with a column for each field of
-    the first results.
+    the first results, using the column types of the source and of the function's type hints.
 
     If the table is in the journal's database, rows are written in the journal's own transaction, so each result is
     written exactly once. A table in another database is written by an upsert, so that a repeated write changes nothing.
@@ -52,7 +53,8 @@ class Table(Connector):
         name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
         url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's
             database.
-        key: A column or columns with a unique constraint. A result replaces the row that has the same key.
+        key: A column or columns with a unique constraint. A result replaces the row that has the same key, unless
+            that row came from a later message of the job.
 
     Raises:
         BadRequest: An argument is invalid.
@@ -67,7 +69,7 @@ class Table(Connector):
         self._key = column_names(key)
         self._database = UserDatabase(url) if url else None
         self._dialect: Dialect = "sqlite"
-        self._token = ""
+        self._job: JobContext | None = None
         self._has_seen_key = False
 
     def __repr__(self) -> str:
@@ -80,10 +82,10 @@ class Table(Connector):
         return f"Table({self._name!r}{f', url={self._database.url!r}' if self._database else ''})"
 
     def open(self, job: JobContext) -> None:
-        """Internal: remember the SQL dialect and the job's unique token."""
+        """Internal: remember the SQL dialect and the job."""
         if self._database is not None:
             self._database = self._database.unconnected()  # copies of this sink in other jobs must not share it
-        self._dialect, self._token = (self._database or job.journal).dialect, job.token
+        self._dialect, self._job = (self._database or job.journal).dialect, job
 
     def close(self) -> None:
         """Internal: close the database connection."""
@@ -96,59 +98,104 @@ class Table(Connector):
 
     def write_in(self, tx: Transaction, output: Output) -> None:
         """Internal: insert a batch of results as part of the journal's transaction."""
-        self._insert(tx, output, may_repeat=False)
+        order = self._row_order()
+        self._insert(tx, output, order, tx, may_repeat=False)
+        order.save(tx)
 
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
-        assert self._database is not None, "a table in the journal's database is written with write_in"
+        assert self._database is not None and self._job is not None, "write_in writes to the journal's database"
+        order = self._row_order()
         try:
             with self._database.transaction() as tx:
-                self._insert(tx, output, may_repeat=True)
+                self._insert(tx, output, order, None, may_repeat=True)
         except JournalError as error:
             error_class = ResultRejected if error.reason == "data" else ConnectorError
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
+        order.save(None)  # if the process dies first, the job repeats this output before it writes another
 
     @property
     def _sql_name(self) -> str:
         return ".".join(map(quoted, self._name.split(".", 1) if self._dialect == "postgresql" else [self._name]))
 
-    def _insert(self, tx: Transaction, output: Output, *, may_repeat: bool) -> None:
-        values = [decode_result(payload, output.form) for payload in output.payloads]
-        columns = self._columns(tx) or self._create(tx, values, with_id=may_repeat and not self._key)
-        rows = [self._as_row(value, columns) for value in values]
-        if ID_COLUMN in columns:
+    def _row_order(self) -> RowOrder:
+        assert self._job is not None, "open() must be called first"
+        return RowOrder(self._job, self.describe())
+
+    def _insert(
+        self, tx: Transaction, output: Output, order: RowOrder, journal_tx: Transaction | None, *, may_repeat: bool
+    ) -> None:
+        results = [decode_result(payload, output.form) for payload in output.payloads]
+        values = [typed_value(result, output.types) for result in results]
+        columns = self._columns(tx) or self._create(tx, values, output.types, with_id=may_repeat and not self._key)
+        raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))
+        columns = self._widen(tx, columns, rows, output.types)
+        if ID_COLUMN in columns and self._job is not None:
             # A source's own ids are unique only within one job, and several jobs may share the table.
-            for id, row in zip(output.ids, rows, strict=True):
-                row[ID_COLUMN] = id if self._token in id else f"{self._token}:{id}"
+            for id, raw_row, row in zip(output.ids, raw_rows, rows, strict=True):
+                raw_row[ID_COLUMN] = row[ID_COLUMN] = id if self._job.token in id else f"{self._job.token}:{id}"
         key = self._upsert_key(columns, rows) if may_repeat or self._key else []
-        convert = _for_sqlite if self._dialect == "sqlite" else _for_postgres
-        for fields, group in groupby(rows, key=tuple):
-            targets = [self._column(field, columns) for field in fields]
-            if len(set(targets)) < len(targets):
-                raise ResultRejected(f"several of the fields {fields} belong in the same column of {self._name!r}")
-            parameters = [list(map(convert, row.values(), targets)) for row in group]
-            self._check_key([column.name for column in targets], parameters, key)
-            tx.executemany(self._statement(targets, key), parameters)
+        cells = self._cells(raw_rows, rows, columns, key)
+        if key and key != [ID_COLUMN] and output.sequences:
+            updates = order.arrange(journal_tx, cells, output.sequences, key)
+        else:
+            updates = [(row, ()) for row in cells]
+        for (names, kept), group in groupby(updates, key=lambda update: (tuple(update[0]), update[1])):
+            try:
+                tx.executemany(self._statement(names, kept, key, columns), [list(row.values()) for row, _ in group])
+            except JournalError as error:
+                if number := re.search(r"portal parameter \$(\d+)", str(error)):
+                    error.args = (f"{error}, which is column {names[int(number[1]) - 1]!r}",)
+                raise
+
+    def _cells(
+        self, raw_rows: list[dict[str, Any]], rows: list[dict[str, Any]], columns: dict[str, _Column], key: list[str]
+    ) -> list[dict[str, Any]]:
+        """Convert each row to the parameters of its statement, by column name."""
+        convert = for_sqlite if self._dialect == "sqlite" else for_postgres
+        targets = {field: self._column(field, columns) for field in {field for row in rows for field in row}}
+        converted = []
+        for raw_row, row in zip(raw_rows, rows, strict=True):
+            cells = {}
+            for field, raw in raw_row.items():
+                column = targets[field]
+                try:
+                    cells[column.name] = convert(raw, row[field], column.type)
+                except (ValueError, ArithmeticError):
+                    raise ResultRejected(
+                        f"the column {column.name!r} {column.type} of the table {self._name!r} cannot hold "
+                        f"{as_text(raw)!r:.60} without changing it"
+                    ) from None
+            if len(cells) < len(row):
+                raise ResultRejected(f"several of the fields {tuple(row)} belong in the same column of {self._name!r}")
+            for name in key:
+                if cells.get(name) is None:  # repeating the upsert would insert the row twice
+                    raise ResultRejected(f"the result has no value for {name!r}, the key of the table {self._name!r}")
+            converted.append(cells)
+        return converted
 
     def _columns(self, tx: Transaction) -> dict[str, _Column]:
         rows = tx.execute(_COLUMNS[self._dialect], [self._name if self._dialect == "sqlite" else self._sql_name])
         return {row[0]: _Column(*row) for row in rows}
 
-    def _create(self, tx: Transaction, values: list[Any], *, with_id: bool) -> dict[str, _Column]:
-        value_types: dict[str, set[type]] = {}
+    def _create(self, tx: Transaction, values: list[Any], types: ColumnType, *, with_id: bool) -> dict[str, _Column]:
+        rows = [value for value in values if isinstance(value, dict)]
+        if not rows or not isinstance(types, dict):
+            rows, types = rows or [{"value": value} for value in values], {"value": None if rows else types}
+        cells: dict[str, list[Any]] = {}
         spellings: dict[str, str] = {}
-        for row in [value for value in values if isinstance(value, dict)] or [{"value": value} for value in values]:
+        for row in rows:
             for field, cell in row.items():
                 if field == ID_COLUMN:  # a row from another job's table
                     with_id = True
                 elif field and "\0" not in field:
-                    name = spellings.setdefault(field.lower(), field)
-                    value_types.setdefault(name, set()).update(() if cell is None else [type(cell)])
-        if not value_types or not {name.lower() for name in self._key} <= set(spellings):
+                    cells.setdefault(spellings.setdefault(field.lower(), field), []).append(cell)
+        if not cells or not {name.lower() for name in self._key} <= set(spellings):
             raise ResultRejected(
                 f"the table {self._name!r} cannot be created: the results have no fields, or lack a key column"
             )
-        definitions = [f"{quoted(name)} {self._type_for(types)}" for name, types in value_types.items()]
+        type_for = sqlite_type_for if self._dialect == "sqlite" else postgres_type_for
+        definitions = [f"{quoted(name)} {type_for(group, types.get(name))}" for name, group in cells.items()]
         definitions += [f"{ID_COLUMN} TEXT UNIQUE"] if with_id else []
         definitions += (
             [f"UNIQUE ({', '.join(quoted(spellings[value.lower()]) for value in self._key)})"] if self._key else []
@@ -156,12 +203,33 @@ class Table(Connector):
         if self._dialect == "postgresql":  # concurrent CREATE statements would fail despite IF NOT EXISTS
             tx.execute("SELECT pg_advisory_xact_lock(hashtext(?))", [self._name])
         tx.execute(f"CREATE TABLE IF NOT EXISTS {self._sql_name} ({', '.join(definitions)})")
+        for name, column in self._columns(tx).items() if self._dialect == "postgresql" else ():
+            if column.type in _WIDENINGS[:-1] or all(cell is None for cell in cells.get(name, [""])):
+                tx.execute(f"COMMENT ON COLUMN {self._sql_name}.{quoted(name)} IS '{INFERRED}'")
         return self._columns(tx)
 
-    def _type_for(self, value_types: set[type]) -> str:
-        if self._dialect == "sqlite":
-            return ""  # a column without a type stores every value unchanged
-        return next((name for allowed, name in _POSTGRES_TYPES if value_types and value_types <= allowed), "TEXT")
+    def _widen(
+        self, tx: Transaction, columns: dict[str, _Column], rows: list[dict[str, Any]], types: ColumnType
+    ) -> dict[str, _Column]:
+        """Change an inferred column type if the column has no values yet, or if a number needs a wider type."""
+        for name, column in columns.items():
+            values = [row[name] for row in rows if row.get(name) is not None] if column.comment == INFERRED else []
+            needed = values and postgres_type_for(values, types.get(name) if isinstance(types, dict) else None)
+            is_number = needed in _WIDENINGS and column.type in _WIDENINGS
+            if not needed or needed == column.type:
+                continue
+            if is_number and _WIDENINGS.index(needed) < _WIDENINGS.index(column.type):
+                if column.type == "numeric" or all(map(fits_float, values)):
+                    continue
+                needed = "numeric"
+            target, any_row = quoted(name), f"SELECT 1 FROM {self._sql_name} WHERE"
+            if not is_number and tx.execute(f"{any_row} {target} IS NOT NULL LIMIT 1"):
+                continue
+            if is_number and needed != "numeric" and tx.execute(f"{any_row} abs({target} / 2) > 2 ^ 52 LIMIT 1"):
+                needed = "numeric"
+            tx.execute(f"ALTER TABLE {self._sql_name} ALTER {target} TYPE {needed} USING {target}::text::{needed}")
+            columns = columns | {name: column._replace(type=needed)}
+        return columns
 
     def _as_row(self, value: Any, columns: dict[str, _Column]) -> dict[str, Any]:
         if isinstance(value, dict) and value:
@@ -176,8 +244,9 @@ class Table(Connector):
         return {names[0] if len(names) == 1 else "value": value}
 
     def _column(self, field: str, columns: dict[str, _Column]) -> _Column:
-        """Return the column whose name matches `field` exactly, or failing that, case-insensitively."""
-        column = columns.get(field) or next((columns[name] for name in columns if name.lower() == field.lower()), None)
+        """Return the column whose name matches `field` exactly, or failing that, regardless of case and padding."""
+        similar = (columns[name] for name in columns if name.lower() == field.strip().lower())
+        column = columns.get(field) or next(similar, None)
         if column is None:
             raise ResultRejected(f"the table {self._name!r} has no column {field!r:.80}{did_you_mean(field, columns)}")
         return column
@@ -200,48 +269,14 @@ class Table(Connector):
             )
         return key
 
-    def _check_key(self, names: list[str], rows: list[list[Any]], key: list[str]) -> None:
-        """Reject rows whose key is missing or NULL, because repeating the upsert would insert such rows twice."""
-        for name in key:
-            if name not in names or any(row[names.index(name)] is None for row in rows):
-                raise ResultRejected(f"the result has no value for {name!r}, the key of the table {self._name!r}")
-
-    def _statement(self, targets: list[_Column], key: list[str]) -> str:
-        names = [quoted(column.name) for column in targets]
-        sql = f"INSERT INTO {self._sql_name} ({', '.join(names)}) VALUES ({', '.join('?' * len(names))})"
+    def _statement(self, names: Sequence[str], kept: Sequence[str], key: list[str], columns: dict[str, _Column]) -> str:
+        """Return the statement that inserts the columns `names`. An update leaves the columns `kept` unchanged."""
+        # PostgreSQL fixes the parameter types of a prepared statement, so other column types need another text.
+        version = zlib.crc32(repr(columns).encode())
+        sql = f"INSERT /* {version} */ INTO {self._sql_name} ({', '.join(map(quoted, names))})"
+        sql += f" VALUES ({', '.join('?' * len(names))})"
         if not key:
             return sql
-        updates = [
-            f"{quoted(target.name)} = excluded.{quoted(target.name)}" for target in targets if target.name not in key
-        ]
+        updates = [f"{quoted(name)} = excluded.{quoted(name)}" for name in names if name not in (*key, *kept)]
         action = f"UPDATE SET {', '.join(updates)}" if updates and key != [ID_COLUMN] else "NOTHING"
         return f"{sql} ON CONFLICT ({', '.join(map(quoted, key))}) DO {action}"
-
-
-def _for_sqlite(value: Any, column: _Column) -> Any:
-    return msgspec.json.encode(value).decode() if isinstance(value, dict | list) else value
-
-
-def _for_postgres(value: Any, column: _Column) -> str | bytes | None:
-    """Convert a value to text, which PostgreSQL then parses as the column's type.
-
-    If a number were passed as a number, PostgreSQL would silently round it to fit an integer column.
-    """
-    if value is None or isinstance(value, bytes):
-        return value
-    if column.type == "bytea" and isinstance(value, str):
-        return value.encode()
-    if isinstance(value, str) and column.type not in ("json", "jsonb"):
-        return value
-    if isinstance(value, list) and column.type.endswith("[]"):
-        return _array_literal(value)
-    if isinstance(value, float) and value.is_integer() and column.type.endswith(("int", "integer")):
-        return str(int(value))
-    return msgspec.json.encode(value).decode()
-
-
-def _array_literal(value: Any) -> str:
-    if isinstance(value, list):
-        return "{" + ",".join(map(_array_literal, value)) + "}"
-    text = value if isinstance(value, str) else msgspec.json.encode(value).decode()
-    return "NULL" if value is None else '"' + re.sub(r'["\\]', r"\\\g<0>", text) + '"'

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import codecs
 import io
+import logging
 import re
+from contextlib import suppress
 from typing import Any, BinaryIO, Iterator
 
 from palm.client.durable.connector import Unreadable
@@ -21,6 +23,7 @@ _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
+_MARKS = tuple(mark for mark, _ in _BYTE_ORDER_MARKS)
 _NOT_TEXT = {
     b"\x1f\x8b": "compressed with gzip: add .gz to its name",
     b"PK\x03\x04": "a ZIP archive or an Excel workbook: unpack it, or export it as CSV",
@@ -61,6 +64,9 @@ class TextFile:
                 raise BadRequest(f"it is not text, but {kind}")
         self.name = name
         self.encoding = _detect_encoding(head, encoding)
+        self._may_be_utf8 = not codecs.lookup(self.encoding).name.startswith("utf")
+        if encoding and not _is_same_encoding(self.encoding, encoding) and not head.startswith(_MARKS):
+            self._warn(f"looks like {self.encoding.upper()}, and is read as such in spite of encoding={encoding!r}")
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
         self.line_number = 0
         newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
@@ -68,7 +74,7 @@ class TextFile:
 
     def __iter__(self) -> Iterator[str]:
         """Yield the remaining lines. A line over the payload size limit is truncated to that limit plus one
-        character.
+        character. A line may begin with a byte order mark, because concatenated files have one each.
         """
         readline = self._text.readline
         while line := readline(MAX_PAYLOAD_BYTES + 1):
@@ -76,7 +82,18 @@ class TextFile:
             while len(rest) > MAX_PAYLOAD_BYTES and rest[-1] not in "\r\n":
                 rest = readline(MAX_PAYLOAD_BYTES + 1)
             self.line_number += 1
-            yield line.lstrip("\ufeff")  # concatenated files have a byte order mark each
+            if self._may_be_utf8 and not line.isascii():
+                self._check_for_utf8(line)
+            yield line
+
+    def _check_for_utf8(self, line: str) -> None:
+        with suppress(UnicodeError):
+            if line.encode(self.encoding, "surrogateescape").decode() != line:
+                self._may_be_utf8 = False
+                self._warn(f"looks like UTF-8 in line {self.line_number}, but is read with encoding={self.encoding!r}")
+
+    def _warn(self, text: str) -> None:
+        logging.getLogger("palm.client").warning("%s %s", self.name, text)
 
     def tell(self) -> Any:
         """Return the current position as a JSON value that can be passed to `seek`. Returns None if the file is not
@@ -109,10 +126,17 @@ class TextFile:
         )
 
 
+def _is_same_encoding(detected: str, requested: str) -> bool:
+    """Whether the detected encoding is the requested one, possibly with a byte order."""
+    return codecs.lookup(detected).name.startswith(codecs.lookup(requested).name.removesuffix("-sig"))
+
+
 def _detect_encoding(head: bytes, requested: str | None) -> str:
     for mark, encoding in _BYTE_ORDER_MARKS:
         if head.startswith(mark):
             return encoding
+    if requested and codecs.lookup(requested).name.startswith("utf-32"):
+        return requested
     # In UTF-16, every other byte of digits, punctuation and Latin letters is zero.
     even, odd = head[::2].count(0), head[1::2].count(0)
     if max(even, odd) > max(len(head) // 8, 4 * min(even, odd), 1):

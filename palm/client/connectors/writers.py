@@ -2,59 +2,57 @@
 
 from __future__ import annotations
 
-import csv
-import io
 import shutil
-from itertools import islice
-from typing import Any, BinaryIO, Callable, ContextManager, Iterable, Iterator, Sequence
+from collections import deque
+from itertools import chain
+from typing import BinaryIO, Callable, ContextManager, Iterator, Sequence
 
 import msgspec
 
-from palm.client.connectors.parquet import Rows, as_text, read_parquet, write_parquet
+from palm.client.connectors.csv_writer import CsvWriter, Rows, decode_rows
+from palm.client.connectors.parquet import read_parquet, write_parquet
 from palm.client.connectors.readers import Format
-from palm.core.limits import PAYLOAD_CEILING_BYTES
+from palm.client.durable.connector import Output
+from palm.client.durable.row_values import decode_result, recode_row
 from palm.errors import ResultRejected
+from palm.wire.column_types import ColumnType, scalars_in
 from palm.wire.declared import StringForm
 
 Opener = Callable[[], ContextManager[BinaryIO]]
 
-_BATCH_ROWS = 4096
+_BATCH_BYTES = 1 << 20
+_FOREIGN_ENCODINGS = {"binary[postgres]", "binary[utf8]", "binary[hex]", "duration[postgres]"}
+"""The types that are rewritten, so that a file has the same encoding whatever the job's source and function."""
+
+_decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
 
 
-def decode_result(payload: bytes, form: StringForm) -> Any:
-    """Decode a result as JSON if it is valid JSON, and otherwise as text if it is valid UTF-8. Any other result is
-    returned as bytes.
-
-    If the function returns `str`, its result is decoded as JSON only if the text is a JSON object, so that the text
-    "123" does not become a number.
-    """
-    try:
-        if form is not StringForm.TEXT or payload.startswith(b"{"):
-            return msgspec.json.decode(payload)
-    except (ValueError, RecursionError):
-        pass
-    try:
-        return payload.decode()
-    except UnicodeDecodeError:
-        return payload
-
-
-def encode_lines(payloads: Iterable[bytes], form: StringForm, format: Format) -> bytes:
+def encode_lines(output: Output, format: Format) -> bytes:
     """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
-    if format != "lines":
-        payloads = [_json_line(payload, form, format) for payload in payloads]
-    return b"\n".join([*payloads, b""])
+    payloads = output.payloads
+    if format == "lines":
+        return b"\n".join([*payloads, b""])
+    try:
+        deque(map(_decode_object, payloads), maxlen=0)
+        b"".join(payloads).decode()
+    except (ValueError, RecursionError):
+        payloads = [_as_json(payload, output.form, format) for payload in payloads]
+    types = output.types if isinstance(output.types, dict) and format != "parquet" else {}
+    if foreign := {name: (one, None) for name, one in types.items() if scalars_in(one) & _FOREIGN_ENCODINGS}:
+        payloads = [recode_row(payload, foreign) for payload in payloads]
+    lines = b"\n".join([*payloads, b""])
+    if b"\r" in lines or lines.count(b"\n") > len(payloads):
+        # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
+        return b"".join(payload.translate(None, b"\r\n") + b"\n" for payload in payloads)
+    return lines
 
 
-def _json_line(payload: bytes, form: StringForm, format: Format) -> bytes:
+def _as_json(payload: bytes, form: StringForm, format: Format) -> bytes:
     value = decode_result(payload, form)
     if isinstance(value, bytes):
         raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")
-    if format != "jsonl" and not isinstance(value, dict):
-        return msgspec.json.encode({"value": value})
-    # Line breaks in JSON can only be whitespace, so delete them. Re-encoding the value instead would round long
-    # numbers.
-    return msgspec.json.encode(value) if isinstance(value, str) else payload.translate(None, b"\r\n")
+    payload = msgspec.json.encode(value) if isinstance(value, str) else payload
+    return payload if format == "jsonl" or isinstance(value, dict) else b'{"value":%b}' % payload
 
 
 def write_file(
@@ -62,7 +60,8 @@ def write_file(
     format: Format,
     parts: Sequence[Opener],
     *,
-    delimiter: str = ",",
+    types: ColumnType,
+    csv: CsvWriter,
     open_existing: Opener | None = None,
 ) -> None:
     """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
@@ -72,38 +71,37 @@ def write_file(
     files get a column for every field that occurs in any record.
     """
 
-    def batches() -> Iterator[Rows]:
+    def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
         if open_existing is not None:
             with open_existing() as existing:
-                yield from read_parquet(existing) if format == "parquet" else _read_csv(existing, delimiter)
-        for part in parts:
-            with part() as lines:
-                yield msgspec.json.Decoder().decode_lines(lines.read())
+                yield from ((_decode_exactly(lines), old_types) for lines, old_types in read_parquet(existing))
+        yield from ((_decode_exactly(lines), types) for lines in _batches_of_lines(parts))
+
+    def csv_batches() -> Iterator[Rows]:
+        if open_existing is not None:
+            with open_existing() as existing:
+                yield from csv.read_back(existing)
+        yield from map(decode_rows, _batches_of_lines(parts))
 
     if format == "parquet":
-        write_parquet(file, batches)
-    elif format == "csv":
-        _write_csv(file, batches, delimiter)
-    else:
+        write_parquet(file, parquet_batches)
+    elif format != "csv":
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
                 shutil.copyfileobj(lines, file)
+    elif names := list(dict.fromkeys(chain.from_iterable(chain.from_iterable(csv_batches())))):
+        file.write(csv.format_header(names).encode())
+        for rows in csv_batches():
+            file.write(csv.format_rows(names, rows).encode())
 
 
-def _write_csv(file: BinaryIO, batches: Callable[[], Iterable[Rows]], delimiter: str) -> None:
-    def write(rows: Iterable[Iterable[str | None]]) -> None:
-        text = io.StringIO()
-        csv.writer(text, delimiter=delimiter).writerows(rows)
-        file.write(text.getvalue().encode())
-
-    if columns := list({name: None for rows in batches() for row in rows for name in row}):
-        write([columns])
-        for rows in batches():
-            write([as_text(row.get(name)) for name in columns] for row in rows)
+def _batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
+    for part in parts:
+        with part() as file:
+            while lines := file.read(_BATCH_BYTES):
+                yield lines + file.readline()
 
 
-def _read_csv(file: BinaryIO, delimiter: str) -> Iterator[Rows]:
-    csv.field_size_limit(max(csv.field_size_limit(), PAYLOAD_CEILING_BYTES))
-    reader = csv.DictReader(io.TextIOWrapper(file, "utf-8", newline=""), delimiter=delimiter)
-    while rows := list(islice(reader, _BATCH_ROWS)):
-        yield rows
+def _decode_exactly(lines: bytes) -> Rows:
+    rows: Rows = decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER)
+    return rows

@@ -53,6 +53,10 @@ class Claim:
     """Whether this run of the job has produced at least one result to write to the sinks."""
 
 
+class TransactionLost(Exception):
+    """A sink has rejected an output by rolling back the whole transaction, as SQLite's `RAISE(ROLLBACK)` does."""
+
+
 class Commit:
     """One database transaction that saves a named job's pending inputs and outcomes.
 
@@ -82,6 +86,9 @@ class Commit:
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
         self._retries = 0
+        self._source_types = shared.types.source
+        self._fatal_outputs: dict[str, ResultRejected] = {}
+        """The errors of the outputs that have ended an earlier attempt at this transaction, by output id."""
 
     def write(self, tx: Transaction) -> None:
         if not self._fence(tx):
@@ -89,6 +96,7 @@ class Commit:
         for progress in self._progress:
             if progress.write is not None:
                 progress.write(tx)
+        self._shared.types.save(tx, self._id, self._source_types)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
         self._write_outcomes(tx, self._endings | self._write_sinks(tx), counts)
@@ -129,7 +137,7 @@ class Commit:
                 claim.is_read = shared.has_all_inputs = unsaved.is_last
             for index, size in self._outbox_bytes.items():
                 shared.outbox_bytes[index] += size
-            claim.form = self._form
+            claim.form, shared.types.saved_source = self._form, self._source_types
             claim.has_output |= self._has_output
             shared.ackable = ackable_position(shared, claim)
             shared.commits, shared.retries = self._number, self._retries
@@ -251,11 +259,37 @@ class Commit:
         if claim.journal_sinks and (
             new_messages := [message for message in messages if message[0] not in already_queued]
         ):
-            write = partial(_write_journal_sinks, tx, claim.journal_sinks)
-            rejected.update(write_isolating_rejections(write, output_id(self._number), new_messages, self._form))
+            write = partial(self._write_journal_sinks, tx)
+            id = output_id(self._number)
+            rejected.update(write_isolating_rejections(write, id, new_messages, self._form, self._shared))
         if claim.external_sinks and (accepted := [message for message in messages if message[0] not in rejected]):
             self._write_outbox(tx, accepted, already_queued)
         return rejected
+
+    def _write_journal_sinks(self, tx: Transaction, output: Output) -> None:
+        """Write the output to the sinks in the journal's database. If one of them rejects it, undo all the writes."""
+        if output.id in self._fatal_outputs:
+            raise self._fatal_outputs[output.id]
+        tx.execute("SAVEPOINT palm_output")
+        try:
+            for sink in self._claim.journal_sinks:
+                sink.write_in(tx, output)
+            if self._shared.core.journal.dialect == "postgresql":  # check now, or the whole commit would fail
+                tx.execute("SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED")
+        except (ResultRejected, JournalError) as error:
+            if isinstance(error, JournalError) and error.reason != "data":
+                raise
+            rejection = ResultRejected(f"{sink.describe()} rejected a result: {error}")
+            try:
+                tx.execute("ROLLBACK TO palm_output")
+            except JournalError as lost:
+                if lost.reason != "refused":
+                    raise
+                self._fatal_outputs[output.id] = rejection
+                raise TransactionLost from error
+            tx.execute("RELEASE palm_output")
+            raise rejection from error
+        tx.execute("RELEASE palm_output")
 
     def _write_outbox(self, tx: Transaction, messages: list[MessageResults], already_queued: set[int]) -> None:
         """Queue results in the outbox table for the sinks outside the journal's database.
@@ -310,23 +344,6 @@ def takeover_error(tx: Transaction, job: JobInfo) -> JobTakenOver:
     if tx.execute("SELECT 1 FROM palm_jobs WHERE id = ?", [job.id]):
         return JobTakenOver(f"another process has taken over the job {job.name!r}, and continues from its last commit")
     return JobTakenOver(f"the job {job.name!r} was deleted while it was running")
-
-
-def _write_journal_sinks(tx: Transaction, sinks: Sequence[Connector], output: Output) -> None:
-    """Write the output to all the given sinks. If any sink rejects the output, roll back the writes to all of the
-    sinks.
-    """
-    tx.execute("SAVEPOINT palm_output")
-    for sink in sinks:
-        try:
-            sink.write_in(tx, output)
-        except (ResultRejected, JournalError) as error:
-            if isinstance(error, JournalError) and error.reason != "data":
-                raise
-            tx.execute("ROLLBACK TO palm_output")
-            tx.execute("RELEASE palm_output")
-            raise ResultRejected(f"{sink.describe()} rejected a result: {error}") from error
-    tx.execute("RELEASE palm_output")
 
 
 def _has_results(progress: Progress) -> bool:

@@ -6,10 +6,14 @@ Each source or sink is called from only one thread of the job, and its methods m
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Any, Callable, Iterator, Mapping, NamedTuple, Protocol, Sequence
+from typing import TYPE_CHECKING, Any, Iterator, NamedTuple, Protocol, Sequence
 
 from palm.ports.journal import Journal, Transaction
+from palm.wire.column_types import ColumnType
 from palm.wire.declared import StringForm
+
+if TYPE_CHECKING:
+    from palm.client.durable.job_types import JobTypes
 
 
 class Source(Protocol):
@@ -90,12 +94,17 @@ class Output:
         payloads: The encoded results. The results of one message are never split between outputs.
         form: How string results are encoded. `StringForm.TEXT` means that the route's last function returns `str` and
             the payloads are plain text.
+        types: Internal: the column types of the results.
+        sequences: Internal: the position in the source of each result's message. It is empty if the results already
+            have the order in which they must be applied.
     """
 
     id: str
     ids: Sequence[str]
     payloads: Sequence[bytes]
     form: StringForm = StringForm.OTHER
+    types: ColumnType = None
+    sequences: Sequence[int] = ()
 
     def __iter__(self) -> Iterator[tuple[str, bytes]]:
         return zip(self.ids, self.payloads, strict=True)
@@ -113,14 +122,18 @@ class JobContext(NamedTuple):
         journal: The job's journal.
         is_sink: Whether the connector is being opened as a sink. A class that can be either a source or a sink needs
             this flag.
-        field_types: Internal: a function that asks the route's first server which field types it expects in a payload.
+        types: Internal: the job's column types. A source reads and adds to them.
+        sinks: Internal: the job's sinks, so that a source can check that none of them overwrites it.
+        id: Internal: the job's key in the journal's tables.
     """
 
     name: str
     token: str
     journal: Journal
     is_sink: bool = False
-    field_types: Callable[[], Mapping[str, Any] | None] = dict
+    types: JobTypes | None = None
+    sinks: Sequence[Sink] = ()
+    id: int = 0
 
 
 class Connector:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Callable, Sequence
+from typing import Any, Callable, Sequence
 
 from palm.client.durable.connector import Connector, JobContext, Output, Sink
 from palm.client.durable.iterable_sources import description_of
@@ -27,7 +27,7 @@ MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]
 
 
 def write_isolating_rejections(
-    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm
+    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState
 ) -> dict[int, ResultRejected]:
     """Write the messages' results to a sink. If the sink rejects the batch, split the batch in half repeatedly to find
     the messages that cause the rejection.
@@ -36,7 +36,7 @@ def write_isolating_rejections(
     is raised instead, because there is no single message to mark as failed.
     """
     try:
-        write(_output_of(id, messages, form))
+        write(_output_of(id, messages, form, shared))
         return {}
     except ResultRejected as error:
         if len(messages) == 1:
@@ -45,21 +45,25 @@ def write_isolating_rejections(
                 raise
             return {error.sequence: error}
     half = len(messages) // 2
-    first = write_isolating_rejections(write, f"{id}a", messages[:half], form)
-    return first | write_isolating_rejections(write, f"{id}b", messages[half:], form)
+    first = write_isolating_rejections(write, f"{id}a", messages[:half], form, shared)
+    return first | write_isolating_rejections(write, f"{id}b", messages[half:], form, shared)
 
 
-def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm) -> Output:
+def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState) -> Output:
     ids: list[str] = []
     payloads: list[bytes] = []
-    for _, message_id, results in messages:
+    sequences: list[Any] = []
+    for sequence, message_id, results in messages:
         if isinstance(results, bytes):
             ids.append(message_id)
             payloads.append(results)
+            sequences.append(sequence)
         else:
             ids += [message_id] if len(results) == 1 else [f"{message_id}/{i}" for i in range(len(results))]
             payloads += results
-    return Output(id, ids, payloads, form)
+            sequences += [sequence] * len(results)
+    is_ordered = shared.is_stateful or None in sequences
+    return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences)
 
 
 def output_id(commit: int) -> str:
@@ -81,12 +85,13 @@ class OutboxWriter:
         self._key = [job.id, index]
         self._sink = sink
 
-    def run(self) -> None:
+    def run(self, context: JobContext) -> None:
         shared, sink = self._shared, self._sink
         if isinstance(sink, Connector):
-            sink.open(JobContext(self._job.name, self._job.token, shared.core.journal, is_sink=True))
+            sink.open(context)
         try:
             shared.mark_opened()
+            shared.wait(lambda: not shared.pending_opens)  # until the types of the results are known
             self._write_all(sink.linger_s if isinstance(sink, Connector) else 0.0)
             if isinstance(sink, Connector):
                 sink.finish()
@@ -114,7 +119,7 @@ class OutboxWriter:
         if rows:
             messages = [message for _, data in rows for message in unpack(data)]
             rejected = write_isolating_rejections(
-                self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0])
+                self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0]), shared
             )
             shared.record(Progress(write=partial(self._remove, last_commit, rejected)))
             with shared.changed:

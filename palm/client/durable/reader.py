@@ -10,14 +10,12 @@ from functools import partial
 from typing import Any, Iterator, Sequence
 
 from palm.client.durable.connector import Batch, Connector, JobContext, Source
-from palm.client.durable.field_types import fetch_field_types
 from palm.client.durable.iterable_sources import IterableSource
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
 from palm.client.durable.sender_context import Inputs
 from palm.client.durable.shared_state import Retry, SharedState, UnsavedInputs
 from palm.core.backoff import Backoff
-from palm.core.route import parse_route
 from palm.errors import BadRequest
 from palm.ports.journal import Transaction
 from palm.wire.metadata import MAX_ID_BYTES
@@ -57,13 +55,12 @@ class Reader:
         its last message plus one.
         """
 
-    def run(self) -> None:
+    def run(self, context: JobContext) -> None:
         source, shared = self._source, self._shared
         if isinstance(source, IterableSource):
             source.skip_to(self._position, self._is_read)
         if isinstance(source, Connector):
-            field_types = partial(fetch_field_types, shared.core, parse_route(self._job.route)[0])
-            source.open(JobContext(self._job.name, self._job.token, shared.core.journal, field_types=field_types))
+            source.open(context)
         try:
             shared.wait(lambda: not shared.pending_opens)
             self._resume()
@@ -195,6 +192,7 @@ class Reader:
         if not (len(values) or is_last) and position == self._position:
             return False
         payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
+        unreadable = shared.types.adapt(values, payloads) | unreadable
         first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
         with shared.changed:
             if shared.unsaved is None:

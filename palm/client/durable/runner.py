@@ -11,9 +11,10 @@ from functools import partial
 from typing import Any, Callable, Sequence
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.commit import Claim, Commit, ackable_position, takeover_error
+from palm.client.durable.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
 from palm.client.durable.connector import Connector, JobContext, Sink, Source
 from palm.client.durable.iterable_sources import IterableSource, description_of
+from palm.client.durable.job_types import JobTypes, fetch_columns
 from palm.client.durable.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.client.durable.outbox import OutboxWriter
 from palm.client.durable.reader import Reader
@@ -163,6 +164,8 @@ class NamedJobRunner:
             "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
         ):
             shared.outbox_bytes[sink] = int(size)
+        shared.types = JobTypes(self._route, partial(fetch_columns, self._core))
+        shared.types.load(tx, job.id)
         claim = Claim(job, owner, job.ledger.sent, position, bool(is_read), job.form)
         shared.ackable = ackable_position(shared, claim)
         return claim
@@ -176,16 +179,19 @@ class NamedJobRunner:
             list(journal_sinks.values()),
             [i for i in range(len(sinks)) if i not in journal_sinks],
         )
+        context = JobContext(job.name, job.token, journal, types=shared.types, sinks=sinks, id=job.id)
+        sink_context = context._replace(is_sink=True)
         with ExitStack() as stack:
             for sink in claim.journal_sinks:
-                sink.open(JobContext(job.name, job.token, journal, is_sink=True))
+                sink.open(sink_context)
                 stack.callback(sink.close)
             shared.pending_opens += len(claim.external_sinks)
             for index in claim.external_sinks:
-                shared.spawn("outbox", OutboxWriter(shared, job, index, sinks[index]).run)
+                shared.spawn("outbox", partial(OutboxWriter(shared, job, index, sinks[index]).run, sink_context))
             reader = Reader(shared, job, self._spec.source, claim.position, claim.is_read)
-            shared.spawn("reader", reader.run)
-            shared.spawn("sender", JobSender(shared, job, self._route, self._spec.options).run_sender)
+            shared.spawn("reader", partial(reader.run, context))
+            sender = JobSender(shared, job, self._route, self._spec.options)
+            shared.spawn("sender", partial(sender.run_sender, sinks))
             self._commit_until_drained(shared, claim, reader)
             for sink in claim.journal_sinks:
                 sink.finish()
@@ -260,12 +266,15 @@ class JobSender:
         self._options = options
         self._instances: list[Instance] = []
 
-    def run_sender(self) -> None:
+    def run_sender(self, sinks: Sequence[Sink]) -> None:
         shared, route, options = self._shared, self.route, self._options
         self._instances = self._find_instances()
         kinds = [kind_named(instance.kind) for instance in self._instances]
         shared.is_reducing = any(kind.reduces for kind in kinds)
-        stream = StreamSender(self) if any(kind.stateful for kind in kinds) else None
+        shared.is_stateful = any(kind.stateful for kind in kinds)
+        stream = StreamSender(self) if shared.is_stateful else None
+        if any(isinstance(sink, Connector) for sink in sinks):
+            shared.types.fetch_result()
         shared.mark_opened()
         if stream is not None:
             stream.run()
@@ -274,7 +283,8 @@ class JobSender:
         else:
             # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
             # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
-            send_all(shared, options, route, options.window is None and not any(kind.is_sink for kind in kinds))
+            can_rotate = options.window is None and not any(kind.is_sink for kind in kinds)
+            send_all(shared, options, route, can_rotate, keeps_digits=bool(sinks) and shared.types.may_round())
 
     def instances(self) -> list[Instance]:
         return self._instances
@@ -320,7 +330,10 @@ def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
 
 def _commit(shared: SharedState, claim: Claim) -> None:
     commit = Commit(shared, claim)
-    shared.transact(commit.write)
+    while True:  # each repetition knows of one more rejected output
+        with suppress(TransactionLost):
+            shared.transact(commit.write)
+            break
     commit.publish()
 
 

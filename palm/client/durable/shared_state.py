@@ -10,6 +10,7 @@ from dataclasses import dataclass, field
 from typing import Any, Callable, Literal, Sequence, TypeVar
 
 from palm.client.client_core import ClientCore
+from palm.client.durable.job_types import JobTypes
 from palm.client.durable.records import results_of
 from palm.client.durable.sender_context import Inputs, JobStopped, Progress
 from palm.core.backoff import Backoff
@@ -96,6 +97,9 @@ class SharedState:
         """
         self.is_reducing = False
         """Whether the route has a reduction, in which case no message finishes until the whole source has been read."""
+        self.is_stateful = False
+        """Whether the route has a keyed or windowed stage, whose later results supersede its earlier ones."""
+        self.types = JobTypes()
         self.is_draining = False
         """Set once the outcomes of all messages are committed, to tell the remaining threads to finish."""
 

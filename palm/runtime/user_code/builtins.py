@@ -12,6 +12,7 @@ from dataclasses import asdict
 from functools import cached_property
 from typing import Any, Callable, Mapping, Protocol
 
+from palm.core.kinds import Traits
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN
@@ -34,6 +35,8 @@ _QUERY_TYPES = {"last": int, "level": str, "text": str, "trace": str}
 class _Settings(Protocol):
     @property
     def pid(self) -> int: ...
+    @property
+    def traits(self) -> Traits: ...
 
 
 class InspectedInstance(Protocol):
@@ -109,7 +112,8 @@ class BuiltIns:
 
     @cached_property
     def _schemas(self) -> bytes:
-        return _json({"schemas": describe_functions(self._instance.name, self._instance.signatures)})
+        instance = self._instance
+        return _json({"schemas": describe_functions(instance.name, instance.signatures, instance.settings.traits)})
 
     def _identity(self) -> dict[str, object]:
         instance = self._instance

@@ -140,7 +140,7 @@ class _KeyedStage:
         codec_name = _codec_name_of(function)
         parameters, returned = hints_of(function, name, codec_name)
         state, event = [*parameters, None, None][:2]
-        returned_state, result = _state_and_result_hints(returned, name)
+        returned_state, result = state_and_result_hints(returned, name)
         self._function = function
         self._decode_state, self._encode_state = decoder_and_encoder(
             _without_none(state) or returned_state, name, codec_name
@@ -276,7 +276,7 @@ def _bad_result(text: str) -> RefusedResult:
 # -- type hints --------------------------------------------------------------------------------------------------------
 
 
-def _state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
+def state_and_result_hints(returned: Any, name: str) -> tuple[Any, Any]:
     """Split a return hint such as `tuple[Profile | None, list[Hit]]` into the state type (`Profile`) and the result
     type (`Hit`).
 

@@ -1,4 +1,4 @@
-"""Describes the payload and the result of each function in JSON Schema, for OpenAPI and for CSV sources."""
+"""Describes the payload and the result of each function in JSON Schema for OpenAPI, and as column types."""
 
 from __future__ import annotations
 
@@ -9,9 +9,12 @@ from typing import Any
 
 import msgspec
 
+from palm.core.kinds import Traits
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import Hint, Signature
-from palm.runtime.user_code.declarations.type_hints import parameters_of
+from palm.runtime.user_code.declarations.type_hints import hints_of, parameters_of
+from palm.runtime.user_code.streams import state_and_result_hints
+from palm.wire.column_types import field_of_hint, fields_of_hint, type_of_hint
 from palm.wire.declared import StringForm
 from palm.wire.payloads import form_of, is_json, remove_from_union
 from palm.wire.pydantic_payloads import wants_pydantic
@@ -21,13 +24,34 @@ Json = dict[str, Any]
 _BINARY = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
 
 
-def describe_functions(server: str, signatures: Mapping[str, Signature]) -> Json:
+def describe_functions(server: str, signatures: Mapping[str, Signature], traits: Traits) -> Json:
     """Return a JSON description of each of the server's functions, by function name.
 
     In each description, `payload` and `result` are OpenAPI content objects, and `schemas` holds the component schemas
-    that those objects refer to.
+    that those objects refer to. `columns` holds the column types for the sources and sinks of named jobs.
     """
-    return {name: _describe(f"{server}.{name}", signature) for name, signature in signatures.items()}
+    return {
+        name: _describe(f"{server}.{name}", signature) | {"columns": _columns(name, signature, traits)}
+        for name, signature in signatures.items()
+    }
+
+
+def _columns(name: str, signature: Signature, traits: Traits) -> Json:
+    payload, result = signature.payload, signature.result
+    if traits.kind.stateful and traits.window is None:
+        parameters, returned = hints_of(signature.receiver, name, payload.codec_name)
+        payload = payload._replace(type=[*parameters, None, None][1])
+        result = result._replace(type=state_and_result_hints(returned, name)[1])
+    fields = fields_of_hint(payload.type) if is_json(*payload) else {}
+    if options_of(signature.receiver).rpc:
+        rpc = parameters_of(signature.receiver, name)
+        fields = {
+            key: field_of_hint(hint)._replace(has_default=key not in rpc.required) for key, hint in rpc.hints.items()
+        }
+    result_type = type_of_hint(result.type) if is_json(*result) else None
+    if traits.window is not None:
+        result_type = {"key": None, "start": "double", "end": "double", "value": result_type}
+    return {"payload": fields, "result": None if result_type == "json" else result_type}
 
 
 def _describe(route: str, signature: Signature) -> Json:

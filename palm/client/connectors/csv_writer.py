@@ -1,0 +1,125 @@
+"""Writes rows as CSV in such a way that PALM reads them back unchanged, without being told the delimiter."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from itertools import islice
+from typing import Any, BinaryIO, Iterator, Sequence
+
+import msgspec
+
+from palm.core.limits import PAYLOAD_CEILING_BYTES
+
+Rows = list[dict[str, Any]]
+
+_BATCH_ROWS = 4096
+_FORMULA = re.compile(r"(?![-+]?[\d.,]*\d(?:[eE][-+]?\d+)?\Z)\s*[-+=@]|[\t\r]")
+"""Matches the start of a cell that a spreadsheet may run as a formula. A signed number is not a formula."""
+_MAY_HAVE_FORMULA = re.compile(r"\0['\s]*[-+=@\t\r]")
+_NEEDS_QUOTES = re.compile(r'[,;|\t\r\n"]|\0[\s\0\ufeff\x1a]|\s\0')
+"""Matches, in cells that are surrounded by NUL, any common delimiter, a quote, padding or an empty string."""
+
+decode_rows = msgspec.json.Decoder(float_hook=msgspec.Raw).decode_lines
+"""Decodes JSON Lines for `CsvWriter`. Fractions stay as they are written."""
+
+
+def is_formula(cell: str) -> bool:
+    """Whether a cell needs a leading apostrophe. Apostrophes that it already has are skipped, so that the change can be
+    undone.
+    """
+    return _FORMULA.match(cell.lstrip("'")) is not None
+
+
+def without_formula_escape(cell: str) -> str:
+    return cell[1:] if cell.startswith("'") and is_formula(cell) else cell
+
+
+def mark_nulls(row: Sequence[str], text: str, delimiter: str) -> list[str | None]:
+    """Replace the empty cells that have no quotes with None. `text` is the row as it is in the file."""
+    if '""' not in text:
+        return [cell or None for cell in row]
+    cells = re.sub(rf'(?:^|(?<={re.escape(delimiter)})) *"(?:[^"]|"")*"', '"', text).split(delimiter)
+    return [
+        cell or ("" if source.strip() else None) for cell, source in zip(row, cells + [""] * len(row), strict=False)
+    ]
+
+
+class CsvWriter:
+    """Formats rows as CSV. None is an empty cell, and an empty string is `""`, as in PostgreSQL.
+
+    Attributes:
+        formula: A cell that was written unchanged although a spreadsheet would run it, or "".
+    """
+
+    def __init__(self, delimiter: str = ",", *, spreadsheet: bool = False) -> None:
+        self.formula = ""
+        self._delimiter = delimiter
+        self._spreadsheet = spreadsheet
+
+    def format_header(self, names: Sequence[str]) -> str:
+        return self.format_rows(names, [{name: name for name in names}])
+
+    def format_rows(self, names: Sequence[str], rows: Rows) -> str:
+        columns = [self._format_column([row.get(name) for row in rows]) for name in names]
+        lines = list(map(self._delimiter.join, zip(*columns, strict=True)))
+        empty_row = self._delimiter * (len(names) - 1)
+        if empty_row in lines or "\n" in (text := "".join(lines)) or "\r" in text:
+            lines = list(map(self._format_row, zip(*columns, strict=True)))
+        return "\r\n".join([*lines, ""])
+
+    def read_back(self, file: BinaryIO) -> Iterator[Rows]:
+        """Read the rows of a file that a writer with the same settings has written."""
+        csv.field_size_limit(max(csv.field_size_limit(), PAYLOAD_CEILING_BYTES))
+        lines: list[str] = []
+
+        def read_lines() -> Iterator[str]:
+            for line in io.TextIOWrapper(file, "utf-8", newline=""):
+                lines.append(line)
+                yield line
+
+        def read_rows() -> Iterator[list[Any]]:
+            for row in csv.reader(read_lines(), delimiter=self._delimiter):
+                cells = list(map(without_formula_escape, row)) if self._spreadsheet else row
+                yield mark_nulls(cells, "".join(lines), self._delimiter)
+                lines.clear()
+
+        rows = read_rows()
+        names = [name or "" for name in next(rows, [])]
+        while batch := [dict(zip(names, row, strict=False)) for row in islice(rows, _BATCH_ROWS)]:
+            yield batch
+
+    def _format_column(self, values: list[Any]) -> list[str]:
+        classes = set(map(type, values))
+        if classes <= {int, bool, msgspec.Raw, type(None)} and self._delimiter in ",;\t|":
+            return msgspec.json.encode(values)[1:-1].replace(b"null", b"").decode().split(",")
+        if classes == {str}:
+            text = "\0" + "\0".join(values) + "\0"
+            is_plain = self._delimiter not in text and not _NEEDS_QUOTES.search(text)
+            if is_plain and (self.formula or not _MAY_HAVE_FORMULA.search(text)):
+                return values
+        return list(map(self._format_cell, values))
+
+    def _format_cell(self, value: Any) -> str:
+        if value is None:
+            return ""
+        cell = value if isinstance(value, str) else msgspec.json.encode(value).decode()
+        if self._spreadsheet and is_formula(cell):
+            cell = f"'{cell}"
+        elif not (self.formula or self._spreadsheet) and _FORMULA.match(cell):
+            self.formula = cell
+        return _quoted(cell) if self._delimiter in cell or _NEEDS_QUOTES.search(f"\0{cell}\0") else cell
+
+    def _format_row(self, cells: Sequence[str]) -> str:
+        """Join cells, adding the quotes that tell the row from a blank line, or from lines with stray quote marks."""
+        first, *others = re.split(r"[\r\n]+", self._delimiter.join(cells))
+        if not any(cells):
+            cells = ['""', *cells[1:]]
+        elif others and {first.count(self._delimiter), others[-1].count(self._delimiter)} == {len(cells) - 1}:
+            cells = [cell if cell.startswith('"') else _quoted(cell) for cell in cells]
+        return self._delimiter.join(cells)
+
+
+def _quoted(cell: str) -> str:
+    return '"' + cell.replace('"', '""') + '"'

@@ -1,0 +1,204 @@
+"""Converts between the JSON form of a row and Python values of its column types, without rounding any number."""
+
+from __future__ import annotations
+
+import base64
+import math
+import re
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, Callable
+from uuid import UUID
+
+import msgspec
+
+from palm.wire.column_types import ColumnType, kind_of
+from palm.wire.declared import StringForm
+
+NANOSECONDS = re.compile(r"(?<=:\d\d\.\d{6})0*[1-9]")
+"""Matches the digits of a time that neither Python nor PostgreSQL can hold."""
+
+_CLOCK_DURATION = re.compile(r"(?:([-+]?\d+) days?,? ?)?(?:([-+]?)(\d+):(\d\d)(?::(\d\d(?:\.\d{1,6})?))?)?")
+_DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.", b"0" * 10)
+_NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
+
+encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
+"""Encodes a value from `decode_result` as JSON again."""
+_decode_decimals = msgspec.json.Decoder(float_hook=Decimal).decode
+
+
+def decode_result(payload: bytes, form: StringForm) -> Any:
+    """Decode a result as JSON if it is valid JSON, and otherwise as text if it is valid UTF-8. Any other result is
+    returned as bytes. A number that a float would round becomes a `Decimal`.
+
+    If the function returns `str`, its result is decoded as JSON only if the text is a JSON object, so that the text
+    "123" does not become a number.
+    """
+    try:
+        if form is not StringForm.TEXT or payload.startswith(b"{"):
+            return (_decode_exactly if has_long_number(payload) else msgspec.json.decode)(payload)
+    except (ValueError, RecursionError):
+        pass
+    try:
+        return payload.decode()
+    except UnicodeDecodeError:
+        return payload
+
+
+def has_long_number(text: bytes) -> bool:
+    """Whether the text may have a number with more digits than a float is certain to keep."""
+    return b"0" * 16 in text.translate(_DIGITS_AS_ZEROS)  # many times as fast as a regular expression
+
+
+def as_text(value: Any) -> str | None:
+    """Return a string or None unchanged, and any other value as JSON."""
+    return value if value is None or isinstance(value, str) else encode_exactly(value).decode()
+
+
+def fits_float(number: Decimal | int) -> bool:
+    """Whether the nearest float is written with the same digits as `number`."""
+    return Decimal(repr(float(Decimal(number)))) == number
+
+
+def typed_value(value: Any, column_type: ColumnType) -> Any:
+    """Convert a JSON value to a Python value of the given type.
+
+    A value that does not have the type is returned unchanged, because a function without type hints is free to replace
+    the value of a source's column.
+    """
+    if isinstance(column_type, str):
+        parse = _PARSERS.get((column_type, type(value))) or _PARSERS.get((kind_of(column_type), type(value)))
+        try:
+            return parse(value) if parse else value
+        except (ValueError, ArithmeticError, KeyError):
+            return value
+    if isinstance(column_type, list) and isinstance(value, list):
+        return [typed_value(item, column_type[0]) for item in value]
+    if isinstance(column_type, dict) and isinstance(value, dict):
+        return {name: typed_value(item, column_type.get(name)) for name, item in value.items()}
+    if isinstance(column_type, dict) and isinstance(value, list) and len(value) == len(column_type):
+        return list(map(typed_value, value, column_type.values()))
+    return value
+
+
+def recode_row(payload: bytes, columns: dict[str, tuple[ColumnType, ColumnType]]) -> bytes:
+    """Rewrite columns of a JSON object from the encoding of one type to that of another.
+
+    Raises ValueError, with the column's name, if the second type cannot hold a value.
+    """
+    try:
+        row: dict[str, Any] = msgspec.json.decode(payload, type=dict[str, msgspec.Raw])
+    except (ValueError, RecursionError):
+        return payload
+    for name, (source, target) in columns.items():
+        if name in row:
+            try:
+                row[name] = json_value(typed_value(_decode_decimals(row[name]), source), target)
+            except ValueError as error:
+                raise ValueError(f"the value in column {name!r} {error}") from error
+    return msgspec.json.encode(row)
+
+
+def json_value(value: Any, target: ColumnType) -> Any:
+    """Prepare a Python value for msgspec's encoder, so that a function that expects the type `target` can decode it."""
+    if isinstance(value, list):
+        return [json_value(item, target[0] if isinstance(target, list) else None) for item in value]
+    if isinstance(value, dict):
+        fields = target if isinstance(target, dict) else {}
+        return {name: json_value(item, fields.get(name)) for name, item in value.items()}
+    if isinstance(value, bytes) and target == "binary[utf8]":
+        try:
+            return value.decode()
+        except UnicodeDecodeError:
+            raise ValueError("is not UTF-8: set val_json_bytes and ser_json_bytes to 'base64' in the model") from None
+    if isinstance(value, bytes) and target == "binary[hex]":
+        return value.hex()
+    if isinstance(value, Decimal) and target not in ("decimal", "string") and value.is_finite():
+        return msgspec.Raw(str(value))  # a JSON number
+    if isinstance(value, str) and kind_of(target) in ("timestamp", "time64") and NANOSECONDS.search(value):
+        raise ValueError("has nanoseconds, which Python would round: declare the field as str")
+    return typed_value(value, "bool[int]") if target == "bool" else value
+
+
+def restore_numbers(result: bytes, payload: bytes) -> bytes:
+    """Undo the rounding of the payload's numbers in a result.
+
+    A function that takes a `dict` receives every fraction as a float. If it returns that float, it means the original
+    number, in the same column or under a new name.
+    """
+    originals: dict[float, Decimal] = {}
+
+    def read_original(text: str) -> Decimal:
+        number = Decimal(text)
+        if len(text) > 15 and not fits_float(number):
+            originals[float(number)] = number
+        return number
+
+    def restore(value: Any, original: Any) -> Any:
+        if isinstance(value, dict):
+            fields = original if isinstance(original, dict) else {}
+            return {name: restore(item, fields.get(name)) for name, item in value.items()}
+        if isinstance(value, list):
+            is_aligned = isinstance(original, list) and len(original) == len(value)
+            return list(map(restore, value, original if is_aligned else [None] * len(value)))
+        if not isinstance(value, Decimal) or not fits_float(value):
+            return value
+        is_same = isinstance(original, Decimal) and float(original) == float(value)
+        return original if is_same else originals.get(float(value), value)
+
+    try:
+        original = msgspec.json.Decoder(float_hook=read_original).decode(payload)
+        if not originals:
+            return result
+        restored = restore(rounded := _decode_decimals(result), original)
+        return result if restored == rounded else encode_exactly(restored)
+    except (ValueError, ArithmeticError, RecursionError):  # one of them is not JSON
+        return result
+
+
+def _float_or_decimal(text: str) -> float | Decimal:
+    number = float(text)
+    return number if repr(number) == text or fits_float(Decimal(text)) else Decimal(text)
+
+
+_decode_exactly = msgspec.json.Decoder(float_hook=_float_or_decimal).decode
+
+
+def _parse_bytes(text: str) -> bytes:
+    """Parse base64, or PostgreSQL's hexadecimal format, which cannot be mistaken for base64."""
+    return bytes.fromhex(text[2:]) if text.startswith("\\x") else base64.b64decode(text, "-_", validate=True)
+
+
+def _parse_duration(text: str) -> timedelta:
+    """Parse an ISO 8601 duration, or `2 days 03:04:05` as PostgreSQL and Python write it."""
+    if not (text and (match := _CLOCK_DURATION.fullmatch(text))):
+        return msgspec.convert(text, timedelta)
+    days, sign, hours, minutes, seconds = match.groups("0")
+    clock = timedelta(hours=int(hours), minutes=int(minutes), microseconds=int(Decimal(seconds) * 10**6))
+    return timedelta(int(days)) + (-clock if sign == "-" else clock)
+
+
+def _iso_parser(cls: Any, pattern: str) -> Callable[[str], Any]:
+    """Return a parser that accepts fewer spellings than `fromisoformat`, and never drops nanoseconds."""
+    matches = re.compile(pattern).match
+    return lambda text: cls.fromisoformat(text) if matches(text) and not NANOSECONDS.search(text) else text
+
+
+_PARSERS: dict[tuple[str, type], Callable[[Any], Any]] = {
+    ("bool[int]", int): {0: False, 1: True}.__getitem__,
+    ("double", int): lambda number: float(number) if fits_float(number) else number,
+    ("double", Decimal): lambda number: float(number) if fits_float(number) else number,
+    ("double", str): _NON_FINITE.__getitem__,
+    ("decimal", int): Decimal,
+    ("decimal", float): lambda number: Decimal(repr(number)),
+    ("decimal", str): Decimal,
+    ("binary", str): _parse_bytes,
+    ("binary[utf8]", str): str.encode,
+    ("binary[hex]", str): bytes.fromhex,
+    ("date32", str): _iso_parser(date, r"\d{4}-\d\d-"),
+    ("time64", str): _iso_parser(time, r"\d\d:"),
+    ("timestamp", str): _iso_parser(datetime, r"\d{4}-\d\d-\d\d."),
+    ("json[text]", str): _decode_exactly,
+    ("duration", str): _parse_duration,
+    ("uuid", str): lambda text: UUID(text) if len(text) == 36 else text,
+}

@@ -1,0 +1,232 @@
+"""The types of a row's columns, which every source and sink of a named job shares.
+
+Rows travel as JSON, which has no dates, decimals or bytes. A `ColumnType` says what a JSON value stands for. It is
+itself JSON, so that servers can report it and the journal can store it:
+
+- A scalar has the name of its Arrow type: `bool`, `int64`, `double`, `decimal`, `string`, `binary`, `date32`, `time64`,
+  `timestamp`, `duration`, `uuid` or `json`. A suffix in brackets adds a detail, as in `timestamp[ns, tz=UTC]`, or names
+  a JSON encoding other than msgspec's, as in `binary[utf8]`.
+- A list of one type is a list, and a dict of types is a struct, such as a whole row.
+- None is an unknown type.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from enum import Enum
+from itertools import chain
+from typing import Any, NamedTuple, TypeAlias
+
+import msgspec
+from msgspec import inspect
+
+from palm.wire.pydantic_payloads import wants_pydantic
+
+ColumnType: TypeAlias = "str | list[ColumnType] | dict[str, ColumnType] | None"
+
+NAIVE_TIMESTAMP, UTC_TIMESTAMP = "timestamp[us]", "timestamp[us, tz=UTC]"
+MIXED = "mixed"
+"""The type of a column whose values have different types."""
+
+_MAX_COLUMNS = 500
+"""Dicts that have more different keys than this between them are mappings, and not rows."""
+_MAX_DEPTH = 5
+"""How deeply nested classes are described. The limit ends the description of a recursive class."""
+
+# Classes are identified by name, because the simulator replaces `date` and `datetime`, and pydantic is optional.
+_BY_CLASS_NAME = {
+    "bool": "bool", "int": "int64", "float": "double", "Decimal": "decimal", "str": "string", "bytes": "binary",
+    "bytearray": "binary", "date": "date32", "time": "time64", "datetime": "timestamp", "timedelta": "duration",
+    "UUID": "uuid", "AwareDatetime": UTC_TIMESTAMP, "NaiveDatetime": NAIVE_TIMESTAMP, "PastDate": "date32",
+    "FutureDate": "date32", "PastDatetime": "timestamp", "FutureDatetime": "timestamp",
+}  # fmt: skip
+_BY_MSGSPEC_TYPE = {
+    inspect.BoolType: "bool", inspect.IntType: "int64", inspect.FloatType: "double", inspect.DecimalType: "decimal",
+    inspect.StrType: "string", inspect.DateType: "date32", inspect.TimeType: "time64", inspect.UUIDType: "uuid",
+    inspect.DateTimeType: "timestamp", inspect.TimeDeltaType: "duration", inspect.DictType: "json",
+}  # fmt: skip
+
+
+class Field(NamedTuple):
+    """A column that a function expects in its payload."""
+
+    type: Any
+    is_nullable: bool = False
+    has_default: bool = False
+
+
+def kind_of(column_type: ColumnType) -> str:
+    """Return the name of a scalar type without its suffix, or "" for any other type."""
+    return column_type.partition("[")[0] if isinstance(column_type, str) else ""
+
+
+def scalars_in(column_type: ColumnType) -> set[str]:
+    """Return the names of all scalar types in a type."""
+    if column_type is None or isinstance(column_type, str):
+        return {column_type} if column_type else set()
+    members = column_type.values() if isinstance(column_type, dict) else column_type
+    return {name for member in members for name in scalars_in(member)}
+
+
+def type_of_hint(hint: Any) -> ColumnType:
+    """Return the type of a value that was encoded with the type hint `hint`."""
+    return _HintReader(is_payload=False).read_outermost(hint).type
+
+
+def field_of_hint(hint: Any) -> Field:
+    """Return the field for one parameter of an `rpc` method."""
+    return _HintReader(is_payload=True).read_outermost(hint)
+
+
+def fields_of_hint(hint: Any) -> dict[str, Field]:
+    """Return the fields that a payload with the type hint `hint` has, by their names in JSON."""
+    reader = _HintReader(is_payload=True)
+    reader.read_outermost(hint)
+    return reader.fields
+
+
+def type_of_values(values: Sequence[Any]) -> ColumnType:
+    """Return the common type of Python values, as they are encoded without a type hint."""
+    classes = dict.fromkeys(map(type, values))
+    common: ColumnType = None
+    for cls in classes:
+        group = values if len(classes) == 1 else [value for value in values if type(value) is cls]
+        found: ColumnType
+        if issubclass(cls, dict):
+            names = {name: None for row in group for name in row if isinstance(name, str)}
+            is_record = len(names) <= _MAX_COLUMNS
+            found = {name: type_of_values([row.get(name) for row in group]) for name in names} if is_record else MIXED
+        elif cls is list:
+            found = [type_of_values(list(chain.from_iterable(group)))]
+        elif cls.__name__ == "datetime":
+            found = UTC_TIMESTAMP if group[0].tzinfo else NAIVE_TIMESTAMP
+        else:
+            found = _BY_CLASS_NAME.get(cls.__name__) or type_of_hint(cls)
+        common = common_type(common, found)
+    return common
+
+
+def common_type(first: ColumnType, second: ColumnType) -> ColumnType:
+    """Return the type of a column that has values of both types."""
+    if first is None or second is None or first == second:
+        return second if first is None else first
+    if isinstance(first, dict) and isinstance(second, dict):
+        names = first | second
+        merged = {name: common_type(first.get(name), second.get(name)) for name in names}
+        return merged if len(names) <= max(_MAX_COLUMNS, len(first), len(second)) else MIXED
+    if isinstance(first, list) and isinstance(second, list):
+        return [common_type(first[0], second[0])]
+    if kind_of(first) == kind_of(second) == "timestamp":
+        return "timestamp"
+    by_kind = {kind_of(first): first, kind_of(second): second}
+    by_kind.pop("int64", None)
+    return by_kind.popitem()[1] if by_kind.keys() in ({"double"}, {"decimal"}) else MIXED
+
+
+def override_type(inherited: ColumnType, declared: ColumnType) -> ColumnType:
+    """Return the `declared` type, with its unknown parts taken from the `inherited` type."""
+    if isinstance(inherited, dict) and isinstance(declared, dict):
+        return {name: override_type(inherited.get(name), column) for name, column in declared.items()}
+    if isinstance(inherited, list) and isinstance(declared, list):
+        return [override_type(inherited[0], declared[0])]
+    is_refined = declared == "timestamp" == kind_of(inherited) or declared == "json" and isinstance(inherited, dict)
+    return inherited if declared is None or is_refined else declared
+
+
+class _HintReader:
+    """Translates a type hint into a `Field`.
+
+    Attributes:
+        fields: The fields of the outermost class.
+    """
+
+    def __init__(self, *, is_payload: bool) -> None:
+        self.fields: dict[str, Field] = {}
+        self._is_payload = is_payload
+        self._binary = "binary"
+
+    def read_outermost(self, hint: Any) -> Field:
+        with suppress(NameError):  # the hints of a value's class need not be resolvable
+            self._binary = "binary[utf8]" if wants_pydantic(hint) else "binary"
+        return self.read(hint, 0)
+
+    def read(self, hint: Any, depth: int) -> Field:
+        with suppress(TypeError, NameError):  # msgspec rejects some unions that pydantic accepts
+            return self._field(inspect.type_info(hint), depth)
+        return Field(None, type(None) in getattr(hint, "__args__", ()))
+
+    def _field(self, info: Any, depth: int) -> Field:
+        if isinstance(info, inspect.Metadata):
+            return self._field(info.type, depth)
+        if not isinstance(info, inspect.UnionType):
+            return Field(self._type(info, depth) if depth < _MAX_DEPTH else None)
+        common = None
+        for member in info.types:
+            common = common_type(common, self._field(member, depth).type)
+        return Field(None if common == MIXED else common, info.includes_none)
+
+    def _type(self, info: Any, depth: int) -> ColumnType:
+        if isinstance(info, inspect.BytesType | inspect.ByteArrayType):
+            return self._binary
+        if isinstance(info, inspect.CollectionType):
+            return [self._field(info.item_type, depth + 1).type]
+        if isinstance(info, inspect.TupleType):
+            return {str(index): self._field(item, depth + 1).type for index, item in enumerate(info.item_types)}
+        if isinstance(info, inspect.EnumType | inspect.LiteralType):
+            choices = getattr(info, "values", None) or info.cls  # type: ignore[union-attr]  # an enum has no values
+            return type_of_values([choice.value if isinstance(choice, Enum) else choice for choice in choices])
+        if isinstance(info, inspect.CustomType):
+            is_model = hasattr(info.cls, "model_fields")
+            return self._model(info.cls, depth) if is_model else _BY_CLASS_NAME.get(info.cls.__name__)
+        if hasattr(info, "fields"):
+            fields = {
+                field.encode_name: self._field(field.type, depth + 1)._replace(has_default=not field.required)
+                for field in info.fields
+            }
+            return self._struct(fields, depth)
+        return _BY_MSGSPEC_TYPE.get(type(info))
+
+    def _model(self, model: Any, depth: int) -> ColumnType:
+        if model.__pydantic_root_model__:
+            return self.read(model.model_fields["root"].annotation, depth).type
+        outer_binary = self._binary
+        encoding = model.model_config.get("val_json_bytes" if self._is_payload else "ser_json_bytes", "utf8")
+        self._binary = "binary" if encoding == "base64" else f"binary[{encoding}]"
+        fields = {}
+        for name, info in model.model_fields.items():
+            alias = info.validation_alias if self._is_payload else info.serialization_alias
+            field = self.read(info.annotation, depth + 1)._replace(has_default=not info.is_required())
+            if _has_own_conversion(model, name, info, self._is_payload):
+                field = Field(None)
+            elif any(type(item).__name__ == "EncodedBytes" for item in info.metadata):
+                field = field._replace(type="binary")
+            fields[alias if isinstance(alias, str) else name] = field
+        self._binary = outer_binary
+        return self._struct(fields, depth)
+
+    def _struct(self, fields: dict[str, Field], depth: int) -> ColumnType:
+        if depth == 0:
+            self.fields |= fields
+        return {name: field.type for name, field in fields.items()}
+
+
+def _has_own_conversion(model: Any, name: str, info: Any, is_payload: bool) -> bool:
+    """Whether a pydantic field has a validator that parses the raw value, or a serializer that replaces the value."""
+    decorators = model.__pydantic_decorators__
+    hooks = (
+        [*decorators.field_validators.values(), *decorators.model_validators.values(), *decorators.validators.values()]
+        if is_payload
+        else [*decorators.field_serializers.values(), *decorators.model_serializers.values()]
+    )
+    markers = ("BeforeValidator", "WrapValidator", "PlainValidator", "Json") if is_payload else ("Serializer",)
+    return any(marker in repr([info.metadata, info.annotation]) for marker in markers) or any(
+        hook.info.mode != "after" and {name, "*"} & set(getattr(hook.info, "fields", "*")) for hook in hooks
+    )
+
+
+class FunctionColumns(msgspec.Struct):
+    """The column types that a server reports for one function."""
+
+    payload: dict[str, Field] = {}
+    result: Any = None
