@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import re
 from functools import lru_cache
 
-_TOKEN = re.compile(r"""'[^']*'|"[^"]*"|\?""")
+from palm.journal.sql_tokens import SQL_TOKEN
 
 
 @lru_cache(maxsize=512)
 def with_percent_placeholders(sql: str) -> str:
-    return _TOKEN.sub(lambda token: "%s" if token[0] == "?" else token[0], sql.replace("%", "%%"))
+    return SQL_TOKEN.sub(lambda token: "%s" if token[0] == "?" else token[0], sql.replace("%", "%%"))

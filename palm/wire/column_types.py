@@ -41,7 +41,7 @@ _BY_CLASS_NAME = {
     "UUID": "uuid", "AwareDatetime": UTC_TIMESTAMP, "NaiveDatetime": NAIVE_TIMESTAMP, "PastDate": "date32",
     "FutureDate": "date32", "PastDatetime": "timestamp", "FutureDatetime": "timestamp",
 }  # fmt: skip
-_BY_MSGSPEC_TYPE = {
+_BY_MSGSPEC_TYPE: dict[type, str] = {
     inspect.BoolType: "bool", inspect.IntType: "int64", inspect.FloatType: "double", inspect.DecimalType: "decimal",
     inspect.StrType: "string", inspect.DateType: "date32", inspect.TimeType: "time64", inspect.UUIDType: "uuid",
     inspect.DateTimeType: "timestamp", inspect.TimeDeltaType: "duration", inspect.DictType: "json",
@@ -51,7 +51,7 @@ _BY_MSGSPEC_TYPE = {
 class Field(NamedTuple):
     """A column that a function expects in its payload."""
 
-    type: Any
+    type: Any  # a ColumnType, which msgspec cannot decode because it is recursive
     is_nullable: bool = False
     has_default: bool = False
 
@@ -69,9 +69,19 @@ def scalars_in(column_type: ColumnType) -> set[str]:
     return {name for member in members for name in scalars_in(member)}
 
 
+def with_base64(column_type: ColumnType) -> ColumnType:
+    """Return the type with all of its bytes in base64, as msgspec and files have them."""
+    if isinstance(column_type, dict):
+        return {name: with_base64(member) for name, member in column_type.items()}
+    if isinstance(column_type, list):
+        return [with_base64(column_type[0])]
+    return "binary" if kind_of(column_type) == "binary" else column_type
+
+
 def type_of_hint(hint: Any) -> ColumnType:
     """Return the type of a value that was encoded with the type hint `hint`."""
-    return _HintReader(is_payload=False).read_outermost(hint).type
+    found: ColumnType = _HintReader(is_payload=False).read_outermost(hint).type
+    return found
 
 
 def field_of_hint(hint: Any) -> Field:
@@ -91,7 +101,7 @@ def type_of_values(values: Sequence[Any]) -> ColumnType:
     classes = dict.fromkeys(map(type, values))
     common: ColumnType = None
     for cls in classes:
-        group = values if len(classes) == 1 else [value for value in values if type(value) is cls]
+        group: Any = values if len(classes) == 1 else [value for value in values if type(value) is cls]
         found: ColumnType
         if issubclass(cls, dict):
             names = {name: None for row in group for name in row if isinstance(name, str)}
@@ -187,7 +197,7 @@ class _HintReader:
             return self._struct(fields, depth)
         return _BY_MSGSPEC_TYPE.get(type(info))
 
-    def _model(self, model: Any, depth: int) -> ColumnType:
+    def _model(self, model: Any, depth: int) -> Any:
         if model.__pydantic_root_model__:
             return self.read(model.model_fields["root"].annotation, depth).type
         outer_binary = self._binary

@@ -33,6 +33,28 @@ class Sale:
 class Answer(pydantic.BaseModel):
     agreed: bool
     count: int
+    age: int | None = 5
+    price: float = 0
+
+    @pydantic.field_validator("price", mode="before")
+    @classmethod
+    def parse_german(cls, text: str) -> str:
+        return text.replace(".", "").replace(",", ".")
+
+
+@dataclass
+class Order:
+    customer: str
+    note: str | None
+    quantity: int = 1
+
+
+class Totals(palm.KeyedServer):
+    def key(self, order: Order) -> str:
+        return order.customer
+
+    def add(self, total: int | None, order: Order) -> tuple[int, None]:
+        return (total or 0) + order.quantity, None
 
 
 class Shop(RegisteredServer):
@@ -44,7 +66,10 @@ class Shop(RegisteredServer):
         return 2 * count
 
     def answer(self, answer: Answer) -> list[Any]:
-        return [answer.agreed, answer.count]
+        return [answer.agreed, answer.count, answer.age, answer.price]
+
+    def order(self, order: Order) -> list[Any]:
+        return [order.note, order.quantity]
 
     def untyped(self, row: dict[str, Any]) -> dict[str, Any]:
         return row
@@ -70,7 +95,9 @@ def test_dataclass_fields_get_their_types(sim: Simulation, tmp_path: Path) -> No
     ("function", "content", "expected"),
     [
         ("double", "count\n21\n", 42),
-        ("answer", "agreed,count\nyes,3\n", [True, 3]),
+        ("answer", "Agreed;count;age;price\nyes;3;;1.234,5\n", [True, 3, None, 1234.5]),
+        ("order", "customer,note,quantity\na,,\n", [None, 1]),
+        ("order", 'customer,note,quantity\na,"",2\n', ["", 2]),
         ("untyped", "count\n007\n", {"count": "007"}),
     ],
 )
@@ -78,6 +105,13 @@ def test_rpc_pydantic_and_untyped_functions_get_suitable_cells(
     sim: Simulation, tmp_path: Path, function: str, content: str, expected: Any
 ) -> None:
     assert outcomes_for(sim, tmp_path / "a.csv", content, function) == [expected]
+
+
+def test_a_keyed_server_gets_the_types_of_its_event(sim: Simulation, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("customer,note,quantity\na,,100\nb,,5\na,,20\n")
+    sim.serve(Totals, name="totals")
+    run = sim.client().run("job", Files(tmp_path / "a.csv"), "totals.add")
+    assert dict(run.stream.states(returns=int)) == {"a": 120, "b": 5}
 
 
 def test_explicit_types_override_the_hint(sim: Simulation, tmp_path: Path) -> None:
@@ -88,7 +122,9 @@ def test_explicit_types_override_the_hint(sim: Simulation, tmp_path: Path) -> No
 def test_unknown_hints_give_a_warning_that_names_the_option(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     (tmp_path / "a.csv").write_text("count\n21\n")
     files = Files(tmp_path / "a.csv")
-    files.open(JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), types=JobTypes(parse_route("a.b"))))
+    files.open(
+        JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), types=JobTypes(parse_route("a.b")))
+    )
     assert files.read(None).payloads == [b'{"count":"21"}']
     files.close()
     assert "pass types=" in caplog.text

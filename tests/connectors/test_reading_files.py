@@ -9,9 +9,12 @@ import io
 import json
 import lzma
 import os
+import shutil
+import threading
 import zipfile
 from datetime import date, datetime
 from decimal import Decimal
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
@@ -186,7 +189,7 @@ def test_types_convert_columns_and_never_guess(tmp_path: Path) -> None:
     full, empty, comma, nan, day = records(tmp_path / "a.csv", content, types=types)
     assert full == {"n": 7, "x": 0.5, "day": "2024-02-01", "ok": True, "price": "0.10", "zip": "01234"}
     assert empty == dict.fromkeys(types) | {"zip": "x"}
-    assert "'1,5,' in column 'x'" in comma and "'nan' in column 'x'" in nan and "is not a valid date" in day
+    assert "'1,5,' in column 'x'" in comma and "'nan' in column 'x'" in nan and "date_format=" in day
 
 
 @pytest.mark.parametrize(
@@ -252,6 +255,47 @@ def test_a_directory_is_read_in_order_without_hidden_files(tmp_path: Path) -> No
     files = Files(folder / "**/*.png")
     assert files.read(None).ids == ["a.png", "sub/link.png"]
     files.close()
+
+
+@pytest.mark.parametrize("chunk", [None, 2])
+def test_a_partitioned_folder_keeps_its_partition_columns(chunk: int | None, tmp_path: Path) -> None:
+    rows = [{"id": 1, "year": 2024, "city": "A/B c"}, {"id": 2, "year": 2025, "city": None}]
+    pyarrow.parquet.write_to_dataset(pyarrow.Table.from_pylist(rows), tmp_path, partition_cols=["year", "city"])
+    shutil.copytree(tmp_path / "year=2024", tmp_path / "_temporary/0/year=2024")
+    (tmp_path / "_SUCCESS").touch()
+    payloads = read(Files(tmp_path, chunk=chunk), restart=True)[0]
+    assert [row for one in payloads for row in (rows_in(one) if chunk else [json.loads(one)])] == rows
+
+
+def rows_in(chunk: bytes) -> list[dict[str, Any]]:
+    return pyarrow.parquet.read_table(io.BytesIO(chunk)).to_pylist()
+
+
+def test_parquet_chunks_keep_the_types_of_the_file(tmp_path: Path) -> None:
+    rows = [
+        {"at": datetime(2024, 2, 1, 3), "price": Decimal(n), "data": b"\xff", "x": float("inf")} for n in range(2500)
+    ]
+    (tmp_path / "a.parquet").write_bytes(parquet(rows, row_group_size=700))
+    for restart in (False, True):
+        chunks = read(Files(tmp_path / "a.parquet", chunk=1100), restart=restart)[0]
+        assert list(map(rows_in, chunks)) == [rows[:1100], rows[1100:2200], rows[2200:]]
+
+
+def test_a_url_with_a_query_string_is_read_by_its_suffix(tmp_path: Path, small_batches: None) -> None:
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self) -> None:
+            self.send_response(200 if "?signature=" in self.path else 403)
+            self.send_header("Content-Length", str(len(SALES.encode())))
+            self.end_headers()
+            self.wfile.write(SALES.encode())
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01], daemon=True).start()
+        url = f"http://127.0.0.1:{server.server_port}/sales.csv?signature="
+        first, position = read(Files(url + "a/b.png"), batches=1)
+        rest, _ = read(Files(url + "renewed"), position)
+        server.shutdown()
+    assert list(map(json.loads, first + rest)) == ROWS and "signature" not in str(position)
 
 
 def test_the_files_of_an_archive_are_read_through_a_url(tmp_path: Path) -> None:

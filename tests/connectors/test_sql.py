@@ -5,8 +5,11 @@ from __future__ import annotations
 import copy
 import json
 import sqlite3
+import time
 from collections.abc import Iterator
 from contextlib import closing
+from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -14,6 +17,7 @@ from unittest import mock
 import psycopg
 import pytest
 
+import palm
 from palm import Client, ConnectorError, Query, Table
 from palm.client.durable.connector import JobContext, Output
 from palm.errors import BadRequest, ResultRejected
@@ -195,3 +199,118 @@ def test_copies_of_a_table_in_different_jobs_do_not_share_a_connection(tmp_path:
     assert connections[0] is not connections[1]
     for one in copies:
         one.close()
+
+
+@pytest.fixture(params=["journal", "elsewhere"])
+def writer(request: pytest.FixtureRequest, db: Database, letters: Cluster, tmp_path: Path) -> Iterator[Client]:
+    """A client whose journal is in `db`, or is not."""
+    journal = db.url if request.param == "journal" else f"sqlite:///{tmp_path}/journal.db"
+    with Client(letters.endpoint, journal=journal) as new_client:
+        yield new_client
+
+
+def test_a_retried_update_does_not_overwrite_a_later_one(db: Database, writer: Client) -> None:
+    db("CREATE TABLE cities (name TEXT PRIMARY KEY)")
+    db("CREATE TABLE t (id INTEGER PRIMARY KEY, city TEXT REFERENCES cities, phone TEXT)")
+    db("INSERT INTO cities VALUES ('Rome')")
+    updates = [{"id": 7, "city": "Oslo", "phone": "1"}, {"id": 7, "city": "Rome"}, {"id": 8, "city": "Oslo"}]
+    table = Table("t", url=db.url, key="id")
+    assert writer.run("job", updates, "letters.echo", into=table).ledger.failed == 2
+    db("INSERT INTO cities VALUES ('Oslo')")
+    writer.named_jobs.retry("job")
+    assert writer.run("job", updates, "letters.echo", into=table).ledger.failed == 0
+    assert sorted(db("SELECT * FROM t")) == [(7, "Rome", "1"), (8, "Oslo", None)]
+
+
+class Slow(palm.RegisteredServer):
+    @palm.function(concurrency=4)
+    def wait(self, update: dict) -> dict:
+        time.sleep(update["seconds"])
+        return update
+
+
+def test_the_last_update_in_the_source_wins_however_long_each_took(sim: Simulation) -> None:
+    sim.serve(Slow, name="slow")
+    db = Database(f"sqlite:///{sim.folder}/shop.db")
+    updates = [{"id": 7, "seconds": seconds} for seconds in (3, 0, 1)]
+    sim.client().run("job", updates, "slow.wait", into=Table("t", url=db.url, key="id"))
+    assert db("SELECT * FROM t") == [(7, 1)]
+
+
+def test_a_row_that_a_trigger_rejects_fails_alone(db: Database, writer: Client) -> None:
+    db("CREATE TABLE t (n INTEGER PRIMARY KEY)")
+    if db.is_postgres:
+        db("CREATE FUNCTION no() RETURNS trigger AS 'BEGIN RAISE ''not this one''; END' LANGUAGE plpgsql")
+        db("CREATE TRIGGER two BEFORE INSERT ON t FOR EACH ROW WHEN (NEW.n = 2) EXECUTE FUNCTION no()")
+        deferred = "INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.n = 4) EXECUTE FUNCTION no()"
+        db(f"CREATE CONSTRAINT TRIGGER four AFTER INSERT ON t {deferred}")
+    else:
+        for n, action in ((2, "ABORT"), (4, "ROLLBACK")):
+            db(f"CREATE TRIGGER t{n} BEFORE INSERT ON t WHEN NEW.n = {n} BEGIN SELECT RAISE({action}, 'not this'); END")
+    run = writer.run("job", [{"n": n} for n in range(6)], "letters.echo", into=Table("t", url=db.url))
+    assert [one.sequence for one in run.failures() if "not this" in str(one.error)] == [2, 4]
+    assert sorted(db("SELECT n FROM t")) == [(0,), (1,), (3,), (5,)]
+
+
+def test_an_inferred_column_is_widened_for_later_results(postgres_url: str) -> None:
+    table = Table("t", url=postgres_url)
+    write(table, *[{"a": 10, "b": 2**60 + 1, "c": None}] * 9, token="first")
+    write(table, {"a": 10.5, "b": 0.1, "c": True}, token="second")
+    assert Database(postgres_url)("SELECT DISTINCT a, b, c FROM t ORDER BY a") == [
+        (10, 2**60 + 1, None),
+        (10.5, Decimal("0.1"), True),
+    ]
+
+
+def test_a_value_that_its_column_would_change_is_rejected_with_the_name(db: Database) -> None:
+    db("CREATE TABLE t (id INT PRIMARY KEY, n BIGINT, x DOUBLE PRECISION, price NUMERIC(9, 2), day DATE, at TIMESTAMP)")
+    bad = [("n", 2**70), ("x", 2**60 + 1)]
+    if db.is_postgres:
+        bad += [("n", "one"), ("price", 1.234), ("price", 1e9), ("day", "2024-01-02T03:04:05")]
+        bad += [("at", "2024-01-02T03:04:05+02:00"), ("at", "2024-01-02T03:04:05.123456789")]
+    for column, value in bad:
+        with pytest.raises(ResultRejected, match=f"column '{column}'"):
+            write(Table("t", url=db.url), {"id": 1, column: value})
+    write(Table("t", url=db.url), {"id": 1, "price": 0.1 + 0.2, "day": "2024-01-02", "at": "2024-01-02T03:04:05Z"})
+
+
+def test_comments_do_not_hide_or_add_parameters(db: Database) -> None:
+    db("CREATE TABLE t AS SELECT 1 AS n UNION SELECT 2")
+    sql = "-- which? Ann's\nSELECT n, '--?' AS s /* 100%; why? it's */ FROM t WHERE n > ?; -- that's all?"
+    assert read_with_restarts(sql, [1], url=db.url) == [{"n": 2, "s": "--?"}]
+
+
+def test_a_query_that_selects_other_rows_each_time_is_read_at_once_or_refused(db: Database) -> None:
+    db("CREATE TABLE t AS WITH RECURSIVE r (n) AS (SELECT 1 UNION SELECT n + 1 FROM r WHERE n < 5000) SELECT n FROM r")
+    for sql in ("SELECT n FROM t ORDER BY random() LIMIT 50", "SELECT n FROM t LIMIT 4500"):
+        with pytest.raises(BadRequest, match="cannot be read in pages"):
+            read_with_restarts(sql, url=db.url)
+    with pytest.raises(BadRequest, match="one SELECT statement"):
+        Query("SELECT 1; SELECT 2")
+    with closing(Query("SELECT n FROM t LIMIT 100", url=db.url)) as query:
+        batch = query.read(None)
+        assert len(batch.payloads) == 100 and query.read(batch.position) is None
+
+
+def test_the_types_of_a_source_outlive_the_run_that_read_it(simulated: Client, sim: Simulation) -> None:
+    source, target = (Database(f"sqlite:///{sim.folder}/{name}.db") for name in ("source", "target"))
+    source("CREATE TABLE t AS SELECT 1 AS id, x'00ff' AS data")
+    target("CREATE TABLE t (id, data CHECK (false), palm_id UNIQUE)")
+    job = partial(simulated.run, "job", Query("SELECT * FROM t", url=source.url), "letters.echo")
+    assert job(into=Table("t", url=target.url)).ledger.failed == 1
+    target("DROP TABLE t")
+    simulated.named_jobs.retry("job")
+    job(into=Table("t", url=target.url))
+    assert target("SELECT data FROM t") == [(b"\0\xff",)]
+
+
+class Pictures(palm.RegisteredServer):
+    def draw(self, row: dict) -> dict:
+        return {"id": row["id"], "total": row["amount"], "image": b"\x89PNG"}
+
+
+def test_a_dict_keeps_new_bytes_and_the_digits_of_a_renamed_number(sim: Simulation) -> None:
+    sim.serve(Pictures, name="pictures")
+    db = Database(f"sqlite:///{sim.folder}/shop.db")
+    sim.client().run("job", [b'{"id": 1, "amount": 99999999999999.99}'], "pictures.draw", into=Table("t", url=db.url))
+    assert db("SELECT total, image FROM t") == [("99999999999999.99", b"\x89PNG")]

@@ -12,6 +12,7 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import fsspec
 import pyarrow.parquet
 import pytest
 from fsspec.implementations.memory import MemoryFileSystem
@@ -84,6 +85,63 @@ def test_a_job_without_results_replaces_the_old_file(simulated: Client, tmp_path
     (tmp_path / "out.csv").write_text("old")
     simulated.run("job", [], "letters.echo", into=[Files(tmp_path / "out.csv"), Files(tmp_path / "out.parquet")])
     assert (tmp_path / "out.csv").read_text() == "" and not len(pyarrow.parquet.read_table(tmp_path / "out.parquet"))
+
+
+def test_a_job_whose_messages_all_fail_keeps_the_old_file_until_a_retry(sim: Simulation, tmp_path: Path) -> None:
+    (path := tmp_path / "out.csv").write_text("n\n0\n")
+    server, client = Flaky(), sim.client()
+    sim.serve(lambda: server, name="flaky")
+    assert client.run("job", [3, 6], "flaky.row", into=Files(path)).ledger.failed == 2
+    assert numbers_in(path) == [0]
+    server.divisor = 100
+    client.named_jobs.retry("job")
+    client.run("job", [3, 6], "flaky.row", into=Files(path))
+    assert numbers_in(path) == [3, 6]
+
+
+@pytest.mark.parametrize(
+    ("source", "sink", "cause"),
+    [
+        ("a.csv", "a.csv", "both an input and an output"),
+        ("link.csv", "a.csv", "both an input and an output"),
+        ("*.csv", "link.csv", "both an input and an output"),
+        ("*.csv", "{id}", "both an input and an output"),
+        ("a.csv", "out.XLSX", "cannot be written as .XLSX"),
+        ("a.csv", "out.tar.gz", "cannot be written as .tar"),
+    ],
+)
+def test_an_output_that_would_be_damaged_is_refused(source, sink, cause, simulated: Client, tmp_path: Path) -> None:
+    (tmp_path / "a.csv").write_text("n\n1\n")
+    (tmp_path / "link.csv").symlink_to("a.csv")
+    with pytest.raises(BadRequest, match=cause):
+        simulated.run("job", Files(tmp_path / source), "letters.echo", into=Files(tmp_path / sink))
+    assert (tmp_path / "a.csv").read_text() == "n\n1\n" and simulated.named_jobs.info("job").ledger.sent == 0
+
+
+def test_a_bucket_is_not_created_and_folder_markers_are_not_files(simulated: Client) -> None:
+    class Buckets(MemoryFileSystem):
+        protocol, store, pseudo_dirs, root_marker = ("buckets", "s3"), {}, [], ""
+        _strip_protocol = classmethod(lambda cls, path: path.removeprefix("buckets://").strip("/"))
+
+        def glob(self, *args: Any, **options: Any) -> Any:
+            markers = {name: {"name": name, "type": "file", "size": 0} for name in ("shop/in/", "shop/in/may")}
+            return super().glob(*args, **options) | markers
+
+    fsspec.register_implementation("buckets", Buckets, clobber=True)
+    Buckets().pipe("shop/in/may/a.png", b"1")
+    with pytest.raises(BadRequest, match="the bucket 'shoop' does not exist"):
+        simulated.run("job", [b"1"], "letters.echo", into=Files("buckets://shoop/out.txt"))
+    assert simulated.run("job", Files("buckets://shop/in/"), "letters.echo").ledger.sent == 1
+
+
+def test_a_formula_stays_text_with_the_option_and_gives_one_warning_without(simulated, tmp_path, caplog) -> None:
+    rows = [{"a": "=1+1", "b": -5}, {"a": "@x", "b": "-2.5"}]
+    sinks = [Files(tmp_path / "safe.csv", spreadsheet=True), Files(tmp_path / "plain.csv")]
+    simulated.run("job", rows, "letters.echo", into=sinks, window=1)
+    assert (tmp_path / "safe.csv").read_text() == "a,b\n'=1+1,-5\n'@x,-2.5\n"
+    assert (tmp_path / "plain.csv").read_text() == "a,b\n=1+1,-5\n@x,-2.5\n"
+    [warning] = [message for message in caplog.messages if "spreadsheet=True" in message]
+    assert "plain.csv has a cell, '=1+1'" in warning
 
 
 @pytest.mark.parametrize("name", ["out.jsonl", "out.csv.gz", "out.parquet", "parts/{id}.csv"])

@@ -10,12 +10,14 @@ from fractions import Fraction
 from typing import Any, Sequence
 from uuid import UUID
 
+import msgspec
+
 from palm.client.durable.row_values import as_text, encode_exactly, fits_float
 from palm.wire.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of
 
 _POSTGRES_TYPES = {
     "boolean": "bool", "bigint": "int64", "integer": "int64", "smallint": "int64", "double precision": "double",
-    "real": "double", "numeric": "decimal[number]", "text": "string", "bytea": "binary[postgres]", "date": "date32",
+    "real": "double", "numeric": "decimal", "text": "string", "bytea": "binary[postgres]", "date": "date32",
     "timestamp with time zone": UTC_TIMESTAMP, "timestamp without time zone": NAIVE_TIMESTAMP,
     "time without time zone": "time64", "time with time zone": "time64", "interval": "duration[postgres]",
     "uuid": "uuid", "jsonb": "json", "json": "json",
@@ -23,8 +25,8 @@ _POSTGRES_TYPES = {
 """The column type of each PostgreSQL type. New tables use the first name of each kind."""
 
 _SQLITE_TYPES = {
-    "BOOLEAN": "bool[int]", "BOOL": "bool[int]", "DECIMAL TEXT": "decimal[number]", "DECIMAL": "decimal[number]",
-    "NUMERIC": "decimal[number]", "DATE": "date32", "TIMESTAMP": "timestamp", "DATETIME": "timestamp", "TIME": "time64",
+    "BOOLEAN": "bool[int]", "BOOL": "bool[int]", "DECIMAL TEXT": "decimal", "DECIMAL": "decimal",
+    "NUMERIC": "decimal", "DATE": "date32", "TIMESTAMP": "timestamp", "DATETIME": "timestamp", "TIME": "time64",
     "DURATION TEXT": "duration", "UUID TEXT": "uuid", "UUID": "uuid", "JSON TEXT": "json[text]", "JSON": "json[text]",
 }  # fmt: skip
 """The column type of each type that SQLite can declare, but does not store. The word TEXT in a name stops SQLite from
@@ -137,6 +139,8 @@ def for_sqlite(raw: Any, value: Any, sql_type: str) -> Any:
     is_text = any(word in sql_type for word in ("TEXT", "CHAR", "CLOB")) and "INT" not in sql_type
     if isinstance(value, bytes):
         return raw if is_text else value
+    if isinstance(value, timedelta):
+        return msgspec.to_builtins(value)
     if isinstance(raw, dict | list):
         return encode_exactly(raw).decode()
     if not isinstance(value, int | float | Decimal) or isinstance(value, bool):
@@ -155,7 +159,7 @@ def for_sqlite(raw: Any, value: Any, sql_type: str) -> Any:
 
 def _is_double(number: Decimal | int) -> bool:
     """Whether the number is a float as Python writes it, or a fraction as C writes it, with 17 digits."""
-    return fits_float(number) or abs(number) < 10**13 and Decimal(f"{float(number):.17g}") == number
+    return fits_float(number) or -(10**13) < number < 10**13 and Decimal(f"{float(number):.17g}") == number
 
 
 def _fits_64_bits(value: Any) -> bool:

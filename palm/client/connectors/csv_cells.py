@@ -126,10 +126,8 @@ class CellParser:
             return self._moment(text)
         if kind == "time64":
             return _parse_time(text)
-        if column_type == "binary[utf8]":
-            return text
         if kind in ("binary", "duration"):
-            return typed_value(text, column_type)
+            return json_value(typed_value(text, kind), column_type)
         return (
             json_value(typed_value(text, "json[text]"), column_type) if column_type and kind in ("", "json") else text
         )

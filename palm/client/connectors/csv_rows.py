@@ -180,7 +180,7 @@ class CsvRows:
             kinds = (*NUMBER_KINDS, "date32", "timestamp")
             found = {i: set[str]() for i in self._parsers if kind_of(self.types[self._columns[i]]) in kinds}
             with self._reopen() as file:
-                quoting = csv.QUOTE_NONE if self._is_tsv else csv.QUOTE_MINIMAL
+                quoting: Any = csv.QUOTE_NONE if self._is_tsv else csv.QUOTE_MINIMAL
                 reader = csv.reader(file, delimiter=self._delimiter, skipinitialspace=self._is_padded, quoting=quoting)
                 while rows := _read_leniently(reader):
                     for column, evidence in found.items():

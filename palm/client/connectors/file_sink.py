@@ -134,7 +134,7 @@ class FileSink:
         is_appending = merged is not None and location.fs.exists(location.root + self._target)
         open_existing = partial(location.open_for_reading, self._target) if is_appending else None
         with location.open_for_writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
-            self._write_file(file, parts, self._job.types and self._job.types.result(), open_existing)
+            self._write_file(file, parts, self._job.types.result() if self._job.types else None, open_existing)
         self._record_merge(merged, last)
         location.rename(f"{scratch}/{last}.merged", self._target)
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, BinaryIO, Callable, Iterator, Literal, Mapping, Protocol, Sequence, get_args
+from typing import Any, BinaryIO, Callable, Iterator, Literal, Mapping, Protocol, Sequence, get_args, get_origin
 
 import msgspec
 
@@ -23,7 +23,7 @@ from palm.client.durable.connector import Unreadable
 from palm.client.durable.job_types import JobTypes
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
-from palm.wire.column_types import Field
+from palm.wire.column_types import Field, with_base64
 
 Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
 
@@ -70,7 +70,7 @@ class ReadOptions:
         if isinstance(self.columns, str) or self.columns and len(set(self.columns)) < len(self.columns):
             raise BadRequest(f"columns is {self.columns!r}: use a list of different names")
         for name, column_type in self.types.items():
-            if not isinstance(column_type, type):
+            if not isinstance(get_origin(column_type) or column_type, type):
                 raise BadRequest(
                     f"the type of column {name!r} is {column_type!r}: use a class, such as int, float or date"
                 )
@@ -135,6 +135,9 @@ def open_reader(
             "it has one JSON value on several lines, but JSON Lines has one value on each line: "
             "convert it with `jq -c '.[]'`, or send it as one message with format='whole'"
         )
+    if format == "jsonl":  # the file has bytes in base64, which pydantic would take for text
+        fields = types.payload() or {}
+        types.add_source({name: with_base64(fields[name].type) for name in fields} or None)
     return _Lines(text, is_json=format == "jsonl"), format
 
 

@@ -17,11 +17,19 @@ from palm.client.durable.row_values import decode_result, recode_row
 from palm.errors import ResultRejected
 from palm.wire.column_types import ColumnType, scalars_in
 from palm.wire.declared import StringForm
+from palm.wire.marks import remove_marks
 
 Opener = Callable[[], ContextManager[BinaryIO]]
 
 _BATCH_BYTES = 1 << 20
-_FOREIGN_ENCODINGS = {"binary[postgres]", "binary[utf8]", "binary[hex]", "duration[postgres]"}
+_FOREIGN_ENCODINGS = {
+    "binary[postgres]",
+    "binary[utf8]",
+    "binary[hex]",
+    "duration[postgres]",
+    "bool[int]",
+    "json[text]",
+}
 """The types that are rewritten, so that a file has the same encoding whatever the job's source and function."""
 
 _decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
@@ -41,9 +49,9 @@ def encode_lines(output: Output, format: Format) -> bytes:
     if foreign := {name: (one, None) for name, one in types.items() if scalars_in(one) & _FOREIGN_ENCODINGS}:
         payloads = [recode_row(payload, foreign) for payload in payloads]
     lines = b"\n".join([*payloads, b""])
-    if b"\r" in lines or lines.count(b"\n") > len(payloads):
+    if b"\r" in lines or b"\t" in lines or lines.count(b"\n") > len(payloads):
         # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
-        return b"".join(payload.translate(None, b"\r\n") + b"\n" for payload in payloads)
+        return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)
     return lines
 
 

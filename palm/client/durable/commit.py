@@ -16,7 +16,7 @@ from typing import Any, Sequence
 from palm.client.durable.connector import Connector, Output
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.outbox import MessageResults, output_id, write_isolating_rejections
-from palm.client.durable.records import BYTES, Chunk, NumberedIds, ledger_column_for, pack, pack_error
+from palm.client.durable.records import BYTES, Chunk, NumberedIds, ledger_column_for, pack, pack_error, results_of
 from palm.client.durable.sender_context import Ending, Progress
 from palm.client.durable.shared_state import OpenChunk, SharedState, UnsavedInputs
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
@@ -86,7 +86,11 @@ class Commit:
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
         self._retries = 0
-        self._source_types = shared.types.source
+        if (claim.journal_sinks or claim.external_sinks) and shared.types.has_untyped_results():
+            endings: list[Any] = [*self._endings.values(), *(ending for _, ending in self._emitted)]
+            is_flat = set(map(type, endings)) <= {bytes}
+            shared.types.add_results(endings if is_flat else [one for ending in endings for one in results_of(ending)])
+        self._types = shared.types.dump()
         self._fatal_outputs: dict[str, ResultRejected] = {}
         """The errors of the outputs that have ended an earlier attempt at this transaction, by output id."""
 
@@ -96,7 +100,7 @@ class Commit:
         for progress in self._progress:
             if progress.write is not None:
                 progress.write(tx)
-        self._shared.types.save(tx, self._id, self._source_types)
+        self._shared.types.save(tx, self._id, self._types)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
         self._write_outcomes(tx, self._endings | self._write_sinks(tx), counts)
@@ -137,7 +141,7 @@ class Commit:
                 claim.is_read = shared.has_all_inputs = unsaved.is_last
             for index, size in self._outbox_bytes.items():
                 shared.outbox_bytes[index] += size
-            claim.form, shared.types.saved_source = self._form, self._source_types
+            claim.form, shared.types.saved = self._form, self._types
             claim.has_output |= self._has_output
             shared.ackable = ackable_position(shared, claim)
             shared.commits, shared.retries = self._number, self._retries

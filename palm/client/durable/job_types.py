@@ -3,15 +3,15 @@
 from __future__ import annotations
 
 import math
+import re
 from contextlib import suppress
-from itertools import repeat
 from typing import Any, Callable, Sequence
 
 import msgspec
 
 from palm.client.client_core import ClientCore
 from palm.client.durable.connector import Unreadable
-from palm.client.durable.row_values import has_long_number, recode_row
+from palm.client.durable.row_values import recode_row
 from palm.client.durable.streams.tables import StateTable
 from palm.client.jobs.results import run_steps
 from palm.client.options import CallSpec
@@ -19,6 +19,7 @@ from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.ports.journal import Transaction
 from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
+from palm.wire import marks
 from palm.wire.column_types import (
     ColumnType,
     Field,
@@ -27,6 +28,7 @@ from palm.wire.column_types import (
     override_type,
     scalars_in,
     type_of_values,
+    with_base64,
 )
 from palm.wire.values import check_finite
 
@@ -38,6 +40,7 @@ these records ignore them, and delete them with the job.
 _SOURCE_TYPES_KEY = (0, b"")
 _UNIFORM_TYPES = {"bool", "int64", "double", "decimal", "string", "date32", "time64", "uuid", "json", "mixed"}
 """The types of source columns whose JSON encoding suits every function."""
+_MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
 _JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
 
 # pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
@@ -49,17 +52,20 @@ class JobTypes:
 
     Attributes:
         source: The types that the source has reported, in this run or an earlier one.
-        saved_source: The value of `source` that is in the journal.
+        marked: The types of the columns that the functions' encoders have marked as bytes.
+        saved: The JSON of `source` and `marked` that is in the journal.
     """
 
     def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = lambda stage: None):
         self.source: ColumnType = None
-        self.saved_source: ColumnType = None
+        self.marked: ColumnType = None
+        self.saved = self.dump()
         self._route = route
         self._describe = describe
         self._columns: dict[int, FunctionColumns | None] = {}
         self._hinted: ColumnType = None
         self._declared: ColumnType = None
+        self._marked_names: set[bytes] = set()
 
     def add_source(self, columns: ColumnType) -> None:
         """Report the column types of rows that the source is about to return."""
@@ -74,23 +80,32 @@ class JobTypes:
         """Return the type of the job's results. Columns that the last function does not declare keep the type that
         they had earlier on the route, or in the source.
         """
-        return override_type(_merge(self.source, self._hinted), self._declared)
+        return override_type(_merge(_merge(self.source, self._hinted), self.marked), self._declared)
 
-    def may_round(self) -> bool:
-        """Whether the results may have columns in which a function without field types has rounded a number."""
+    def has_untyped_results(self) -> bool:
+        """Whether the results may have columns whose types the last function does not declare."""
         declared = self._declared
         return not isinstance(declared, dict) or None in declared.values() or "json" in scalars_in(declared)
 
     def fetch_result(self) -> None:
         """Ask the route's servers for the types that `result` needs."""
-        self._hinted = {name: field.type for name, field in (self.payload() or {}).items()}
-        self._hinted = msgspec.json.decode(msgspec.json.encode(self._hinted).replace(b'"binary[utf8]"', b'"binary"'))
+        self._hinted = with_base64({name: field.type for name, field in (self.payload() or {}).items()}) or None
         for index in range(len(self._route)):
             result = (self._columns_of(index) or FunctionColumns()).result
             if stage_after(self._route, index) == len(self._route) and not branches_after(self._route, index):
                 self._declared = common_type(self._declared, result)
             else:
                 self._hinted = _merge(self._hinted, result)
+
+    def add_results(self, results: list[bytes]) -> None:
+        """Find the bytes in results that have no field types."""
+        if marks.BASE64 not in (joined := b"\n".join(results)):
+            return
+        if not (names := set(_MARKED_NAME.findall(joined))) <= self._marked_names:
+            self._marked_names |= names
+            for result in results:
+                with suppress(ValueError, RecursionError):  # not JSON
+                    self.marked = _merge(self.marked, _marked_types(marks.parse_marked(result)))
 
     def encode_row(self, row: dict[str, Any]) -> bytes | Unreadable:
         """Encode a source's row as JSON. A row with NaN or infinity in a column that the function reads is
@@ -115,14 +130,15 @@ class JobTypes:
         if not set(map(type, values)) <= {bytes, Unreadable}:
             with suppress(RecursionError):  # a value that contains itself has already failed
                 self.add_source(type_of_values([one for one in values if not isinstance(one, bytes | Unreadable)]))
+            return {}
         source = self.source if isinstance(self.source, dict) else {}
-        has_rows = any(map(bytes.startswith, payloads, repeat(b"{")))
-        if not has_rows or scalars_in(source) <= _UNIFORM_TYPES and not has_long_number(b" ".join(payloads)):
+        if scalars_in(source) <= _UNIFORM_TYPES:
             return {}
         columns = {
             name: (source.get(name), field.type)
             for name, field in (self.payload() or {}).items()
-            if _needs_recoding(source.get(name), field.type)
+            if field.type not in (None, "string", source.get(name))
+            and not scalars_in(source.get(name)) <= _UNIFORM_TYPES
         }
         reasons = {}
         for index, payload in enumerate(payloads if columns else ()):
@@ -134,11 +150,15 @@ class JobTypes:
 
     def load(self, tx: Transaction, job: int) -> None:
         stored = StateTable(job, SOURCE_TYPES_STAGE).load(tx, [_SOURCE_TYPES_KEY]).get(_SOURCE_TYPES_KEY)
-        self.source = self.saved_source = msgspec.json.decode(stored or b"null")
+        self.saved = stored or self.saved
+        self.source, self.marked = msgspec.json.decode(self.saved)
 
-    def save(self, tx: Transaction, job: int, source: ColumnType) -> None:
-        if source != self.saved_source:
-            StateTable(job, SOURCE_TYPES_STAGE).save(tx, {_SOURCE_TYPES_KEY: msgspec.json.encode(source)})
+    def dump(self) -> bytes:
+        return msgspec.json.encode([self.source, self.marked])
+
+    def save(self, tx: Transaction, job: int, dumped: bytes) -> None:
+        if dumped != self.saved:
+            StateTable(job, SOURCE_TYPES_STAGE).save(tx, {_SOURCE_TYPES_KEY: dumped})
 
     def _columns_of(self, index: int) -> FunctionColumns | None:
         if index not in self._columns:
@@ -184,8 +204,9 @@ def _merge(earlier: ColumnType, later: ColumnType) -> ColumnType:
     return earlier | merged if isinstance(earlier, dict) and isinstance(merged, dict) else merged
 
 
-def _needs_recoding(source: ColumnType, target: ColumnType) -> bool:
-    if target in (None, "string") or source == target:
-        return False
-    # pydantic reads a JSON number as a float, even for a `Decimal` field.
-    return "decimal" in scalars_in(target) or not scalars_in(source) <= _UNIFORM_TYPES
+def _marked_types(value: Any) -> ColumnType:
+    if isinstance(value, dict):
+        return {str(name): found for name, item in value.items() if (found := _marked_types(item))} or None
+    if isinstance(value, list):
+        return [found] if (found := next(filter(None, map(_marked_types, value)), None)) else None
+    return "binary" if marks.mark_of(value) == marks.BASE64 else None

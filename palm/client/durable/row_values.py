@@ -7,11 +7,12 @@ import math
 import re
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any, Callable
+from typing import Any, Callable, Mapping
 from uuid import UUID
 
 import msgspec
 
+from palm.wire import marks
 from palm.wire.column_types import ColumnType, kind_of
 from palm.wire.declared import StringForm
 
@@ -81,7 +82,7 @@ def typed_value(value: Any, column_type: ColumnType) -> Any:
     return value
 
 
-def recode_row(payload: bytes, columns: dict[str, tuple[ColumnType, ColumnType]]) -> bytes:
+def recode_row(payload: bytes, columns: Mapping[str, tuple[ColumnType, ColumnType]]) -> bytes:
     """Rewrite columns of a JSON object from the encoding of one type to that of another.
 
     Raises ValueError, with the column's name, if the second type cannot hold a value.
@@ -107,10 +108,7 @@ def json_value(value: Any, target: ColumnType) -> Any:
         fields = target if isinstance(target, dict) else {}
         return {name: json_value(item, fields.get(name)) for name, item in value.items()}
     if isinstance(value, bytes) and target == "binary[utf8]":
-        try:
-            return value.decode()
-        except UnicodeDecodeError:
-            raise ValueError("is not UTF-8: set val_json_bytes and ser_json_bytes to 'base64' in the model") from None
+        return msgspec.Raw(msgspec.json.encode(value) + marks.BASE64)
     if isinstance(value, bytes) and target == "binary[hex]":
         return value.hex()
     if isinstance(value, Decimal) and target not in ("decimal", "string") and value.is_finite():
@@ -141,17 +139,18 @@ def restore_numbers(result: bytes, payload: bytes) -> bytes:
         if isinstance(value, list):
             is_aligned = isinstance(original, list) and len(original) == len(value)
             return list(map(restore, value, original if is_aligned else [None] * len(value)))
-        if not isinstance(value, Decimal) or not fits_float(value):
+        if not isinstance(value, msgspec.Raw) or not fits_float(number := Decimal(bytes(value).decode())):
             return value
-        is_same = isinstance(original, Decimal) and float(original) == float(value)
-        return original if is_same else originals.get(float(value), value)
+        is_same = isinstance(original, Decimal) and float(original) == float(number)
+        exact = original if is_same else originals.get(float(number), number)
+        return value if exact == number else msgspec.Raw(str(exact))
 
     try:
         original = msgspec.json.Decoder(float_hook=read_original).decode(payload)
         if not originals:
             return result
-        restored = restore(rounded := _decode_decimals(result), original)
-        return result if restored == rounded else encode_exactly(restored)
+        restored = restore(rounded := marks.parse_marked(result), original)
+        return result if restored == rounded else marks.write_marked(restored)
     except (ValueError, ArithmeticError, RecursionError):  # one of them is not JSON
         return result
 

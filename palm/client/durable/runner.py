@@ -284,7 +284,9 @@ class JobSender:
             # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
             # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
             can_rotate = options.window is None and not any(kind.is_sink for kind in kinds)
-            send_all(shared, options, route, can_rotate, keeps_digits=bool(sinks) and shared.types.may_round())
+            send_all(
+                shared, options, route, can_rotate, keeps_digits=bool(sinks) and shared.types.has_untyped_results()
+            )
 
     def instances(self) -> list[Instance]:
         return self._instances

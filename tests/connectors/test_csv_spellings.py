@@ -1,0 +1,128 @@
+"""CSV files as people and tools write them: quote marks, headers, numbers, dates and encodings."""
+
+from __future__ import annotations
+
+import io
+import json
+from datetime import date, datetime, time
+from decimal import Decimal
+
+import pytest
+from fsspec.implementations.memory import MemoryFileSystem
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from palm import ConnectorError, Files
+from palm.client.connectors.csv_writer import CsvWriter
+from palm.client.connectors.text import SAMPLE_BYTES
+from tests.connectors.test_reading_files import read, records
+
+
+def column(tmp_path, cls, cells, **options):
+    """Return the value or the error of each cell."""
+    rows = records(tmp_path / "a.csv", "".join(f"{cell};x\n" for cell in ["a", *cells]), types={"a": cls}, **options)
+    return [row if isinstance(row, str) else row["a"] for row in rows]
+
+
+def test_a_tsv_file_is_split_at_tabs_and_its_quote_marks_are_text(tmp_path):
+    titles = ['"Live, at the Park', "Morning", 'Remix 12"', '"Heroes" (demo)', '"Open', 'Shut"', '"Last']
+    content = "id\tLast, First, Title\n" + "".join(f"{id}\t{title}\n" for id, title in enumerate(titles))
+    assert [row["Last, First, Title"] for row in records(tmp_path / "a.tsv", content)] == titles
+
+
+@pytest.mark.parametrize("last", ['3,Remix 12",1999', '3,Remix,1999"'])
+def test_stray_quote_marks_in_a_csv_file_do_not_swallow_lines(last, tmp_path):
+    failure, *rows = records(tmp_path / "a.csv", f'id,title,year\n1,"Live,1999\n2,Song,1999\n{last}\n')
+    assert "line 2: a quoted field is not closed" in failure and [row["id"] for row in rows] == ["2", "3"]
+
+
+def test_an_address_on_two_lines_is_one_cell(tmp_path):
+    [row] = records(tmp_path / "a.csv", 'id,name,address\n1,Jo,"Main St\nApt 1, Austin, TX"\n')
+    assert row["address"] == "Main St\nApt 1, Austin, TX"
+
+
+CELLS = st.text(" ,;|\t\r\n\"'=1a\ufeff", max_size=6)
+
+
+@settings(max_examples=150)
+@example(names=["sql"], cells=["SELECT 1;", "a;b", "c;d"], suffix="csv", spreadsheet=False)
+@example(names=["a", "b"], cells=["1", "x\r\n2\ty\r\n3\tz"], suffix="tsv", spreadsheet=False)
+@given(
+    names=st.lists(CELLS.map("{}x".format), min_size=1, max_size=3, unique=True),
+    cells=st.lists(CELLS, min_size=3, max_size=9),
+    suffix=st.sampled_from(["csv", "tsv"]),
+    spreadsheet=st.booleans(),
+)
+def test_written_rows_are_read_back_unchanged(names, cells, suffix, spreadsheet):
+    rows = [dict(zip(names, row, strict=True)) for row in zip(*[iter(cells)] * len(names), strict=False)]
+    writer = CsvWriter("\t" if suffix == "tsv" else ",", spreadsheet=spreadsheet)
+    content = (writer.format_header(names) + writer.format_rows(names, rows)).encode()
+    MemoryFileSystem().pipe(f"/own/out.{suffix}", content)
+    assert list(map(json.loads, read(Files(f"memory://own/out.{suffix}", spreadsheet=spreadsheet))[0])) == rows
+    assert list(writer.read_back(io.BytesIO(content))) == [rows]
+
+
+def test_header_names_match_regardless_of_case_and_spaces(tmp_path):
+    types = {"order_id": int, "amount": float}
+    assert records(tmp_path / "a.csv", "Order ID, AMOUNT ,Note\n1,2,x\n", types=types) == [
+        {"order_id": 1, "amount": 2.0, "Note": "x"}
+    ]
+    with pytest.raises(ConnectorError, match="2 columns match the field 'amount'"):
+        records(tmp_path / "a.csv", "order_id,Amount,AMOUNT\n1,2,3\n", types=types)
+
+
+@pytest.mark.parametrize(
+    ("cells", "expected"),
+    [
+        (["1,5", "-0,125", "1.234,56", "1 234,5", "1,250"], [1.5, -0.125, 1234.56, 1234.5, 1.25]),
+        (["1,250", "1,234.56", "1,234,567", "1'234.5", "1.250"], [1250, 1234.56, 1234567, 1234.5, 1.25]),
+        (["1.250", "3"], [1.25, 3]),
+    ],
+)
+def test_numbers_are_read_with_the_separator_of_their_column(cells, expected, tmp_path):
+    assert column(tmp_path, float, cells) == expected
+    assert list(map(Decimal, column(tmp_path, Decimal, cells))) == [Decimal(str(number)) for number in expected]
+
+
+def test_an_ambiguous_number_fails_until_the_separator_is_named(tmp_path):
+    cells = ["1.250", *["7"] * SAMPLE_BYTES, "2,5"]
+    assert "line 2: '1.250' in column 'a' is ambiguous" in column(tmp_path, float, cells)[0]
+    assert "decimal=','" in column(tmp_path, int, ["1,250"])[0]
+    assert column(tmp_path, float, ["1.250", "1,250"], decimal=",") == [1250, 1.25]
+    assert column(tmp_path, float, ["1.250", "1,250"], decimal=".") == [1.25, 1250]
+    assert records(tmp_path / "b.csv", "a;b\n1.250;2,5\n", types={"a": float, "b": float}) == [{"a": 1.25, "b": 2.5}]
+
+
+def test_common_spellings_of_dates_and_times_are_read(tmp_path):
+    days = ["20240102", "2024/1/2", "02.01.2024", "2 Jan 2024", "January 2nd, 2024", "02-JAN-2024", "2024-01-02 00:00"]
+    assert set(column(tmp_path, date, days)) == {"2024-01-02"}
+    assert set(column(tmp_path, datetime, days)) == {"2024-01-02T00:00:00"}
+    assert column(tmp_path, date, ["01/02/2024", "13/02/2024"]) == ["2024-02-01", "2024-02-13"]
+    assert column(tmp_path, datetime, ["1/2/2024 3:04 PM", "1/13/2024 12:00:01 am", "20240102T030405Z"]) == [
+        "2024-01-02T15:04:00",
+        "2024-01-13T00:00:01",
+        "2024-01-02T03:04:05Z",
+    ]
+    assert column(tmp_path, time, ["9:30"]) == ["09:30:00"]
+
+
+@pytest.mark.parametrize(("cell", "format"), [("01/02/2024", "%m/%d/%Y"), ("2.1.24", "%d.%m.%y"), ("24002", "%y%j")])
+def test_an_ambiguous_date_fails_until_its_format_is_named(cell, format, tmp_path):
+    assert "date_format=" in column(tmp_path, date, [cell])[0]
+    assert column(tmp_path, date, [cell], date_format=format) == ["2024-01-02"]
+
+
+@pytest.mark.parametrize(
+    ("content", "text", "warning"),
+    [
+        ("a\né\n".encode("utf-8-sig"), "é", None),
+        ("a\né\n".encode("cp1252"), "é", None),
+        ("a\né\né\n".encode(), "é", "looks like UTF-8, and is read as such"),
+        ("a\né\n".encode("utf-16-le"), "é", "looks like UTF-16-LE, and is read as such"),
+        (f"a\n{'x' * SAMPLE_BYTES}\né\né\n".encode(), "Ã©", "looks like UTF-8 in line 3, but is read with"),
+    ],
+    ids=["bom", "legacy", "utf-8", "utf-16", "late utf-8"],
+)
+def test_a_doubt_about_the_named_encoding_gives_one_warning(content, text, warning, tmp_path, caplog):
+    assert records(tmp_path / "a.csv", content, encoding="cp1252")[-1] == {"a": text}
+    assert [warning in message for message in caplog.messages] == [True] * bool(warning)

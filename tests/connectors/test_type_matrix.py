@@ -1,0 +1,207 @@
+"""One property over every source, type hint, sink and column type: a value reaches the sink equal and with its type,
+or its message fails and names the column.
+"""
+
+from __future__ import annotations
+
+import csv
+import json
+import math
+import sqlite3
+from contextlib import closing
+from datetime import UTC, datetime, timedelta, timezone
+from decimal import Decimal
+from itertools import count
+from pathlib import Path
+
+import msgspec
+import psycopg
+import pyarrow
+import pyarrow.parquet
+import pytest
+from hypothesis import HealthCheck, Phase, example, given, seed, settings
+from hypothesis import strategies as st
+from psycopg.rows import dict_row
+from psycopg.types.json import Jsonb
+
+from palm import Client, Files, Query, Table
+from tests.connectors import typed_rows
+from tests.connectors.typed_rows import COLUMNS
+from tests.support.cluster import cluster
+
+MONEY = st.decimals(-(10**19), 10**19, places=2) | st.decimals(-10, 10, places=18)
+MOMENTS = st.datetimes(datetime(2, 1, 1), datetime(9998, 1, 1))
+VALUES = {
+    "flag": st.booleans(),
+    "count": st.integers(-(2**63), 2**63 - 1),
+    "ratio": st.floats(),
+    "amount": MONEY,
+    "name": st.text(st.characters(codec="utf-8", exclude_characters="\0")),
+    "data": st.binary(),
+    "day": st.dates(),
+    "clock": st.times(),
+    "local": MOMENTS,
+    "instant": MOMENTS.map(lambda moment: moment.replace(tzinfo=timezone(timedelta(hours=5, minutes=30)))),
+    "span": st.timedeltas(timedelta(-(10**5)), timedelta(10**5)),
+    "token": st.uuids(),
+    "prices": st.lists(MONEY, min_size=1, max_size=2),
+    "document": st.dictionaries(st.sampled_from("abc"), st.none() | st.integers(0, 9) | st.text("x1", max_size=2)),
+}
+KNOWN_TRAPS = {
+    "ratio": [10.0, 10.5, math.nan, -math.inf],
+    "amount": [Decimal("99999999999999.99"), Decimal("1.123456789012345678"), Decimal("1.250")],
+    "name": ["", " 007", '=1;"\r\n'],
+    "data": [b"\x89PNG", b"abcd", b""],
+    "instant": [datetime(2024, 1, 2, tzinfo=UTC)],
+    "span": [timedelta(-1, 3.5)],
+}
+
+# Each column's type in PostgreSQL, in SQLite and in Arrow.
+STORED_TYPES = {
+    "flag": ("boolean", "BOOLEAN", pyarrow.bool_()),
+    "count": ("bigint", "INTEGER", pyarrow.int64()),
+    "ratio": ("double precision", "REAL", pyarrow.float64()),
+    "amount": ("numeric", "DECIMAL TEXT", pyarrow.decimal128(38, 18)),
+    "name": ("text", "TEXT", pyarrow.string()),
+    "data": ("bytea", "BLOB", pyarrow.binary()),
+    "day": ("date", "DATE", pyarrow.date32()),
+    "clock": ("time", "TIME", pyarrow.time64("us")),
+    "local": ("timestamp", "TIMESTAMP", pyarrow.timestamp("us")),
+    "instant": ("timestamptz", "TIMESTAMP", pyarrow.timestamp("us", "UTC")),
+    "span": ("interval", "DURATION TEXT", pyarrow.duration("us")),
+    "token": ("uuid", "UUID TEXT", pyarrow.uuid()),
+    "prices": ("numeric[]", None, pyarrow.list_(pyarrow.decimal128(38, 18))),
+    "document": ("jsonb", "JSON TEXT", None),
+}
+TEXT_COLUMNS = {
+    "postgresql": set(),
+    "parquet": set(),
+    "sqlite": COLUMNS.keys() - {"count", "ratio", "name", "data"},
+    "jsonl": COLUMNS.keys() - {"flag", "count", "name", "document"},
+    "csv": COLUMNS.keys(),
+}
+"""The columns that each sink stores in the form that the manual's table gives, because it lacks their type."""
+
+numbers = count()
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    with cluster() as running:
+        running.serve(script=typed_rows.__file__)
+        with Client(running.endpoint, journal=f"sqlite:///{tmp_path_factory.mktemp('matrix')}/journal.db") as client:
+            yield client
+
+
+@pytest.fixture(scope="module")
+def postgres(postgres_server):
+    with psycopg.connect(f"{postgres_server}/postgres", autocommit=True) as connection:
+        connection.execute("CREATE DATABASE type_matrix")
+    with psycopg.connect(url := f"{postgres_server}/type_matrix", autocommit=True, row_factory=dict_row) as connection:
+        yield connection, url
+
+
+def is_finite(value):
+    return not isinstance(value, float) or math.isfinite(value)
+
+
+def as_text(value):
+    plain = msgspec.to_builtins(value)
+    return plain if isinstance(plain, str) else json.dumps(plain)
+
+
+def can_store(source, column, value):
+    if source in ("sqlite", "parquet") and STORED_TYPES[column][1 if source == "sqlite" else 2] is None:
+        return False
+    return is_finite(value) or source != "jsonl" and (source != "sqlite" or value == value)
+
+
+def create_source(kind, rows, path, postgres, is_hinted):
+    if kind == "list":
+        return rows
+    if kind == "jsonl":
+        path.write_bytes(msgspec.json.Encoder().encode_lines(rows))
+        return Files(path)
+    if kind == "csv":
+        with path.open("w", newline="") as file:
+            file.write(",".join(rows[0]) + "\n")
+            for row in rows:
+                quoted = ["" if cell is None else '"' + as_text(cell).replace('"', '""') + '"' for cell in row.values()]
+                file.write(",".join(quoted) + "\n")
+        return Files(path, types=None if is_hinted else {"id": int} | COLUMNS | {"name": str | None})
+    if kind == "parquet":
+        fields = {"id": pyarrow.int64()} | {name: types[2] or pyarrow.null() for name, types in STORED_TYPES.items()}
+        pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows, pyarrow.schema(fields)), path)
+        return Files(path)
+    definitions = ", ".join(f'"{name}" {types[kind == "sqlite"] or ""}' for name, types in STORED_TYPES.items())
+    create = f"CREATE TABLE source_{path.stem} (id INTEGER, {definitions})"
+    insert = f"INSERT INTO source_{path.stem} VALUES (?{', ?' * len(COLUMNS)})"
+    if kind == "sqlite":
+        native = type(None) | int | float | str | bytes
+        with closing(sqlite3.connect(path)) as connection, connection:
+            connection.execute(create)
+            cells = [[cell if isinstance(cell, native) else as_text(cell) for cell in row.values()] for row in rows]
+            connection.executemany(insert, cells)
+        return Query(f"SELECT * FROM source_{path.stem}", url=f"sqlite:///{path}")
+    postgres[0].execute(create)
+    cells = [[Jsonb(cell) if isinstance(cell, dict) else cell for cell in row.values()] for row in rows]
+    postgres[0].cursor().executemany(insert.replace("?", "%s"), cells)
+    return Query(f"SELECT * FROM source_{path.stem}", url=postgres[1])
+
+
+def read_sinks(stem: Path, postgres):
+    with closing(sqlite3.connect(f"{stem}.db")) as connection, open(f"{stem}.csv", newline="") as file:
+        connection.row_factory = sqlite3.Row
+        return {
+            "postgresql": postgres[0].execute(f"SELECT * FROM {stem.name}").fetchall(),
+            "sqlite": list(map(dict, connection.execute(f"SELECT * FROM {stem.name}"))),
+            "parquet": pyarrow.parquet.read_table(f"{stem}.parquet").to_pylist(),
+            "jsonl": [json.loads(line, parse_float=str) for line in Path(f"{stem}.jsonl").read_bytes().splitlines()],
+            "csv": list(csv.DictReader(file)),
+        }
+
+
+def parse(column, stored):
+    """Return the value of a cell in a sink that lacks the column's type."""
+    if column == "ratio":
+        return float(stored)
+    is_json = column in ("prices", "document") and isinstance(stored, str)
+    return msgspec.convert(json.loads(stored, parse_float=str) if is_json else stored, COLUMNS[column], strict=False)
+
+
+@pytest.mark.parametrize("function", ["unhinted", "mapping", "record", "model"])
+@pytest.mark.parametrize("source", ["list", "csv", "jsonl", "parquet", "sqlite", "postgresql"])
+@seed(1)
+@settings(max_examples=2, phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@example(table=KNOWN_TRAPS)
+@given(table=st.fixed_dictionaries({name: st.lists(one, min_size=1, max_size=4) for name, one in VALUES.items()}))
+def test_a_value_reaches_every_sink_unchanged_or_fails_with_its_column(
+    source, function, table, client, postgres, tmp_path
+):
+    cells = [(name, value) for name, values in table.items() for value in values if can_store(source, name, value)]
+    rows = [{"id": id} | dict.fromkeys(COLUMNS) | {name: value} for id, (name, value) in enumerate(cells)]
+    name, is_hinted = f"job_{next(numbers)}", function in ("record", "model")
+    stem = tmp_path / f"sink_{name}"
+    sinks = [Table(stem.name, url=postgres[1]), Table(stem.name, url=f"sqlite:///{stem}.db")]
+    sinks += [Files(f"{stem}.{suffix}") for suffix in ("parquet", "jsonl", "csv")]
+    records = create_source(source, rows, tmp_path / f"{name}.{source}", postgres, is_hinted)
+
+    run = client.run(name, records, f"rows.{function}", into=sinks)
+
+    errors = {outcome.sequence: str(outcome.error) for outcome in run.failures()}
+    for id, error in errors.items():
+        column, value = cells[id]
+        is_binary_text = function == "model" and column == "data" and not value.isascii()
+        assert not is_finite(value) or is_binary_text, f"{value!r} should have arrived: {error}"
+        assert f"'{column}'" in error or f".{column}" in error, error
+    for sink, stored_rows in read_sinks(stem, postgres).items():
+        stored = {int(row["id"]): row for row in stored_rows}
+        assert len(stored) == len(stored_rows) and stored.keys() | errors.keys() == set(range(len(rows))), sink
+        for id, row in stored.items():
+            column, value = cells[id]
+            is_untyped = source == "jsonl" and not is_hinted and column in TEXT_COLUMNS["jsonl"]
+            is_text = column in TEXT_COLUMNS[sink] or is_untyped or (sink, column) == ("parquet", "document")
+            arrived = parse(column, row[column]) if is_text else row[column]
+            assert type(arrived) is type(value), (sink, column, arrived)
+            assert arrived == value or arrived != arrived and value != value, (sink, column)
+            assert {row[other] for other in COLUMNS if other != column} <= {"" if sink == "csv" else None}, sink
