@@ -14,7 +14,7 @@ from palm.ports.host import Executor, Signal
 from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.reporter import Reporter
-from palm.runtime.client.world import Feed, Offer
+from palm.runtime.client.world import Feed, Offer, Value
 from palm.runtime.security.membership import Membership
 from palm.sim.host import Host
 from palm.sim.recorder import ClientInstrument, Recorder
@@ -121,7 +121,13 @@ class SimWorld:
             return _LazySignal(self)
         return self._host.create_signal()
 
+    def shield(self, work: Callable[[], Value], *, from_ctrl_c: bool = True) -> Value:
+        return work()
+
     def can_use_engine(self) -> bool:
+        return False
+
+    def has_other_callers(self) -> bool:
         return False
 
     def blocking_call(self) -> ContextManager[Signal]:

@@ -10,6 +10,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from contextvars import ContextVar
 from queue import SimpleQueue
@@ -20,10 +21,10 @@ import grpc.aio
 import pytest
 
 from palm.errors import ClientClosed
-from palm.net.threads import blocking_call
 from palm.net.threads.blocking_call import BlockingCall
 from palm.net.threads.executor import ThreadExecutor
 from palm.net.threads.shared_loop import SharedLoop
+from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
 LONG_S = 20.0
 """A timeout that is reached only if a wakeup was lost."""
@@ -181,29 +182,23 @@ def test_read_that_a_borrower_leaves_is_done_by_the_loop() -> None:
         assert read.wait(LONG_S)
 
 
-@needs_epoll
-def test_loop_reads_the_sockets_while_the_listener_is_in_a_signal_handler(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(blocking_call, "MAX_LISTEN_S", 0.05)
-    read = threading.Event()
-
-    def handler(number: int, frame: object) -> None:
-        if shared.borrower:  # the signal must interrupt the wait, so try again
-            signal.setitimer(signal.ITIMER_REAL, 0.01)
-            return
-        ours.send(b"x")
-        shared.loop.call_soon_threadsafe(shared.loop.call_later, 0.1, lambda: None)  # such as a heartbeat
-        read.wait(LONG_S)
-        turn.set()
-
-    before, alarm = signal.signal(signal.SIGALRM, handler), signal.setitimer(signal.ITIMER_REAL, 0)
+def test_main_thread_with_a_signal_handler_leaves_the_work_to_the_loop() -> None:
+    before = signal.signal(signal.SIGUSR1, print)
     try:
-        with running() as shared, watched_socket(shared, read.set) as ours, BlockingCall(shared) as turn:
-            signal.setitimer(signal.ITIMER_REAL, 0.01)
-            begin = time.monotonic()
-            assert turn.wait(2 * LONG_S) and time.monotonic() - begin < LONG_S
+        with running() as shared:
+            assert threading.get_ident() not in threads_of_a_call(shared)
     finally:
-        signal.signal(signal.SIGALRM, before)
-        signal.setitimer(signal.ITIMER_REAL, *alarm)
+        signal.signal(signal.SIGUSR1, before)
+
+
+@needs_epoll
+def test_caller_borrows_the_loop_only_while_it_is_alone() -> None:
+    with running() as shared, ThreadPoolExecutor(1) as other:
+        thread = other.submit(threading.get_ident).result()
+        with BlockingCall(shared) as turn:
+            assert not turn.wait(0) and other.submit(threads_of_a_call, shared).result() == {thread}
+        shared.callers.add(threading.get_ident())
+        assert thread not in other.submit(threads_of_a_call, shared).result()
 
 
 def test_callbacks_of_a_borrower_see_the_loop_and_none_of_its_context_variables() -> None:
@@ -328,7 +323,7 @@ def test_callback_error_goes_to_the_loop_handler_and_not_the_caller() -> None:
 
 
 def test_concurrent_callers_all_get_their_answers() -> None:
-    """One caller at a time is the listener, and the others wait to be woken."""
+    """A caller that is alone is the listener, and the others wait to be woken."""
     with running() as shared:
         answers: list[bool] = []
 

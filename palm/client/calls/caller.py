@@ -13,7 +13,7 @@ from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
 from palm.client.options import CallSpec
 from palm.client.payloads import ResultDecoder, encoded_payload, form_of_results, results_have_marks
-from palm.client.steps import EngineHandle, Steps, Wake
+from palm.client.steps import EngineHandle, Steps, Wake, client_closed_error
 from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout, with_definite
@@ -166,6 +166,8 @@ class Call(PendingCall):
         caller.world.submit(partial(self._start, max_unbatched))
 
     def _start(self, max_unbatched: int) -> None:
+        if self.is_answered:  # cancelled before it was sent
+            return
         job = self._job = self._caller.job_for(self._engine, self._route, b"", self._priority, self._route_text)
         if not self._trace or (job.is_ready and not self._engine.has_seen_old_release):
             job.call(self, max_unbatched)
@@ -248,6 +250,8 @@ class Call(PendingCall):
         try:
             while not self.is_answered:
                 waited_s, job = stopwatch.seconds(), self._job
+                if job is None and self._caller.handle.is_closed:
+                    raise client_closed_error()
                 limit_s = limits.timeout_s if job is not None and job.is_ready else limits.ready_timeout_s
                 if waited_s >= limit_s:
                     timed_out = True

@@ -78,7 +78,9 @@ class TaskOperations:
         timeout_s = max(MIN_TIMEOUT_S, (core.timeout or CALL_TIMEOUT_S) if timeout_s is None else timeout_s)
         work = journal_timeout(timeout_s)(work)
         if not self._is_async:
-            return work() if core.world.can_block and not core.is_closed else (yield from core.offload(wake, work))
+            if core.world.can_block and not core.is_closed:
+                return core.world.shield(work, from_ctrl_c=False)
+            return (yield from core.offload(wake, work))
         queued_at = time.monotonic()
         try:
             while self._threads >= MAX_THREADS:

@@ -10,6 +10,8 @@ import asyncio
 from threading import get_ident
 from typing import Callable
 
+from palm.errors import ClientClosed
+
 
 class CallersLoop:
     """Wraps the event loop of the code that uses a client. Create this object while that loop is running, on its
@@ -25,11 +27,11 @@ class CallersLoop:
         """
 
     def submit(self, callback: Callable[[], None]) -> None:
-        """Schedule a callback on the event loop, from any thread. Raises RuntimeError if the client or the loop is
+        """Schedule a callback on the event loop, from any thread. Raises ClientClosed if the client or the loop is
         closed.
         """
-        if self.is_closed:
-            raise RuntimeError("the engine is closed")
+        if self.is_closed or self.loop.is_closed():
+            raise ClientClosed("the client is closed: create a new one, or use it inside its `with` block")
         if get_ident() == self.borrower:
             self.loop.call_soon(callback)
         else:

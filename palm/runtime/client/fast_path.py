@@ -46,10 +46,8 @@ class CallFastPath:
         return send
 
     def send(self, send: Send, now: int) -> None:
-        try:
-            self._driver.send_now(send.peer, send.batch)
-        finally:  # a user's signal handler can raise during the send
-            self._driver.wake_by(self._node.finish_bookkeeping(), now)
+        self._driver.send_now(send.peer, send.batch)
+        self._driver.wake_by(self._node.finish_bookkeeping(), now)
 
     def _try_deliver(self, peer: Peer, batch: Batch) -> bool:
         now, number, driver = self._now(), batch.header.job.number, self._driver

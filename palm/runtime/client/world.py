@@ -8,7 +8,7 @@ on the interfaces, so it runs unchanged in both.
 
 from __future__ import annotations
 
-from typing import Callable, ContextManager, Iterable, Protocol
+from typing import Callable, ContextManager, Iterable, Protocol, TypeVar
 
 from palm.errors import PalmError
 from palm.ports.host import Signal
@@ -19,6 +19,8 @@ Offer = Callable[[list[bytes], int], None]
 """A callback with two arguments. The first argument is a list of payloads. The second argument is the number of
 payloads that were requested but not supplied, because the byte limit was reached.
 """
+
+Value = TypeVar("Value")
 
 
 class Feed(Protocol):
@@ -62,12 +64,24 @@ class ClientWorld(Protocol):
         """
         ...
 
+    def shield(self, work: Callable[[], Value], *, from_ctrl_c: bool = True) -> Value:
+        """Call `work` where no signal handler can interrupt it, which may be on another thread, and return its value.
+
+        If a handler raises, the caller gets that exception at once, and `work` continues. With `from_ctrl_c=False`, a
+        program that has installed no handler saves the thread switch.
+        """
+        ...
+
     def can_use_engine(self) -> bool:
         """Whether the calling thread may use the engine directly, without `submit`.
 
         Direct use is allowed inside a `with blocking_call()` block, and when the engine runs on the caller's own event
         loop. An implementation can always safely return False.
         """
+        ...
+
+    def has_other_callers(self) -> bool:
+        """Whether another thread is in a `with blocking_call()` block, so that more calls will probably follow."""
         ...
 
     def create_signal(self) -> Signal: ...

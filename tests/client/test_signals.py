@@ -1,0 +1,242 @@
+"""Signal handlers that raise or use the client, at every point of a blocking method where Python can run them."""
+
+from __future__ import annotations
+
+import gc
+import signal
+import sys
+import threading
+from contextlib import contextmanager
+from functools import partial
+from itertools import count, islice
+from traceback import walk_stack
+
+import pytest
+
+from palm import Client, PalmError
+from tests.support.cluster import cluster, wait_until
+from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
+
+SERVER = """
+import signal, sys, palm
+
+class TimeLimit(Exception):
+    pass
+
+class Echo(palm.RegisteredServer):
+    def echo(self, payload):
+        return payload
+
+    def arm(self, route):
+        # Send a signal at the next point at which this thread has borrowed the server's event loop, if there is one.
+        def on_event(frame, event, argument):
+            if frame.f_code.co_name == "listen":
+                sys.setprofile(None)
+                signal.raise_signal(signal.SIGUSR1)
+
+        signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+        sys.setprofile(on_event)
+        return b"armed"
+
+    def nested(self, route):
+        def on_signal(*_):
+            raise TimeLimit
+
+        def on_event(frame, event, argument):
+            if event in ("call", "c_return") and next(events) == point:
+                signal.raise_signal(signal.SIGUSR1)
+
+        self.call(route.decode(), b"")
+        signal.signal(signal.SIGUSR1, on_signal)
+        for point in range(10_000):
+            events = iter(range(10_000))
+            try:
+                sys.setprofile(on_event)
+                self.call(route.decode(), b"", timeout=20)
+                sys.setprofile(None)
+                return b"%d" % point
+            except TimeLimit:
+                assert self.call(route.decode(), b"next", timeout=20) == b"next"
+"""
+
+
+class TimeLimit(RuntimeError, TimeoutError):
+    """Has base classes that PALM catches for its own reasons."""
+
+
+def raise_time_limit(*_) -> None:
+    raise TimeLimit
+
+
+@pytest.fixture(scope="module")
+def endpoint(tmp_path_factory):
+    script = tmp_path_factory.mktemp("signals") / "echo.py"
+    script.write_text(SERVER)
+    with cluster() as made:
+        for name in ("echo", "front"):
+            made.serve("--name", name, script=str(script))
+        yield made.endpoint
+
+
+@pytest.fixture
+def client(endpoint, tmp_path):
+    with Client(endpoint, timeout=20, journal=f"sqlite:///{tmp_path}/journal.db") as opened:
+        yield opened
+
+
+@contextmanager
+def handling(number, handler):
+    before = signal.signal(number, handler)
+    try:
+        yield
+    finally:
+        signal.signal(number, before)
+
+
+def signal_at(point, number, operation) -> bool:
+    """Call `operation`, and send a signal at the `point`-th function entry or return from C. Returns whether it was
+    sent. Finalizers are skipped, because Python ignores their exceptions.
+    """
+    events, sent = count(), []
+
+    def on_event(frame, event, argument) -> None:
+        is_finalizing = any(caller.f_code.co_name in ("__del__", "_remove", "remove") for caller, _ in walk_stack(frame))
+        if event in ("call", "c_return") and not is_finalizing and next(events) == point:
+            sent.append(point)
+            signal.raise_signal(number)
+
+    gc.disable()
+    try:
+        sys.setprofile(on_event)
+        operation()
+    finally:
+        sys.setprofile(None)
+        gc.enable()
+    return bool(sent)
+
+
+def interrupt_everywhere(number, expected, operation, check) -> None:
+    for point in count():
+        try:
+            was_sent = signal_at(point, number, operation)
+        except expected:
+            pass
+        else:
+            assert not was_sent, f"the handler's exception was swallowed at point {point}"
+            assert point > 3
+            return
+        check()
+
+
+def call(client) -> None:
+    assert client.call("echo.echo", b"one") == b"one"
+
+
+def use_store(client) -> None:
+    assert client.store("echo").increment("counter") > 0
+
+
+def run_job(client) -> None:
+    assert list(client.map([b"one", b"two"], "echo.echo")) == [b"one", b"two"]
+
+
+def list_instances(client) -> None:
+    assert len(client.instances()) == 2
+
+
+def enqueue(client) -> None:
+    assert client.enqueue("nobody.work", b"one").id
+
+
+OPERATIONS = [call, use_store, run_job, list_instances, enqueue]
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_handler_can_raise_anywhere(client, operation) -> None:
+    operation(client)
+    with handling(signal.SIGUSR1, raise_time_limit):
+        interrupt_everywhere(signal.SIGUSR1, TimeLimit, lambda: operation(client), lambda: operation(client))
+
+
+@pytest.mark.parametrize("operation", OPERATIONS)
+def test_handler_can_use_the_client_anywhere(client, operation) -> None:
+    operation(client)
+    with handling(signal.SIGUSR1, lambda *_: operation(client)):
+        points = next(point for point in count() if not signal_at(point, signal.SIGUSR1, lambda: operation(client)))
+    assert points > 3
+
+
+@pytest.mark.parametrize("operation", [call, use_store])
+def test_ctrl_c_can_arrive_anywhere(client, operation) -> None:
+    """The program has no handler of its own, so the main thread borrows the event loop."""
+
+    def check() -> None:
+        assert signal.getsignal(signal.SIGINT) is signal.default_int_handler
+        operation(client)
+
+    check()
+    interrupt_everywhere(signal.SIGINT, KeyboardInterrupt, lambda: operation(client), check)
+
+
+def test_call_keeps_a_sigint_handler_that_was_installed_meanwhile(client) -> None:
+    call(client)
+    with handling(signal.SIGUSR1, lambda *_: signal.signal(signal.SIGINT, raise_time_limit)):
+        for point in count():
+            with handling(signal.SIGINT, signal.default_int_handler):
+                if not signal_at(point, signal.SIGUSR1, lambda: call(client)):
+                    break
+                assert signal.getsignal(signal.SIGINT) is raise_time_limit
+
+
+@pytest.mark.parametrize("step", [Client.connect, Client.close])
+@pytest.mark.parametrize("raises", [True, pytest.param(False, marks=pytest.mark.long)])
+def test_signal_during_connect_or_close_leaves_no_second_engine(endpoint, step, raises) -> None:
+    def engines():
+        return [thread for thread in threading.enumerate() if thread.name == "palm-signalled"]
+
+    for point in count(0, 3):
+        client = Client(endpoint, name="signalled", timeout=20)
+        if step is Client.close:
+            client.connect()
+        with handling(signal.SIGUSR1, raise_time_limit if raises else lambda *_, client=client: step(client)):
+            try:
+                was_sent = signal_at(point, signal.SIGUSR1, partial(step, client))
+            except TimeLimit:
+                was_sent = True
+        if step is Client.connect:
+            call(client)
+        client.close()
+        wait_until(lambda: not engines(), 20, lambda: "an I/O thread is still running")
+        if not was_sent:
+            break
+
+
+@pytest.mark.parametrize("ordered", [True, False])
+def test_interrupted_iteration_continues_or_says_that_it_cannot(client, ordered) -> None:
+    """As with any iterator, the one result that is being returned may be lost. Nothing else is, silently."""
+    payloads, continued = [b"%d" % index for index in range(8)], 0
+    with handling(signal.SIGUSR1, raise_time_limit):
+        for point in count():
+            results, seen = client.submit(client.job(payloads, "echo.echo", ordered=ordered, window=4)), []
+            try:
+                if not signal_at(point, signal.SIGUSR1, partial(seen.extend, islice(results, 5))):
+                    break
+            except TimeLimit:
+                pass
+            try:
+                seen.extend(results)
+            except PalmError as error:
+                assert "signal handler" in str(error)
+            else:
+                continued += 1
+                assert len(set(seen)) == len(seen) >= len(payloads) - 1
+    assert continued
+
+
+def test_nested_calls_survive_a_handler_that_raises_anywhere(client) -> None:
+    assert int(client.call("front.nested", b"echo.echo", timeout=120)) > 3
+
+
+def test_server_with_a_handler_keeps_its_event_loop_off_the_main_thread(client) -> None:
+    assert client.call("front.arm", b"") == b"armed"
+    assert [client.call("front.echo", b"one") for _ in range(3)] == [b"one"] * 3
