@@ -8,8 +8,9 @@ import sys
 import threading
 from contextlib import contextmanager
 from functools import partial
+from inspect import CO_GENERATOR
 from itertools import count, islice
-from traceback import walk_stack
+from traceback import format_stack, walk_stack
 
 import pytest
 
@@ -27,7 +28,7 @@ class Echo(palm.RegisteredServer):
     def echo(self, payload):
         return payload
 
-    def arm(self, route):
+    def arm(self, payload):
         # Send a signal at the next point at which this thread has borrowed the server's event loop, if there is one.
         def on_event(frame, event, argument):
             if frame.f_code.co_name == "listen":
@@ -58,6 +59,9 @@ class Echo(palm.RegisteredServer):
             except TimeLimit:
                 assert self.call(route.decode(), b"next", timeout=20) == b"next"
 """
+
+
+FINALIZERS = {"__del__", "_remove", "remove"}
 
 
 class TimeLimit(RuntimeError, TimeoutError):
@@ -93,16 +97,18 @@ def handling(number, handler):
         signal.signal(number, before)
 
 
-def signal_at(point, number, operation) -> bool:
-    """Call `operation`, and send a signal at the `point`-th function entry or return from C. Returns whether it was
-    sent. Finalizers are skipped, because Python ignores their exceptions.
+def signal_at(point, number, operation) -> str:
+    """Call `operation`, and send a signal at the `point`-th function entry or return from C. Returns the place, or
+    "" if there are fewer points. Finalizers are skipped, because Python ignores their exceptions.
     """
     events, sent = count(), []
 
     def on_event(frame, event, argument) -> None:
-        is_finalizing = any(caller.f_code.co_name in ("__del__", "_remove", "remove") for caller, _ in walk_stack(frame))
-        if event in ("call", "c_return") and not is_finalizing and next(events) == point:
-            sent.append(point)
+        if event == "call" and frame.f_code.co_flags & CO_GENERATOR:
+            return  # it may be closing, and Python runs no handler then
+        callers = {caller.f_code.co_name for caller, _ in walk_stack(frame)}
+        if event in ("call", "c_return") and callers.isdisjoint(FINALIZERS) and next(events) == point:
+            sent.extend(format_stack(frame, 5))
             signal.raise_signal(number)
 
     gc.disable()
@@ -112,7 +118,7 @@ def signal_at(point, number, operation) -> bool:
     finally:
         sys.setprofile(None)
         gc.enable()
-    return bool(sent)
+    return "".join(sent)
 
 
 def interrupt_everywhere(number, expected, operation, check) -> None:
@@ -122,7 +128,7 @@ def interrupt_everywhere(number, expected, operation, check) -> None:
         except expected:
             pass
         else:
-            assert not was_sent, f"the handler's exception was swallowed at point {point}"
+            assert not was_sent, f"the handler's exception was swallowed at {was_sent}"
             assert point > 3
             return
         check()
@@ -137,7 +143,7 @@ def use_store(client) -> None:
 
 
 def run_job(client) -> None:
-    assert list(client.map([b"one", b"two"], "echo.echo")) == [b"one", b"two"]
+    assert sorted(client.submit(client.job([1, 2], "echo.echo", returns=int))) == [1, 2]
 
 
 def list_instances(client) -> None:
@@ -148,7 +154,8 @@ def enqueue(client) -> None:
     assert client.enqueue("nobody.work", b"one").id
 
 
-OPERATIONS = [call, use_store, run_job, list_instances, enqueue]
+LONG = pytest.mark.long
+OPERATIONS = [call, enqueue, list_instances, pytest.param(use_store, marks=LONG), pytest.param(run_job, marks=LONG)]
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
@@ -166,7 +173,7 @@ def test_handler_can_use_the_client_anywhere(client, operation) -> None:
     assert points > 3
 
 
-@pytest.mark.parametrize("operation", [call, use_store])
+@pytest.mark.parametrize("operation", [call, pytest.param(use_store, marks=LONG)])
 def test_ctrl_c_can_arrive_anywhere(client, operation) -> None:
     """The program has no handler of its own, so the main thread borrows the event loop."""
 
@@ -189,7 +196,7 @@ def test_call_keeps_a_sigint_handler_that_was_installed_meanwhile(client) -> Non
 
 
 @pytest.mark.parametrize("step", [Client.connect, Client.close])
-@pytest.mark.parametrize("raises", [True, pytest.param(False, marks=pytest.mark.long)])
+@pytest.mark.parametrize("raises", [True, pytest.param(False, marks=LONG)])
 def test_signal_during_connect_or_close_leaves_no_second_engine(endpoint, step, raises) -> None:
     def engines():
         return [thread for thread in threading.enumerate() if thread.name == "palm-signalled"]
@@ -211,7 +218,7 @@ def test_signal_during_connect_or_close_leaves_no_second_engine(endpoint, step, 
             break
 
 
-@pytest.mark.parametrize("ordered", [True, False])
+@pytest.mark.parametrize("ordered", [pytest.param(True, marks=LONG), False])
 def test_interrupted_iteration_continues_or_says_that_it_cannot(client, ordered) -> None:
     """As with any iterator, the one result that is being returned may be lost. Nothing else is, silently."""
     payloads, continued = [b"%d" % index for index in range(8)], 0

@@ -11,7 +11,7 @@ import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from queue import SimpleQueue
 from typing import Callable
@@ -299,7 +299,8 @@ def test_caller_inside_another_event_loop_keeps_its_running_loop() -> None:
             own = asyncio.get_running_loop()
             return threading.get_ident() in threads_of_a_call(shared) and asyncio.get_running_loop() is own
 
-        assert asyncio.run(call())
+        with closing(asyncio.new_event_loop()) as loop:  # `asyncio.run` would install a signal handler
+            assert loop.run_until_complete(call())
 
 
 @needs_epoll

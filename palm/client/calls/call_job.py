@@ -39,14 +39,14 @@ deadlines.
 """
 
 MAX_UNBATCHED = 16
-"""Calls from blocking threads are sent individually until this many are in flight, and in batches after that. Batching
-saves CPU time, but adds latency because the I/O thread must be woken to send the batch.
+"""A blocking call that is made alone is sent individually until this many are in flight. A batch of this size is sent
+without waiting for more calls.
 """
 
 GATHER_ITERATIONS = 2
 """The number of extra event loop iterations for which a small batch of calls is held back, so that more calls can join
-it. The delay applies only if the callers run on the client engine's own event loop, as they do in the gateway. The
-value is 2 because an HTTP request reaches its handler two iterations after it was read from the socket.
+it. The delay applies if several threads are calling, or if the callers run on the engine's own event loop, as they do
+in the gateway. There, an HTTP request reaches its handler two iterations after it was read from the socket.
 """
 
 _OTHER = StringForm.OTHER

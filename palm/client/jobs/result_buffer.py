@@ -8,7 +8,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
-from contextlib import suppress
 from itertools import accumulate
 from typing import Any, Sequence
 
@@ -152,8 +151,11 @@ class ResultBuffer:
             results: Any = self._values[self._index : self._stop]
             if decode is not None:
                 decoded, results = map(decode, results), []
-                with suppress(Exception):  # raised again when it is that result's turn
+                try:
                     results.extend(decoded)
+                except Exception:  # raised again when it is that result's turn, unless it came from a signal handler
+                    if _can_decode(decode, self._values[self._index + len(results) : self._stop][:1]):
+                        raise
             self.ready.extend(results)
             self._index += len(results)
 
@@ -287,3 +289,11 @@ class ResultBuffer:
         self.consumed += len(values)
         self._result_count += len(results)
         self._result_bytes += sum(map(len, results))
+
+
+def _can_decode(decode: Callable[[bytes], Any], results: Sequence[Any]) -> bool:
+    try:
+        list(map(decode, results))
+    except Exception:  # a type's own validators can raise anything
+        return False
+    return True

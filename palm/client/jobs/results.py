@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+from traceback import walk_tb
 from typing import TYPE_CHECKING, Any, Iterator, Self, TypeVar
 
 from palm.client.jobs.job import Job, Result
 from palm.client.jobs.message_outcomes import Outcome, OutcomeReader
+from palm.client.jobs.result_buffer import ResultBuffer
 from palm.client.jobs.result_wait import ResultWait
+from palm.client.jobs.runner import JobRunner
 from palm.client.steps import Steps
+from palm.errors import PalmError, with_definite
 from palm.ports.host import Signal
 from palm.runtime.user_code.scope import complete, raise_if
 
@@ -15,6 +19,8 @@ if TYPE_CHECKING:
     from palm.client.jobs.progress import ProgressBar
 
 Value = TypeVar("Value")
+
+_BUFFER_MODULES = {JobRunner.__module__, ResultBuffer.__module__, OutcomeReader.__module__}
 
 
 class Results(Iterator[Result]):
@@ -60,6 +66,7 @@ class Results(Iterator[Result]):
                         job.buffer.prefetch(None if job.decoder is None else job.decoder.column_decoder())
                     return value  # type: ignore[no-any-return]  # an error only with errors="yield"
         except BaseException as error:  # re-raised
+            _fail_if_interrupted(job, error)
             if self._bar is not None:
                 self._bar.stop()  # free the terminal line for the traceback
             del self  # so that a saved traceback does not keep the job alive
@@ -116,6 +123,7 @@ class _Outcomes(Iterator[Outcome]):
             if outcome is None:
                 raise results._wait.take_error() or StopIteration
         except BaseException as error:  # re-raised
+            _fail_if_interrupted(results._runner, error)
             if results._bar is not None:
                 results._bar.stop()
             if scope := results._runner.take_scope():
@@ -124,6 +132,21 @@ class _Outcomes(Iterator[Outcome]):
         if results._bar is not None:
             results._bar.step()
         return outcome
+
+
+def _fail_if_interrupted(job: JobRunner, error: BaseException) -> None:
+    """Fail the job if `error` has interrupted an update of its buffer, which could otherwise skip or repeat results."""
+    modules = {frame.f_globals.get("__name__") for frame, _ in walk_tb(error.__traceback__)}
+    if not isinstance(error, PalmError) and not modules.isdisjoint(_BUFFER_MODULES):
+        job.fail_reading(
+            with_definite(
+                PalmError(
+                    f"the job to {job.route[0]} was cancelled, because Ctrl-C or a signal handler raised "
+                    f"{type(error).__name__} while its results were being read: submit the remaining payloads again"
+                ),
+                False,
+            )
+        )
 
 
 def run_steps(steps: Steps[Value], signal: Signal) -> Value:

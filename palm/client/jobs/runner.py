@@ -463,6 +463,11 @@ class JobRunner:
         self.abandon_results()
         self.cancel()
 
+    def fail_reading(self, error: PalmError) -> None:
+        """Cancel the job, because its buffer is inconsistent. The caller's next read raises `error`."""
+        self.error, self.buffer = error, self._new_buffer()
+        self.stop()
+
     def abandon_results(self) -> None:
         """Discard the remaining results. Thread-safe and idempotent.
 

@@ -14,8 +14,12 @@ from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts
 
 def length_of(source: object) -> int | None:
     """Return the number of payloads in a job's source, or None if it is unknown."""
+    if not isinstance(source, Sized):
+        return None
+    if type(source) in (list, tuple):  # outside the `try`, which would swallow a signal handler's exception
+        return len(source)
     try:
-        return len(source) if isinstance(source, Sized) else None
+        return len(source)
     except Exception:  # `__len__` is user code; that of a PyTorch DataLoader raises for an iterable dataset
         return None
 
