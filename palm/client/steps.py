@@ -24,6 +24,7 @@ class EngineHandle(Protocol):
     """The methods of `ClientCore` through which its own components reach the engine on the I/O thread."""
 
     world: ClientWorld
+    is_closed: bool
 
     def connect(self, wake: Wake, timeout: float | None = None) -> Steps[ClientEngine]: ...
 

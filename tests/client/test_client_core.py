@@ -15,6 +15,9 @@ class NoThreads:
     def __init__(self) -> None:
         self.times = 0
 
+    def shield(self, work):
+        return work()
+
     def begin(self, ready) -> None:
         self.times += 1
         if self.times == 1:
