@@ -9,7 +9,7 @@ from typing import Sequence
 from palm.core.client.jobs import JobState
 from palm.core.client.part_buffer import PartEnd
 from palm.core.delivery.parts import sibling_runs
-from palm.core.message import Batch, Payload, Status, select_messages
+from palm.core.message import Batch, Payload, Status
 
 REJECTED = (Status.BUSY, Status.AWAY)
 """The statuses with which a server instance rejects a message. A rejected message has not ended, and the client must
@@ -61,16 +61,15 @@ def completed_split_messages(job: JobState, batch: Batch) -> tuple[list[int], li
     If any part of a message is rejected, the whole message is resent.
     """
     outcomes: dict[int, PartEnd] = {}
-    rejections: dict[int, PartEnd] = {}
-    if batch.statuses is not None:
-        parts = zip(batch.sequences, batch.outcomes(), strict=True)
-        rejections = {int(part): end for part, end in parts if end[1] in REJECTED and int(part) in job.open_messages}
-        batch = select_messages(batch, [i for i, status in enumerate(batch.statuses) if status not in REJECTED])
     for siblings, ends in sibling_runs(batch.sequences, batch.outcomes()):
         sequence = int(siblings[0])
         if sequence not in job.open_messages or sequence in outcomes:
             job.counts.duplicates += len(siblings)
+        elif batch.statuses and (rejections := [end for end in ends if end[1] in REJECTED]):
+            outcomes[sequence] = rejections[0]
+            for part, end in zip(siblings, ends, strict=True):
+                if end[1] not in REJECTED:  # kept, so that the next attempt needs to deliver only the others
+                    job.add_parts(sequence, [part], [end])
         elif (outcome := job.add_parts(sequence, siblings, ends)) is not None:
             outcomes[sequence] = outcome
-    outcomes = rejections | outcomes
     return list(outcomes), [outcome[0] for outcome in outcomes.values()], [outcome[1] for outcome in outcomes.values()]
