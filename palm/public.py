@@ -22,6 +22,7 @@ from palm.client.store.handles import Store as Store
 from palm.client.tasks.handles import AsyncTask as AsyncTask
 from palm.client.tasks.handles import Task as Task
 from palm.client.tasks.records import TaskInfo as TaskInfo
+from palm.client.tasks.records import TaskTry as TaskTry
 from palm.client.tasks.schedules import Schedule as Schedule
 from palm.core.message import PartFailed as PartFailed
 from palm.core.windows import Window as Window
@@ -29,6 +30,7 @@ from palm.core.windows import WindowResult as WindowResult
 from palm.errors import ConnectorError as ConnectorError
 from palm.errors import DeadLettered as DeadLettered
 from palm.errors import DeadlineExpired as DeadlineExpired
+from palm.errors import DependencyFailed as DependencyFailed
 from palm.errors import FateUnknown as FateUnknown
 from palm.errors import Forbidden as Forbidden
 from palm.errors import HandlerFailed as HandlerFailed
@@ -47,6 +49,7 @@ from palm.errors import PalmError as PalmError
 from palm.errors import PayloadTooLarge as PayloadTooLarge
 from palm.errors import RegistryUnavailable as RegistryUnavailable
 from palm.errors import ResultRejected as ResultRejected
+from palm.errors import Retry as Retry
 from palm.errors import StoreRefused as StoreRefused
 from palm.errors import StoreUnavailable as StoreUnavailable
 from palm.errors import UnreadableRecord as UnreadableRecord

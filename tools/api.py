@@ -32,6 +32,7 @@ NOT_CONSTRUCTED = (
     "Store",
     "Task",
     "TaskInfo",
+    "TaskTry",
 )
 """Classes whose instances come from a method, so that their constructor is not part of the API."""
 

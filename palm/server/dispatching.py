@@ -19,7 +19,7 @@ def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function]
     Call this function after the instance has registered.
     """
     traits = instance.settings.traits
-    plain = {name for name, function in functions.items() if capacity_of(function, traits).is_plain}
-    dispatcher = Dispatcher(new_core(context, "tasks"), instance.name, instance.host.transport.peer, plain)
+    limits = {name: capacity_of(function, traits) for name, function in functions.items()}
+    dispatcher = Dispatcher(new_core(context, "tasks"), instance.name, instance.host.transport.peer, limits)
     context.dispatcher = context.get_or_create(Dispatcher, lambda _: dispatcher)
     dispatcher.start()

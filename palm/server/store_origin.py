@@ -11,6 +11,10 @@ from palm.core.delivery.parts import path_of
 from palm.core.store.key_value import MAX_CALLERS
 from palm.core.store_data.protocol import WRITES, Op, Origin, Request
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
+from palm.wire.metadata import metadata_of
+
+_STORED_SCOPE = "0" * 32
+"""The scope of the increments of all tasks and named jobs. It has the format of a peer id."""
 
 
 class Origins:
@@ -36,7 +40,12 @@ class Origins:
             return request
         origin = _origin_of(work)
         if request.op == Op.INCREMENT and not work.together:  # a retry may form different batches
-            origin = origin._replace(increment=_next_increment(work, request.key))
+            if (record := _stored_record(work)) is not None:
+                # No watermark says when such a message has ended, so the store forgets these increments only by age.
+                return request._replace(
+                    origin=Origin(_STORED_SCOPE, 0, 0, None, _next_increment(work, request.key, record))
+                )
+            origin = origin._replace(increment=_next_increment(work, request.key, origin.sequence))
         if not is_ordered:
             return request if origin.increment is None else request._replace(origin=origin)
         if origin.scope not in self._tokens:  # reads too, since a later write may depend on the value read
@@ -58,20 +67,30 @@ def _has_message(server: object, work: Work) -> bool:
     return getattr(server, "kind", "") != "ReduceServer" and work.batch.header.target.function != "on_term"
 
 
-def _next_increment(work: Work, key: str) -> int:
+def _stored_record(work: Work) -> tuple[object, ...] | None:
+    """Identify the task's row or the named job's record that is being processed, or return None for other messages.
+
+    The stage is identified by the rest of the route, because a task's retry may skip the first stages.
+    """
+    header, metadata = work.batch.header, metadata_of(work.batch, work.index)
+    id = work.event_id or metadata.id_of(int(work.batch.sequences[work.index]))
+    return (metadata.origin, id, *map(str, header.route[header.stage :])) if metadata.origin and id else None
+
+
+def _next_increment(work: Work, key: str, message: object) -> int:
     """Return an id for an increment of a key in the store. If the current message is processed again, the repeated
     increment gets the same id.
 
     The id is a hash of the message's identity, the key, and the number of times that this call of the function has
     incremented the key.
     """
-    if work.increments is None or work.increments[0] != work.index:
-        work.increments = work.index, {}
+    if work.increments is None or work.increments[0] != (work.index, work.event_id):
+        work.increments = (work.index, work.event_id), {}
     counts = work.increments[1]
     counts[key] = counts.get(key, 0) + 1
     item = work.batch.sequences[work.index]
     part = [(step.stage, step.position) for step in path_of(item)]  # omits `fork`, which changes on a retry
-    return int.from_bytes(_digest(int(item), part, int(work.batch.header.task), key, counts[key])[:8])
+    return int.from_bytes(_digest(message, part, int(work.batch.header.task), key, counts[key])[:8])
 
 
 def _origin_of(work: Work) -> Origin:

@@ -54,6 +54,12 @@ class Metadata(NamedTuple):
     id_offset: int | None
     record: bytes = b""
     """The encoded `Record` of a message of a named job."""
+    origin: str = ""
+    """Together with the ID, identifies a task's row or a named job's record, whichever client sends it."""
+    stored_stages: int = 0
+    """How many of the route's first stages leave their retries to a task's dispatcher."""
+    start_by: float | None = None
+    """The Unix time after which a task must not start."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -72,6 +78,7 @@ def encode_metadata(
     id: str = "",
     id_offset: int | None = None,
     record: bytes = b"",
+    origin: str = "",
 ) -> bytes:
     """Encode message metadata, or return `b""` if there is none. Raises `BadRequest` if the headers are invalid or the
     ID is too long.
@@ -79,12 +86,21 @@ def encode_metadata(
     If `id_offset` is given, many messages can share the encoded metadata and still have distinct, consecutive IDs. The
     ID of each message is then the string `id`, followed by the sum of `id_offset` and the message's sequence number.
     """
-    if headers is None and not trace and not id and id_offset is None and not record:
+    if headers is None and not trace and not id and id_offset is None and not record and not origin:
         return b""
     if id and len(id.encode()) > MAX_ID_BYTES:
         raise BadRequest(f"the message id {id[:40]!r}... is longer than {MAX_ID_BYTES} bytes")
     texts = None if headers is None else _flatten_headers(headers)
-    return MetadataMessage(header=texts, trace=trace, id=id, id_offset=id_offset, record=record).SerializeToString()
+    return MetadataMessage(
+        header=texts, trace=trace, id=id, id_offset=id_offset, record=record, origin=origin
+    ).SerializeToString()
+
+
+def encode_task_metadata(
+    *, id: str = "", origin: str = "", stored_stages: int = 0, start_by: float | None = None
+) -> bytes:
+    """Encode the metadata that a dispatcher adds to a task or to its job. See `Metadata` for the arguments."""
+    return MetadataMessage(id=id, origin=origin, stored_stages=stored_stages, start_by=start_by).SerializeToString()
 
 
 def encode_call_metadata(headers: Mapping[str, str] | None, trace: bytes) -> bytes:
@@ -150,6 +166,9 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.id,
         message.id_offset if message.HasField("id_offset") else None,
         message.record,
+        message.origin,
+        message.stored_stages,
+        message.start_by if message.HasField("start_by") else None,
     )
 
 
@@ -170,5 +189,7 @@ def metadata_of(batch: Batch, index: int) -> Metadata:
         message = decode_metadata(raw)
         id_source = message if message.id or message.id_offset is not None else metadata
         headers = {**metadata.headers, **message.headers} if metadata.headers else message.headers
-        metadata = id_source._replace(headers=headers, trace=message.trace or metadata.trace)
+        metadata = id_source._replace(
+            headers=headers, trace=message.trace or metadata.trace, origin=message.origin or metadata.origin
+        )
     return metadata._replace(trace=header.trace) if header.trace else metadata

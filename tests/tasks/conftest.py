@@ -1,4 +1,4 @@
-"""Resets the shared state of `Mail` for each test."""
+"""Resets the shared state of `Mail` and `Steps` for each test."""
 
 from __future__ import annotations
 
@@ -7,12 +7,14 @@ from collections.abc import Iterator
 import pytest
 
 from palm.testing import Simulation, simulate
-from tests.tasks import mail
+from tests.tasks import mail, steps
 
 
 @pytest.fixture(autouse=True)
 def nothing_has_run() -> None:
     mail.RUNS.clear()
+    steps.SPANS.clear()
+    steps.BROKEN.clear()
     mail.BROKEN["smtp"] = False
 
 
@@ -20,4 +22,11 @@ def nothing_has_run() -> None:
 def sim() -> Iterator[Simulation]:
     """A simulation with one instance of `Mail`."""
     with simulate(mail.Mail, name="mail", seed=1) as simulation:
+        yield simulation
+
+
+@pytest.fixture
+def steps_sim() -> Iterator[Simulation]:
+    """A simulation with one instance of `Steps`."""
+    with simulate(steps.Steps, name="steps", seed=1) as simulation:
         yield simulation

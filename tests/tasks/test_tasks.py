@@ -110,9 +110,10 @@ def test_task_waits_for_a_missing_later_stage(sim: Simulation) -> None:
     assert task.result(timeout=1) == b"sent to sent to ann"
 
 
-def test_task_for_a_function_that_does_not_exist_fails(sim: Simulation) -> None:
+def test_task_for_a_function_that_does_not_exist_fails_after_ten_minutes(sim: Simulation) -> None:
     with pytest.raises(palm.NoSuchFunction, match="sned"):
-        sim.client().enqueue("mail.sned", "ann").result()
+        sim.client().enqueue("mail.sned", "ann").result(timeout=700)
+    assert 600 <= sim.now < 605
 
 
 def test_task_with_a_reduction_fails_instead_of_waiting_forever(sim: Simulation) -> None:

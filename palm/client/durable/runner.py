@@ -104,6 +104,7 @@ class NamedJobRunner:
             signal = core.world.create_signal()
             run_steps(core.connect(signal.set), signal)
             claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
+            shared.prefix = claim.job.prefix
             try:
                 self._run_threads(shared, claim)
             except Exception as error:  # re-raised

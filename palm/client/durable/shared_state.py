@@ -86,6 +86,8 @@ class SharedState:
     def __init__(self, core: ClientCore, name: str) -> None:
         self.core = core
         self.name = name
+        self.prefix = ""
+        """The job's name and token, with which numbered ids start. It is set once the job has been claimed."""
         self.changed = threading.Condition()
         self.error: BaseException | None = None
         self.is_stopping = False

@@ -20,7 +20,7 @@ from palm.client.payloads import ResultDecoder
 from palm.client.remote import resolve
 from palm.client.steps import Steps, Wake
 from palm.client.tasks.checks import MethodChecks
-from palm.client.tasks.records import FINISHED_CHANNEL
+from palm.client.tasks.notices import FINISHED_CHANNEL
 from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, new_task, request_for
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
@@ -139,6 +139,8 @@ class TaskOperations:
         options: dict[str, Any],
         wake: Wake,
     ) -> Steps[Schedule]:
+        if not isinstance(overlap := options.pop("overlap", True), bool):
+            raise BadRequest(f"overlap is {overlap!r:.80}; it must be True or False")
         request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
         task = new_task(None, payload, request.queue, self._core.max_payload_bytes)
         MethodChecks(route, request.queue.route).checked(task)
@@ -150,7 +152,7 @@ class TaskOperations:
         name = check_id(name, "schedule name")
         if len(name) > MAX_NAME_LENGTH:
             raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
-        schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task), wake)
+        schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task, overlap), wake)
         if is_unnamed:
             before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone)
             if before not in (None, (cron, zone)) and self._core.world.warn is not None:

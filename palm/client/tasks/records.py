@@ -5,29 +5,39 @@ journal.
 from __future__ import annotations
 
 import json
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from typing import Any, NamedTuple
 
 from palm import errors
 from palm.client.dead_letters.file_store import route_as_json
-from palm.client.tasks.states import TaskState as TaskState
+from palm.client.tasks.states import TaskState
 from palm.core.route import Route, RouteText, parse_route
+from palm.core.text.names import check_name
 from palm.errors import MessageFailed, PalmError
 from palm.runtime.client.route_text import route_text
+from palm.wire.failure import shorten
 
-FINISHED_CHANNEL = "finished tasks"
-"""The notification channel for finished tasks. The text of each notification is two row numbers, `FIRST LAST`, and the
-rows of the finished tasks lie within that range.
-"""
+MISSING_FUNCTION_WAIT_S = 600.0
+"""How long a task waits for a function that no instance of its server has, before it fails with `NoSuchFunction`."""
 
-CANCELLED = "cancelled"
-"""The notification that tells a server's dispatchers that a running task was cancelled."""
+MAX_TRY_TEXT = 1_000
+"""The length to which the texts of an error are cut in a task's history."""
 
 
-def work_channel(namespace: str, server: str) -> str:
-    """Return the name of the notification channel that wakes a server's dispatchers."""
-    return f"tasks of {namespace} {server}"
+@dataclass(frozen=True, slots=True)
+class TaskTry:
+    """One try in the history of a task.
+
+    Attributes:
+        at: When the try ended, in seconds since the Unix epoch.
+        instance: The id of the instance on which the function raised, or else of the one that dispatched the task.
+        error: The error, with its texts shortened, or None if the try succeeded.
+    """
+
+    at: float
+    instance: str
+    error: PalmError | None = field(compare=False)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -44,8 +54,12 @@ class TaskInfo:
         started_at: When a dispatcher last claimed the task, or None.
         finished_at: When the task ended, or None.
         expires_at: When a finished task will be deleted, or None.
-        attempts: How often a dispatcher has claimed the task. Retries with `@palm.function(retries=...)` do not count.
+        attempts: How often a dispatcher has claimed the task, including for retries.
         error: The exception that `result` raises for a failed task, or None.
+        tries: The tries that have ended, oldest first, including those before a replay.
+        key: The task's `key`, or None.
+        start_by: The time by which a task with `expires` must start, or None.
+        is_blocked: Whether the task is waiting for the tasks in its `after`, or for an earlier task with its `key`.
     """
 
     id: str
@@ -59,6 +73,10 @@ class TaskInfo:
     expires_at: float | None
     attempts: int
     error: PalmError | None
+    tries: tuple[TaskTry, ...] = ()
+    key: str | None = None
+    start_by: float | None = None
+    is_blocked: bool = False
 
     @property
     def is_cancelled(self) -> bool:
@@ -69,10 +87,14 @@ class TaskInfo:
         """Convert the task to JSON values.
 
         Returns:
-            The attributes by name. The error is a dict with its class name in `error` and its text in `detail`.
+            The attributes by name. Each error is a dict with its class name in `error` and its text in `detail`.
         """
         values = {name: getattr(self, name) for name in self.__slots__}
-        return values | {"error": None if self.error is None else _error_fields(self.error)}
+        tries = [
+            {"at": one.at, "instance": one.instance, "error": one.error and _error_fields(one.error)}
+            for one in self.tries
+        ]
+        return values | {"error": self.error and _error_fields(self.error), "tries": tries}
 
 
 class Queue(NamedTuple):
@@ -107,9 +129,35 @@ def encode_error(error: PalmError) -> str:
     return json.dumps(_error_fields(error))
 
 
+def encode_try(at: float, instance: str, error: PalmError) -> str:
+    """Return one line of the column `history`."""
+    fields = {
+        name: shorten(value, MAX_TRY_TEXT) if isinstance(value, str) else value
+        for name, value in _error_fields(error).items()
+    }
+    return json.dumps([at, instance, fields]) + "\n"
+
+
+def decode_tries(history: str) -> tuple[TaskTry, ...]:
+    entries = map(json.loads, history.splitlines())
+    return tuple(TaskTry(at, instance, _error_from(fields)) for at, instance, fields, *_ in entries)
+
+
+def route_pattern(target: str) -> str:
+    """Return text that occurs in the key of a queue if its route includes `target`, which is a server or a
+    `server.function`. An empty target matches every queue. Raises BadRequest if the target is invalid.
+    """
+    if "." in target:
+        return json.dumps(str(parse_route(target)[0]))
+    return json.dumps(f"{check_name('server', target)}." if target else "")[:-1]
+
+
 def decode_error(text: str) -> PalmError:
     """Rebuild a stored exception. An unknown exception class, written by a later release, becomes `MessageFailed`."""
-    fields = json.loads(text)
+    return _error_from(json.loads(text))
+
+
+def _error_from(fields: dict[str, Any]) -> PalmError:
     error_class = getattr(errors, fields.pop("error"), None)
     if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):
         error_class = MessageFailed

@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from datetime import datetime, timedelta
-from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Sequence, TypedDict
+from itertools import islice
+from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Protocol, Sequence, TypedDict
 from uuid import UUID
 
 from palm.client.options import check_priority, check_trace
 from palm.client.payloads import encoded_payload
+from palm.client.tasks.notices import CHECK, DUE, READY, queue_tag, work_channel
 from palm.client.tasks.records import Queue, queue_for
 from palm.client.tasks.states import IS_FINISHED
 from palm.core.route import RouteText
 from palm.errors import BadRequest
+from palm.journal.subscriptions import channel_id
+from palm.ports.journal import Dialect
 from palm.wire.metadata import encode_metadata
 from palm.wire.payloads import form_of_value
 
@@ -36,11 +41,19 @@ Duration = float | timedelta
 Statement = tuple[str, Sequence[Sequence[Any]]]
 """An SQL statement and the rows of parameters to pass to `executemany`."""
 
-_EXPIRED = f"{IS_FINISHED} AND due_at <= ?"
-_INSERT = (
-    "INSERT INTO palm_tasks (namespace, server, queue, state, due_at, keep_s, enqueued_at, metadata, id, payload_form, "
-    "payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (namespace, id) DO NOTHING"
-)
+MAX_AFTER = 100_000
+
+_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_FINISHED} AND due_at <= ?"
+
+
+class HasId(Protocol):
+    """A `Task`, an `AsyncTask` or a `TaskInfo`."""
+
+    @property
+    def id(self) -> str: ...
+
+
+After = TaskId | HasId | Iterable[TaskId | HasId]
 
 
 class TaskOptions(TypedDict, total=False):
@@ -48,6 +61,9 @@ class TaskOptions(TypedDict, total=False):
 
     delay: Duration | None
     at: datetime | None
+    expires: Duration | datetime | None
+    key: TaskId | None
+    after: After | None
     priority: int
     keep: Duration | None
     headers: Mapping[str, str] | None
@@ -71,27 +87,74 @@ class Request(NamedTuple):
     delay_s: float = 0.0
     at: float = 0.0
     metadata: bytes = b""
+    expires_s: float | None = None
+    expires_at: float | None = None
+    key: str | None = None
+    after_ids: str | None = None
 
-    def statements(self, namespace: str, tasks: Sequence[NewTask]) -> tuple[list[str], list[Statement]]:
-        """Return the ids of the tasks, and the statements that insert the tasks that do not exist yet.
+    @property
+    def is_blocked(self) -> bool:
+        return self.key is not None or self.after_ids is not None
+
+    def statements(
+        self, dialect: Dialect, namespace: str, tasks: Sequence[NewTask]
+    ) -> tuple[list[str], list[Statement]]:
+        """Return the ids of the tasks, and the statements that insert the tasks that do not exist yet. For PostgreSQL,
+        the statements also notify the dispatchers.
 
         This method reads the clock and generates random numbers. In a simulation, it must therefore be called inside
         the client's simulated process.
         """
         now = time.time()
-        due_at = self.at or now + self.delay_s
-        # A task without a delay is stored as ready, so that it starts at once even if the dispatcher's clock is behind.
-        common_columns = namespace, self.queue.server, self.queue.key, "scheduled" if due_at > now else "ready"
+        columns = self._columns(namespace, now)
         # Ids that increase with time keep the inserts at the end of the index.
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
         ids = [task.id or f"{prefix}{index:04x}" for index, task in enumerate(tasks)]
-        rows = [
-            (*common_columns, due_at, self.keep_s, now, self.metadata, id, task.form, task.payload)
-            for id, task in zip(ids, tasks, strict=True)
-        ]
-        reused = [(namespace, task.id, now) for task in tasks if task.id]
-        delete = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {_EXPIRED}"
-        return ids, [(delete, reused), (_INSERT, rows)] if reused else [(_INSERT, rows)]
+        values = [*columns.values()]
+        for id, task in zip(ids, tasks, strict=True):
+            values += id, task.form, task.payload
+        reused = sorted((namespace, task.id, now) for task in tasks if task.id)
+        names, listed = ", ".join([*columns, "id, payload_form, payload"]), ", ".join(["(?, ?, ?)"] * len(tasks))
+        select = f"SELECT {'?, ' * len(columns)}* FROM"
+        sql = f"({names}) {select} (VALUES {listed}) AS listed WHERE TRUE"
+        if dialect == "postgresql" and len(reused) > 1:
+            # Lock the ids in sorted order, so that two calls cannot deadlock, but number the tasks in the given order.
+            numbered = f"SELECT *, nextval('palm_tasks_number_seq') FROM (VALUES {listed}) AS listed"
+            sql = f"({names}, number) {select} ({numbered}) AS numbered ORDER BY column1, nextval"
+        sql = f"INSERT INTO palm_tasks {sql} ON CONFLICT (namespace, id) DO NOTHING"
+        if dialect == "postgresql":
+            sql = (
+                f"WITH added AS ({sql} RETURNING number) SELECT pg_notify(?, "
+                "REPLACE(?, '#', CAST(MIN(number) AS TEXT))) FROM added HAVING COUNT(*) > 0"
+            )
+            values += channel_id(work_channel(namespace, self.queue.server)), self._notice(columns)
+        return ids, [(_DELETE_EXPIRED, reused), (sql, [values])] if reused else [(sql, [values])]
+
+    def _columns(self, namespace: str, now: float) -> dict[str, object]:
+        """Return the values of the columns that the tasks share."""
+        due_at = self.at or now + self.delay_s
+        columns: dict[str, object] = {
+            "namespace": namespace,
+            "server": self.queue.server,
+            "queue": self.queue.key,
+            # A task without a delay is ready, so that it starts at once even if the dispatcher's clock is behind.
+            "state": "scheduled" if due_at > now or self.is_blocked else "ready",
+            "due_at": None if self.is_blocked else due_at,
+            "keep_s": self.keep_s,
+            "enqueued_at": now,
+            "metadata": self.metadata,
+            "start_by": self.expires_at if self.expires_s is None else now + self.expires_s,
+        }
+        if self.is_blocked:
+            columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if due_at > now else None}
+            columns |= {"is_blocked": 1, "needs_check": 1, "is_watched": int(self.key is not None)}
+        return {name: value for name, value in columns.items() if value is not None}
+
+    def _notice(self, columns: Mapping[str, object]) -> str:
+        """Return the notice for the dispatchers, with `#` in the place of the first row number."""
+        if self.is_blocked:
+            return f"{CHECK} #"
+        return f"{READY} # {queue_tag(self.queue.key)}" if columns["state"] == "ready" else f"{DUE} {columns['due_at']}"
 
 
 def request_for(
@@ -99,6 +162,9 @@ def request_for(
     *,
     delay: Duration | None = None,
     at: datetime | None = None,
+    expires: Duration | datetime | None = None,
+    key: TaskId | None = None,
+    after: After | None = None,
     priority: int = 0,
     keep: Duration | None = KEEP_S,
     headers: Mapping[str, str] | None = None,
@@ -107,8 +173,9 @@ def request_for(
     """Validate the options of `enqueue`. Raises BadRequest if one is invalid."""
     if at is not None and delay is not None:
         raise BadRequest("a task takes either delay or at, not both")
-    if at is not None and (not isinstance(at, datetime) or at.utcoffset() is None):
-        raise BadRequest(f"at is {at!r:.80}; it must be a datetime with a time zone, such as datetime.now(UTC)")
+    expires_s = None if expires is None or isinstance(expires, datetime) else _seconds("expires", expires)
+    if expires_s is not None and expires_s < 0:
+        raise BadRequest(f"expires is {expires!r:.80}; it must not be negative")
     keep_s = FOREVER_S if keep is None else _seconds("keep", keep)
     if keep_s < 0:
         raise BadRequest(f"keep is {keep!r:.80}; it must not be negative (use None to keep the task forever)")
@@ -116,9 +183,28 @@ def request_for(
         queue_for(route, check_priority(priority)),
         keep_s,
         0.0 if delay is None else max(0.0, _seconds("delay", delay)),
-        0.0 if at is None else at.timestamp(),
+        0.0 if at is None else _timestamp("at", at),
         encode_metadata(headers, trace=check_trace(trace)),
+        expires_s,
+        _timestamp("expires", expires) if isinstance(expires, datetime) else None,
+        None if key is None else check_id(key, "key"),
+        None if after is None else _after_ids(after),
     )
+
+
+def _timestamp(name: str, value: datetime) -> float:
+    if not isinstance(value, datetime) or value.utcoffset() is None:
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a datetime with a time zone, such as datetime.now(UTC)")
+    return value.timestamp()
+
+
+def _after_ids(after: After) -> str | None:
+    """Return the ids of the tasks as a JSON list, or None if there are none."""
+    tasks: Iterable[Any] = after if isinstance(after, Iterable) and not isinstance(after, str | bytes) else [after]
+    ids = [check_id(getattr(task, "id", task), "task in after=") for task in islice(tasks, MAX_AFTER + 1)]
+    if len(ids) > MAX_AFTER:
+        raise BadRequest(f"after= has more than {MAX_AFTER:,} tasks: wait for them in groups")
+    return json.dumps(list(dict.fromkeys(ids)), ensure_ascii=False) if ids else None
 
 
 def _seconds(name: str, value: Duration) -> float:

@@ -11,10 +11,13 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
+from math import inf
 
-from palm.client.tasks.records import parse_queue, work_channel
+from palm.client.tasks.notices import work_channel
+from palm.client.tasks.records import parse_queue
 from palm.client.tasks.requests import NewTask, Request
 from palm.client.tasks.table import insert
+from palm.client.tasks.transaction import TaskTransaction
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Journal, Transaction
 from palm.wire.metadata import decode_metadata, encode_metadata
@@ -29,6 +32,13 @@ RETRY_DELAY_S = 60.0
 
 CLOCK_TOLERANCE_S = 5.0
 """How far ahead a clock may have been without its schedules being corrected. It exceeds the heartbeat interval."""
+
+_NO_OVERLAP = " without overlap"
+"""The suffix of the column `server` for a schedule with `overlap=False`. It hides the schedule from the dispatchers of
+release 0.3.0, which would fire it regardless.
+"""
+
+_OF_SERVER = "namespace = ? AND server IN (?, ?)"
 
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -53,6 +63,7 @@ class Schedule:
         timezone: The name of the time zone in which the expression is read.
         route: The route of its tasks, as text.
         next_at: The time of the next firing, in seconds since the Unix epoch.
+        overlap: Whether the schedule fires while its last task is unfinished.
     """
 
     name: str
@@ -60,6 +71,7 @@ class Schedule:
     timezone: str
     route: str
     next_at: float
+    overlap: bool = True
 
     @property
     def next_task_id(self) -> str:
@@ -74,11 +86,14 @@ class Schedules:
         self._journal = journal
         self._namespace = namespace
 
-    def put(self, name: str, cron: str, timezone: str, request: Request, task: NewTask) -> Schedule:
+    def put(
+        self, name: str, cron: str, timezone: str, request: Request, task: NewTask, overlap: bool = True
+    ) -> Schedule:
         """Create or replace a schedule. A replaced schedule keeps its next run time, unless the cron expression or time
         zone has changed.
         """
         queue, next_at = request.queue, next_firing(cron, timezone, time.time())
+        server = queue.server if overlap else queue.server + _NO_OVERLAP
         stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload
         with self._journal.transaction() as tx:
             correct_schedules(tx, self._namespace, queue.server, time.time())
@@ -90,18 +105,22 @@ class Schedules:
                 "queue = excluded.queue, keep_s = excluded.keep_s, payload_form = excluded.payload_form, "
                 "payload = excluded.payload, next_at = CASE WHEN stored.cron = excluded.cron AND "
                 "stored.timezone = excluded.timezone THEN stored.next_at ELSE excluded.next_at END RETURNING next_at",
-                [self._namespace, name, queue.server, cron, timezone, next_at, queue.key, *stored],
+                [self._namespace, name, server, cron, timezone, next_at, queue.key, *stored],
             )
             tx.notify(work_channel(self._namespace, queue.server))
-        return Schedule(name, cron, timezone, queue.text, next_at)
+        return Schedule(name, cron, timezone, queue.text, next_at, overlap)
 
     def all(self) -> list[Schedule]:
         with self._journal.transaction(read_only=True) as tx:
             rows = tx.execute(
-                "SELECT name, cron, timezone, queue, next_at FROM palm_schedules WHERE namespace = ? ORDER BY name",
+                "SELECT name, cron, timezone, queue, next_at, server FROM palm_schedules WHERE namespace = ? "
+                "ORDER BY name",
                 [self._namespace],
             )
-        return [Schedule(name, cron, zone, parse_queue(queue).text, at) for name, cron, zone, queue, at in rows]
+        return [
+            Schedule(name, cron, zone, parse_queue(queue).text, at, not server.endswith(_NO_OVERLAP))
+            for name, cron, zone, queue, at, server in rows
+        ]
 
     def remove(self, name: str) -> bool:
         with self._journal.transaction() as tx:
@@ -109,14 +128,22 @@ class Schedules:
             return bool(tx.execute(sql, [self._namespace, name]))
 
 
-def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: float, skip_locked: str) -> None:
+def next_schedule_at(tx: TaskTransaction, server: str) -> float:
+    """Return the time of the next firing of any of the server's schedules, or infinity if it has none."""
+    sql = f"SELECT MIN(next_at) FROM palm_schedules WHERE {_OF_SERVER}"
+    [(next_at,)] = tx.execute(sql, [tx.namespace, server, server + _NO_OVERLAP])
+    return inf if next_at is None else float(next_at)
+
+
+def enqueue_due_schedules(tx: TaskTransaction, server: str) -> None:
     """Enqueue one task for each of the server's cron schedules that is due. A schedule that has missed several runs
     still gets only one task.
     """
-    for name, cron, timezone, due_at, queue, keep_s, metadata, form, payload in tx.execute(
-        "SELECT name, cron, timezone, next_at, queue, keep_s, metadata, payload_form, payload FROM palm_schedules "
-        f"WHERE namespace = ? AND server = ? AND next_at <= ? ORDER BY name {skip_locked}",
-        [namespace, server, now],
+    namespace, now = tx.namespace, tx.now
+    for name, cron, timezone, due_at, stored_server, last_task, queue, keep_s, metadata, form, payload in tx.execute(
+        "SELECT name, cron, timezone, next_at, server, last_task, queue, keep_s, metadata, payload_form, payload "
+        f"FROM palm_schedules WHERE {_OF_SERVER} AND next_at <= ? ORDER BY name {tx.skip_locked}",
+        [namespace, server, server + _NO_OVERLAP, now],
     ):
         try:
             next_at = next_firing(cron, timezone, now)
@@ -124,9 +151,14 @@ def enqueue_due_schedules(tx: Transaction, namespace: str, server: str, now: flo
             log.error("cannot enqueue the task of schedule %r: %s", name, error)
             next_at = now + RETRY_DELAY_S
         else:
-            request = Request(parse_queue(queue), keep_s, metadata=metadata or b"")
-            insert(tx, namespace, request, [NewTask(_task_id(name, due_at), form, payload)])
-        tx.execute("UPDATE palm_schedules SET next_at = ? WHERE namespace = ? AND name = ?", [next_at, namespace, name])
+            unfinished = "SELECT 1 FROM palm_tasks WHERE namespace = ? AND id = ? AND finished_at IS NULL"
+            if stored_server == server or not tx.execute(unfinished, [namespace, last_task or ""]):
+                last_task = _task_id(name, due_at)
+                request = Request(parse_queue(queue), keep_s, metadata=metadata or b"")
+                insert(tx, request, [NewTask(last_task, form, payload)])
+                tx.notices.append((server, ""))  # in case this dispatcher gets no notifications
+        sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
+        tx.execute(sql, [next_at, last_task, namespace, name])
 
 
 def correct_schedules(tx: Transaction, namespace: str, server: str, now: float) -> None:
@@ -135,7 +167,7 @@ def correct_schedules(tx: Transaction, namespace: str, server: str, now: float) 
     The latest heartbeat counts as the time if it is ahead of `now`. Otherwise a machine whose clock is behind would
     make the others repeat their firings.
     """
-    where, key = "namespace = ? AND server = ?", [namespace, server]
+    where, key = _OF_SERVER, [namespace, server, server + _NO_OVERLAP]
     for cron, timezone, next_at, seen_at in tx.execute(
         f"SELECT cron, timezone, MAX(next_at), (SELECT MAX(seen_at) FROM palm_dispatchers WHERE {where}) "
         f"FROM palm_schedules WHERE {where} GROUP BY cron, timezone ORDER BY cron, timezone",

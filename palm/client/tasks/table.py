@@ -1,27 +1,31 @@
-"""The SQL with which clients add, read, cancel and replay tasks. The dispatcher's SQL is in `claims`."""
+"""The SQL with which clients add, read, cancel, replay and pause tasks. The dispatcher's SQL is in `claims`."""
 
 from __future__ import annotations
 
+import json
 import os
 import time
 from collections import Counter
-from typing import Any, NamedTuple, Sequence
+from typing import Any, Collection, ContextManager, NamedTuple, Sequence
 
 import msgspec
 
+from palm.client.tasks import blocking
+from palm.client.tasks.notices import CANCELLED, CHECK, work_channel
 from palm.client.tasks.records import (
-    CANCELLED,
-    FINISHED_CHANNEL,
+    MISSING_FUNCTION_WAIT_S,
     TaskInfo,
+    TaskTry,
     decode_error,
-    encode_error,
+    decode_tries,
     parse_queue,
-    work_channel,
+    route_pattern,
 )
 from palm.client.tasks.requests import FOREVER_S, NewTask, Request
 from palm.client.tasks.states import IS_FINISHED, STATES, state_named
+from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 from palm.core.route import Route
-from palm.errors import BadRequest, JobCancelled, NoSuchTask
+from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, format_exception_line
 from palm.ports.journal import Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.wire.declared import StringForm
@@ -29,9 +33,16 @@ from palm.wire.declared import StringForm
 DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""
 
-_INFO = "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error"
+MAX_GROUPED_TASKS = 10_000
+"""How many of the latest failed tasks are grouped by their errors."""
+
+_INFO = (
+    "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error, history, dispatcher, "
+    "key, start_by, is_blocked"
+)
 _NOT_EXPIRED = f"NOT ({IS_FINISHED} AND due_at <= ?)"
-_REPLAY = "UPDATE palm_tasks SET state = 'ready', due_at = ?, crashes = 0, error = NULL, finished_at = NULL"
+_ON_ROUTE = "REPLACE(queue, ?, '') <> queue"
+"""The SQL condition that a task's route includes the server or function of a `route_pattern`."""
 
 
 class StoredTask(NamedTuple):
@@ -46,8 +57,8 @@ class StoredTask(NamedTuple):
 class Backlog(NamedTuple):
     """The number of a server's tasks in each state, and the number of its dispatchers.
 
-    `waiting` counts the queued tasks that are due, and `delayed` counts those that are not due yet. Cancelled tasks are
-    not included in `failed`.
+    `waiting` counts the queued tasks that are due, and `delayed` those that are not due yet, wait for a retry or are
+    blocked by other tasks. Cancelled tasks are not included in `failed`.
     """
 
     server: str
@@ -65,6 +76,15 @@ class Backlog(NamedTuple):
         return not self.dispatchers and self.waiting + self.delayed + self.running > 0
 
 
+class ErrorGroup(NamedTuple):
+    """The failed tasks of one route that have the same error. `latest` is the one that was enqueued last."""
+
+    route: str
+    error: str
+    tasks: int
+    latest: TaskInfo
+
+
 class TaskTable:
     """The tasks of one namespace. Every method blocks, and raises JournalError if the journal fails."""
 
@@ -73,20 +93,28 @@ class TaskTable:
         self.namespace = namespace
 
     def add(self, request: Request, tasks: Sequence[NewTask]) -> list[str]:
-        """Commit tasks, and return their ids."""
-        with self.journal.transaction() as tx:
-            return insert(tx, self.namespace, request, tasks)
+        """Commit tasks, and return their ids. Raises NoSuchTask if a task in `after=` does not exist."""
+        with self._transaction() as tx:
+            if request.after_ids is None:
+                return insert(tx, request, tasks)
+            # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
+            tx.lock_namespace()
+            [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
+            ids = insert(tx, request, tasks)
+            sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
+            wanted = set(ids)
+            added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
+            blocking.advance(tx, added)
+            if (missing := blocking.missing_parent(tx, added)) is not None:
+                raise self._no_such_task(missing)
+            return ids
 
     def info(self, id: str) -> TaskInfo:
-        with self.journal.transaction(read_only=True) as tx:
-            return _info(self._find(tx, id, _INFO))
+        return _info(self._read(id, "number")[1:])
 
     def read(self, id: str) -> StoredTask:
         """Return a task with its results."""
-        with self.journal.transaction(read_only=True) as tx:
-            number, count, form, result, *rest = self._find(
-                tx, id, f"number, result_count, result_form, result, {_INFO}"
-            )
+        number, count, form, result, *rest = self._read(id, "number, result_count, result_form, result")
         results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
         return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER))
 
@@ -94,74 +122,149 @@ class TaskTable:
         with self.journal.transaction(read_only=True) as tx:
             return parse_queue(self._find(tx, id, "queue")[0]).route
 
+    def _read(self, id: str, columns: str) -> Row:
+        """Return `columns`, which start with the row number, and then those of `TaskInfo`. If the task's time to start
+        has passed, fail it first, because there may be no dispatcher to do that.
+        """
+        columns = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END, {columns}, {_INFO}"
+        with self.journal.transaction(read_only=True) as reading:
+            row = self._find(reading, id, columns)
+        if row[0] is not None and row[0] <= time.time():
+            with self._transaction() as tx:
+                tx.lock_namespace()
+                blocking.expire(tx, [row[1]])
+            with self.journal.transaction(read_only=True) as reading:
+                row = self._find(reading, id, columns)
+        return row[1:]
+
     def payload(self, id: str) -> bytes:
         with self.journal.transaction(read_only=True) as tx:
             return bytes(self._find(tx, id, "payload")[0])
 
     def cancel(self, id: str) -> bool:
         """Cancel the task with this id. Returns False if the task had already finished."""
-        now, error = time.time(), encode_error(JobCancelled(f"task {id!r} was cancelled"))
-        with self.journal.transaction() as tx:
-            number, server = self._find(tx, id, "number, server")
-            rows = tx.execute(
-                "UPDATE palm_tasks SET state = 'cancelled', error = ?, finished_at = ?, due_at = ? + keep_s "
-                f"WHERE number = ? AND NOT {IS_FINISHED} RETURNING attempts",
-                [error, now, now, number],
-            )
-            if rows:
-                tx.notify(FINISHED_CHANNEL, f"{number} {number}")
-                tx.notify(work_channel(self.namespace, server), CANCELLED)
-        return bool(rows)
+        with self._transaction() as tx:
+            tx.lock_namespace()
+            return _cancel(tx, self._find(tx.raw, id, "number")) > 0
+
+    def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> int:
+        """Cancel the unfinished tasks that match, as in `latest`, and return how many were cancelled.
+
+        The newest are cancelled first, in several transactions, so that no task is unblocked only to be cancelled.
+        """
+        if state not in (None, "waiting", "running"):
+            raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
+        states = [name for name in _stored_states(state) if not STATES[name].is_final]
+        numbers, count = self._numbers(states, server, function)[::-1], 0
+        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+            with self._transaction() as tx:
+                tx.lock_namespace()
+                count += _cancel(tx, numbers[start : start + MAX_SWEEP_TASKS], states)
+        return count
 
     def replay(self, id: str) -> None:
         """Queue a failed task again. Raises BadRequest if the task has not failed."""
-        with self.journal.transaction() as tx:
-            number, server, state = self._find(tx, id, "number, server, state")
+        with self._transaction() as tx:
+            tx.lock_namespace()
+            number, state = self._find(tx.raw, id, "number, state")
             if (public := state_named(state).public) != "failed":
                 raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
-            tx.execute(f"{_REPLAY} WHERE number = ? AND state = ?", [time.time(), number, state])
-            tx.notify(work_channel(self.namespace, server))
+            blocking.replay(tx, [number])
 
-    def replay_failed(self, server: str | None = None) -> int:
-        """Queue all failed tasks again, except cancelled ones, and return how many were queued."""
-        count, now = 0, time.time()
-        with self.journal.transaction() as tx:
-            for name in [server] if server else self._servers(tx):
-                where = "namespace = ? AND server = ? AND state = 'failed' AND due_at > ?"
-                count += len(tx.execute(f"{_REPLAY} WHERE {where} RETURNING 1", [now, self.namespace, name, now]))
-                tx.notify(work_channel(self.namespace, name))
-        return count
+    def replay_failed(self, server: str | None = None, function: str = "") -> int:
+        """Queue the failed tasks that match again, except cancelled ones, and return how many there were."""
+        numbers = self._numbers(["failed"], server, function)
+        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+            with self._transaction() as tx:
+                tx.lock_namespace()
+                blocking.replay(tx, numbers[start : start + MAX_SWEEP_TASKS])
+        return len(numbers)
 
     def delete(self, id: str) -> None:
         """Delete a task, which also cancels it."""
-        with self.journal.transaction() as tx:
-            number, server = self._find(tx, id, "number, server")
+        with self._transaction() as tx:
+            tx.lock_namespace()
+            number, server, is_watched = self._find(tx.raw, id, "number, server, is_watched")
             tx.execute("DELETE FROM palm_tasks WHERE number = ?", [number])
-            tx.notify(FINISHED_CHANNEL, f"{number} {number}")
-            tx.notify(work_channel(self.namespace, server), CANCELLED)
+            if is_watched:  # the trigger `palm_guard_delete` has kept the row
+                blocking.advance(tx, [number])
+            tx.notify_finished([number])
+            tx.notify(server, CANCELLED)
 
-    def latest(self, state: str | None = None, server: str | None = None, limit: int = 100) -> list[TaskInfo]:
-        """Return the tasks that were enqueued last, newest first. If `state` is given, it must be "waiting", "running",
-        "done" or "failed".
+    def pause(self, target: str = "") -> None:
+        """Stop starting the tasks whose route includes `target`: a server, a `server.function`, or "" for all tasks."""
+        with self.journal.transaction() as tx:
+            tx.execute(
+                "INSERT INTO palm_task_pauses (namespace, target, pattern) VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
+                [self.namespace, target, route_pattern(target)],
+            )
+
+    def resume(self, target: str = "") -> list[str]:
+        """End the pause of `target`, and those of its functions, or all pauses for "". Returns the resumed targets."""
+        with self.journal.transaction() as tx:
+            rows = tx.execute(
+                "DELETE FROM palm_task_pauses WHERE namespace = ? AND REPLACE(pattern, ?, '') <> pattern "
+                "RETURNING target",
+                [self.namespace, route_pattern(target)],
+            )
+            for server in self._dispatchers(tx):
+                tx.notify(work_channel(self.namespace, server))
+        return sorted(resumed for (resumed,) in rows)
+
+    def paused(self) -> list[str]:
+        """List the targets that are paused."""
+        with self.journal.transaction(read_only=True) as tx:
+            rows = tx.execute("SELECT target FROM palm_task_pauses WHERE namespace = ?", [self.namespace])
+        return sorted(target for (target,) in rows)
+
+    def latest(
+        self, state: str | None = None, server: str | None = None, limit: int = 100, function: str = ""
+    ) -> list[TaskInfo]:
+        """Return the tasks that were enqueued last, newest first.
+
+        Args:
+            state: "waiting", "running", "done" or "failed".
+            server: The server at which the route starts.
+            function: A `server.function` anywhere on the route.
         """
-        states = [name for name, stored in STATES.items() if state in (None, stored.public)]
-        if not states:
-            raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")
+        states = _stored_states(state)
         with self.journal.transaction(read_only=True) as tx:
             if state is None and server is None:
                 # The concatenation disables the index, so that the database scans the table backwards instead of
                 # sorting.
-                where, values = "namespace || '' = ?", []
+                where = f"namespace || '' = ? AND {_ON_ROUTE} AND {_NOT_EXPIRED}"
+                values = [self.namespace, route_pattern(function), time.time()]
             else:
-                values = [server] if server else self._servers(tx) or [""]
-                where = f"namespace = ? AND server IN ({_placeholders(values)}) AND state IN ({_placeholders(states)})"
-                values += states
+                where, values = self._filter(tx, states, server, function)
             rows = tx.execute(
                 f"SELECT {_INFO} FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks WHERE {where} "
-                f"AND {_NOT_EXPIRED} ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
-                [self.namespace, *values, time.time(), limit],
+                "ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
+                [*values, limit],
             )
         return list(map(_info, rows))
+
+    def error_groups(self, server: str | None = None, function: str = "") -> list[ErrorGroup]:
+        """Group the latest failed tasks, except cancelled ones, by route and error. The largest group comes first."""
+        groups: dict[tuple[str, str], ErrorGroup] = {}
+        for info in self.latest("failed", server, MAX_GROUPED_TASKS, function):
+            if not info.is_cancelled:
+                key = info.route, _error_summary(info)
+                group = groups.get(key) or ErrorGroup(*key, 0, info)
+                groups[key] = group._replace(tasks=group.tasks + 1)
+        return sorted(groups.values(), key=lambda group: -group.tasks)
+
+    def _numbers(self, states: Sequence[str], server: str | None, function: str) -> list[int]:
+        with self.journal.transaction(read_only=True) as tx:
+            where, values = self._filter(tx, states, server, function)
+            return sorted(first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where}", values)))
+
+    def _filter(
+        self, tx: Transaction, states: Sequence[str], server: str | None, function: str
+    ) -> tuple[str, list[Any]]:
+        servers = [server] if server else self._servers(tx) or [""]
+        where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
+        values = [self.namespace, *servers, *states, route_pattern(function), time.time()]
+        return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", values
 
     def backlogs(self) -> list[Backlog]:
         """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
@@ -192,19 +295,67 @@ class TaskTable:
         with self.journal.transaction(read_only=True) as tx:
             return self._dispatchers(tx)[server] > 0
 
+    def functions(self) -> dict[str, set[str]]:
+        """Return the functions of each server that has a dispatcher. A server is left out while one of its dispatchers
+        is of release 0.3.0, which does not list them.
+        """
+        rows = self._heartbeats("functions")
+        functions: dict[str, set[str]] = {server: set() for server, _ in rows}
+        for server, listed in rows:
+            functions[server].update(json.loads(listed or "[]"))
+        return {server: names for server, names in functions.items() if (server, None) not in rows}
+
+    def missing_functions(self, server: str) -> dict[str, str]:
+        """Return an explanation for each route whose tasks are waiting for a function that no instance has."""
+        wait = duration_text(MISSING_FUNCTION_WAIT_S)
+        return {
+            route: f"tasks for {route} wait up to {wait} for an instance with their function, and then fail: {reason}"
+            for name, missing in self._heartbeats("missing")
+            if name == server
+            for route, reason in json.loads(missing or "{}").items()
+        }
+
     def explain(self, info: TaskInfo) -> str:
         """Explain why an unfinished task has no result yet."""
         server, now = server_of(info), time.time()
         if not self.has_dispatcher(server):
             return self.no_dispatcher_message(server)
         if info.due_at is not None and info.due_at > now:
-            return f"it is delayed, and due in {duration_text(round(info.due_at - now))}"
+            wait = duration_text(round(info.due_at - now))
+            if info.tries:
+                return f"it will be retried in {wait}, because {info.tries[-1].error}"
+            return f"it is delayed, and due in {wait}"
+        if info.state == "waiting" and (reason := self._why_held(info)):
+            return reason
         if info.state == "running" and info.started_at is not None:
             return f"it has been running for {duration_text(max(0, round(now - info.started_at)))}"
         return (
             f"no dispatcher has claimed it yet, because server {server!r} is busy or has just died, or another server "
             "on the route is missing (see `palm why`)"
         )
+
+    def explain_backlog(self, backlog: Backlog) -> str:
+        """Say what a server's unfinished tasks are waiting for."""
+        if backlog.is_stranded:
+            return self.no_dispatcher_message(backlog.server)
+        paused = [target for target in self.paused() if target.partition(".")[0] in ("", backlog.server)]
+        running = f"{backlog.dispatchers} dispatcher{'s are' if backlog.dispatchers > 1 else ' is'} running"
+        return "; ".join([running, *map(paused_message, paused), *self.missing_functions(backlog.server).values()])
+
+    def _why_held(self, info: TaskInfo) -> str:
+        with self.journal.transaction(read_only=True) as tx:
+            number, queue = self._find(tx, info.id, "number, queue")
+            [(count, first)] = tx.execute(
+                "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
+            )
+        if info.is_blocked and (count or info.key is None):
+            return f"it is waiting for {count:,} of the tasks in its after=, such as {first!r}"
+        if info.is_blocked:
+            return f"it is waiting for an earlier task with the key {info.key!r}"
+        for target in self.paused():
+            if route_pattern(target) in queue:
+                return paused_message(target)
+        return self.missing_functions(server_of(info)).get(info.route, "")
 
     def no_dispatcher_message(self, server: str) -> str:
         namespace = "" if self.namespace == "palm" else f" --namespace {self.namespace}"
@@ -213,12 +364,19 @@ class TaskTable:
             f"`palm run FILE --journal {self.journal.url}{namespace}`"
         )
 
+    def _transaction(self) -> ContextManager[TaskTransaction]:
+        return task_transaction(self.journal, self.namespace)
+
+    def _heartbeats(self, column: str) -> list[Row]:
+        with self.journal.transaction(read_only=True) as tx:
+            return self._live_dispatchers(tx, f"server, {column}")
+
+    def _live_dispatchers(self, tx: Transaction, columns: str) -> list[Row]:
+        sql = f"SELECT {columns} FROM palm_dispatchers WHERE namespace = ? AND seen_at > ? ORDER BY id"
+        return tx.execute(sql, [self.namespace, time.time() - DISPATCHER_TIMEOUT_S])
+
     def _dispatchers(self, tx: Transaction) -> Counter[str]:
-        rows = tx.execute(
-            "SELECT server FROM palm_dispatchers WHERE namespace = ? AND seen_at > ?",
-            [self.namespace, time.time() - DISPATCHER_TIMEOUT_S],
-        )
-        return Counter(server for (server,) in rows)
+        return Counter(server for (server,) in self._live_dispatchers(tx, "server"))
 
     def _servers(self, tx: Transaction) -> list[str]:
         """List the servers that have tasks. The query costs one database index lookup per server."""
@@ -236,20 +394,57 @@ class TaskTable:
             [self.namespace, id, time.time()],
         )
         if not rows:
-            raise NoSuchTask(
-                f"there is no task {id!r} in namespace {self.namespace!r} of the journal {self.journal.url}: "
-                "it was never enqueued, or has expired or been deleted"
-            )
+            raise self._no_such_task(id)
         return rows[0]
 
+    def _no_such_task(self, id: str) -> NoSuchTask:
+        return NoSuchTask(
+            f"there is no task {id!r} in namespace {self.namespace!r} of the journal {self.journal.url}: "
+            "it was never enqueued, or has expired or been deleted"
+        )
 
-def insert(tx: Transaction, namespace: str, request: Request, tasks: Sequence[NewTask]) -> list[str]:
+
+def insert(tx: TaskTransaction, request: Request, tasks: Sequence[NewTask]) -> list[str]:
     """Add tasks in an open transaction, and return their ids."""
-    ids, statements = request.statements(namespace, tasks)
+    ids, statements = request.statements(tx.dialect, tx.namespace, tasks)
     for sql, rows in statements:
-        tx.executemany(sql, rows)
-    tx.notify(work_channel(namespace, request.queue.server))
+        tx.raw.executemany(sql, rows)
+    if tx.dialect == "sqlite":
+        tx.notify(request.queue.server, f"{CHECK} 0" if request.is_blocked else "")
     return ids
+
+
+def _cancel(tx: TaskTransaction, numbers: Collection[int], states: Collection[str] = STATES) -> int:
+    # The update locks the rows, so that none of them finishes or starts in the meantime.
+    rows = tx.for_tasks(
+        f"UPDATE palm_tasks SET needs_check = needs_check WHERE NOT {IS_FINISHED} AND number {{numbers}} "
+        "RETURNING number, id, server, state, is_watched",
+        numbers,
+    )
+    rows = [row for row in rows if row[3] in states or row[3] not in STATES]
+    tx.fail({number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows})
+    blocking.advance(tx, [number for number, *_, is_watched in rows if is_watched])
+    for server in sorted({server for _, _, server, state, _ in rows if state == "running"}):
+        tx.notify(server, CANCELLED)
+    return len(rows)
+
+
+def paused_message(target: str) -> str:
+    return f"the tasks of {target or 'all servers'} are paused: run `{f'palm tasks resume {target}'.strip()}`"
+
+
+def _stored_states(state: str | None) -> list[str]:
+    states = [name for name, stored in STATES.items() if state in (None, stored.public)]
+    if not states:
+        raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")
+    return states
+
+
+def _error_summary(info: TaskInfo) -> str:
+    """Describe a task's error without the parts that differ for each task."""
+    if isinstance(error := info.error, HandlerFailed):
+        return format_exception_line(error.kind, error.text)
+    return format_exception_line(type(error).__name__, str(error).replace(f"task {info.id!r}", "the task", 1))
 
 
 def is_missing(journal: Journal) -> bool:
@@ -269,8 +464,9 @@ def _placeholders(values: Sequence[object]) -> str:
 
 
 def _info(row: Sequence[Any]) -> TaskInfo:
-    id, state, key, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error = row
-    queue = parse_queue(key)
+    id, state, key, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error = row[:10]
+    history, dispatcher, task_key, start_by, is_blocked = row[10:]
+    queue, success = parse_queue(key), [TaskTry(finished_at, dispatcher, None)] if state == "done" else []
     return TaskInfo(
         id=id,
         state=state_named(state).public,
@@ -283,4 +479,8 @@ def _info(row: Sequence[Any]) -> TaskInfo:
         expires_at=due_at if finished_at is not None and keep_s < FOREVER_S else None,
         attempts=attempts,
         error=None if error is None else decode_error(error),
+        tries=(*decode_tries(history), *success),
+        key=task_key,
+        start_by=start_by,
+        is_blocked=bool(is_blocked) and finished_at is None,
     )

@@ -9,10 +9,8 @@ from __future__ import annotations
 from typing import Any, Iterator
 
 from palm.client.tasks.operations import PreparedTasks, TaskOperations
-from palm.client.tasks.records import work_channel
 from palm.client.tasks.requests import Statement
 from palm.errors import BadRequest
-from palm.journal.subscriptions import channel_id
 
 
 def create_tables(operations: TaskOperations) -> None:
@@ -58,7 +56,6 @@ def _statements(operations: TaskOperations, prepared: PreparedTasks, ids: list[s
     """Yield the statements that add the tasks, and append the ids of the tasks to `ids`."""
     namespace = operations.table.namespace
     for chunk in prepared.chunks:
-        added, statements = prepared.request.statements(namespace, chunk)
+        added, statements = prepared.request.statements("postgresql", namespace, chunk)
         ids += added
         yield from ((sql.replace("?", "%s"), rows) for sql, rows in statements)
-    yield "SELECT pg_notify(%s, '')", [(channel_id(work_channel(namespace, prepared.request.queue.server)),)]

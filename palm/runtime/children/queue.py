@@ -206,7 +206,7 @@ class ChildQueue:
     def on_raised(self, group: MessageGroup, index: int, outcome: Raised) -> None:
         """Handle a retriable exception that the function raised while processing one message."""
         invocation, tries = group.invocation, group.tries + 1
-        end = self.retries.decide(tries, outcome.failure, invocation.effect.expires)
+        end = self.retries.decide(tries, outcome, invocation.effect, index)
         if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
             retry = MessageGroup(invocation, [index], tries, group.deaths)
             self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(retry))

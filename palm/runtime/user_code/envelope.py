@@ -46,9 +46,9 @@ class Work(Struct):
     """
     first_called_at: int = 0
     """The time (ns) at which the function was first called for these messages, or 0 if it has not been called yet."""
-    increments: tuple[int, dict[str, int]] | None = None
+    increments: tuple[tuple[int, str], dict[str, int]] | None = None
     """A pair that describes the last message that incremented counters in the key-value store. The first item is the
-    message's index, and the second is the number of times that the message incremented each key.
+    message's index and `event_id`, and the second is the number of times that the message incremented each key.
     """
     event_id: str = ""
     """The id of the event being processed, while a `KeyedServer` or `WindowedServer` handles a message that contains

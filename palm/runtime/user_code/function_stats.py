@@ -87,6 +87,11 @@ class FunctionStats:
         if statuses is not None:
             count -= statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             self.total_latency_ns += latency_ns * statuses.count(Status.BUSY)  # these have run, and will be retried
+            stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in payloads)
+            count, self.failed = (
+                count - stored,
+                self.failed - stored,
+            )  # as will these tasks, which count as failed below
             for status in _FAILURES:
                 if failed := statuses.count(status):
                     self.failed += failed

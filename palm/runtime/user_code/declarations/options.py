@@ -12,10 +12,11 @@ from dataclasses import dataclass
 from typing import Any, Callable, Collection, TypeVar, overload
 
 from palm.core.text.names import check_name
-from palm.errors import BadRequest
+from palm.errors import MAX_RETRY_DELAY_S, BadRequest
 
 _ATTRIBUTE = "_palm_options"
 MAX_RETRIES = 100
+DEFAULT_MAX_BACKOFF_NS = 60_000_000_000
 MAX_CONCURRENCY = 4_096
 MAX_BATCH = 4_096
 CODECS = ("bytes", "text", "json", "pickle")
@@ -32,6 +33,7 @@ class Options:
 
     retries: int = 0
     backoff_ns: int = 100_000_000
+    given_max_backoff_ns: int | None = None
     retry_on: tuple[type[BaseException], ...] = (Exception,)
     timeout_ns: int | None = None
     at_most_once: bool = False
@@ -56,6 +58,10 @@ class Options:
     """The maximum number of calls per second across all instances, or 0 for no limit."""
     rpc: bool = False
     """Whether the payload is a JSON object of named arguments."""
+
+    @property
+    def max_backoff_ns(self) -> int:
+        return self.given_max_backoff_ns or max(DEFAULT_MAX_BACKOFF_NS, self.backoff_ns)
 
     @property
     def retries_timeouts(self) -> bool:
@@ -88,6 +94,7 @@ def function(
     *,
     retries: int = 0,
     backoff: float = 0.1,
+    max_backoff: float | None = None,
     retry_on: type[BaseException] | tuple[type[BaseException], ...] = Exception,
     timeout: float | None = None,
     at_most_once: bool = False,
@@ -106,6 +113,7 @@ def function(
     *,
     retries: int = 0,
     backoff: float = 0.1,
+    max_backoff: float | None = None,
     retry_on: type[BaseException] | tuple[type[BaseException], ...] = Exception,
     timeout: float | None = None,
     at_most_once: bool = False,
@@ -122,7 +130,9 @@ def function(
         given: The method, when the decorator is used without parentheses.
         retries: How many times to run the function again after it raises, within the message's deadline. If all
             attempts fail, the caller gets the last error.
-        backoff: Seconds before the first retry. The delay doubles for each further retry, up to a minute.
+        backoff: Seconds before the first retry. The delay doubles for each further retry, and is shortened by
+            up to a quarter at random.
+        max_backoff: The longest delay in seconds. By default it is 60 or `backoff`, whichever is larger.
         retry_on: The exception type, or tuple of types, to retry. Timeouts are retried only if `TimeoutError` itself
             is listed.
         timeout: Seconds that one attempt may take. When the timeout expires, an `async def` function is cancelled and
@@ -183,7 +193,10 @@ def function(
             raise BadRequest(f"function {name!r}: callers is {callers!r}; expected a list of names: [{callers!r}]")
         options = Options(
             retries=retries,
-            backoff_ns=nanoseconds(name, "backoff", backoff),
+            backoff_ns=nanoseconds(name, "backoff", backoff, MAX_RETRY_DELAY_S),
+            given_max_backoff_ns=None
+            if max_backoff is None
+            else nanoseconds(name, "max_backoff", max_backoff, MAX_RETRY_DELAY_S),
             retry_on=kinds,
             timeout_ns=None if timeout is None else nanoseconds(name, "timeout", timeout),
             at_most_once=at_most_once,
@@ -199,6 +212,8 @@ def function(
             rate=0.0 if rate is None else calls_per_second(name, rate),
             rpc=options_of(decorated).rpc,
         )
+        if options.max_backoff_ns < options.backoff_ns:
+            raise BadRequest(f"function {name!r}: max_backoff is {max_backoff}, which is less than backoff={backoff}")
         set_options(decorated, options)
         return decorated
 
@@ -233,7 +248,10 @@ def calls_per_second(name: str, rate: object) -> float:
     return float(match[1]) / _SECONDS_IN[match[2]]
 
 
-def nanoseconds(name: str, option: str, value: object) -> int:
-    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= 86_400:
-        raise BadRequest(f"function {name!r}: {option} is {value!r}; expected a number of seconds above 0, up to a day")
+def nanoseconds(name: str, option: str, value: object, max_s: float = 86_400) -> int:
+    if isinstance(value, bool) or not isinstance(value, int | float) or not 0 < value <= max_s:
+        limit = "a day" if max_s == 86_400 else f"{max_s:.0f}"
+        raise BadRequest(
+            f"function {name!r}: {option} is {value!r}; expected a number of seconds above 0, up to {limit}"
+        )
     return round(value * 1e9)

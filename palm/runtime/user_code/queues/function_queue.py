@@ -250,7 +250,7 @@ class FunctionQueue:
 
     def _report(self, item: RunningMessage, outcome: Any) -> None:
         if isinstance(outcome, Raised):
-            outcome = self._retries.decide(item.tries, outcome.failure, item.invocation.effect.expires)
+            outcome = self._retries.decide(item.tries, outcome, item.invocation.effect, item.index)
         self._context.reporter.finish_soon(item.invocation, (item.index,), (outcome,))
 
     # -- where user code runs -----------------------------------------------------------------------------------------

@@ -1,0 +1,36 @@
+"""The notifications that tell a server's dispatchers where to look for new work.
+
+A notice is a kind followed by its arguments, separated by spaces. A dispatcher that gets any other text, such as the
+empty notification of release 0.3.0, looks at all its queues. Notices only save time: dispatchers also poll.
+"""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+READY = "ready"
+"""`ready FIRST QUEUE`: tasks of the queue with this `queue_tag` are ready, none with a row number below `FIRST`."""
+
+DUE = "due"
+"""`due TIME`: a delayed task becomes due at this Unix time."""
+
+CHECK = "check"
+"""`check FIRST`: there are blocked tasks that no dispatcher has checked, none with a row number below `FIRST`."""
+
+CANCELLED = "cancelled"
+"""A running task was cancelled."""
+
+FINISHED_CHANNEL = "finished tasks"
+"""The notification channel for finished tasks. The text of each notification is two row numbers, `FIRST LAST`, and the
+rows of the finished tasks lie within that range.
+"""
+
+
+def work_channel(namespace: str, server: str) -> str:
+    """Return the name of the notification channel that wakes a server's dispatchers."""
+    return f"tasks of {namespace} {server}"
+
+
+def queue_tag(key: str) -> str:
+    """Return a short name for a queue, whose key may be too long for a notification."""
+    return f"{crc32(key.encode()):x}"
