@@ -14,8 +14,8 @@ import pickle
 import sys
 import types
 import typing
-from collections.abc import Callable
-from dataclasses import replace
+from collections.abc import Callable, Mapping
+from dataclasses import is_dataclass, replace
 from enum import Enum
 from functools import lru_cache, partial, reduce
 from operator import methodcaller, or_
@@ -24,7 +24,6 @@ from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
-from palm.core.windows import WindowResult
 from palm.wire.declared import StringForm
 from palm.wire.json_payloads import encode_marked, json_codec
 from palm.wire.marks import remove_marks
@@ -270,10 +269,11 @@ def unwrap_hint(hint: Any) -> Any:
 def _mentions_bytes(hint: Any) -> bool:
     """Whether `bytes` is a direct argument of the type hint, as in `bytes | None` or `tuple[str, bytes]`.
 
-    The hints `dict[str, bytes]` and `WindowResult[str, bytes]` do not count as containing raw bytes, because values of
-    those two types are encoded entirely as JSON.
+    A mapping or a generic class such as `WindowResult[str, bytes]` does not count, because it is encoded as JSON.
     """
-    return bytes in map(unwrap_hint, get_args(hint)) and get_origin(hint) not in (dict, WindowResult)
+    kind = get_origin(hint)
+    is_object = isinstance(kind, type) and (issubclass(kind, (Mapping, msgspec.Struct)) or is_dataclass(kind))
+    return bytes in map(unwrap_hint, get_args(hint)) and not is_object
 
 
 def _encode_bytes(value: Any) -> bytes:

@@ -127,7 +127,7 @@ def is_set(position: Position) -> bool:
     return given is None or position.field.name in given
 
 
-def is_validated(position: Position) -> bool:
+def _is_validated(position: Position) -> bool:
     """Whether this is a scalar field that validators have produced, and whose JSON is the value itself."""
     if not (position.is_field and position.field.has_validator and type(position.value) in _SCALARS):
         return False
@@ -156,7 +156,7 @@ def add_marks(found: list[Position], *, marks_validated: bool) -> None:
         elif isinstance(value, datetime) and not position.field.is_custom:
             container[key] = exact_time(value, f" at {position.path}") or data
         if position.is_field:
-            is_restored = marks_validated and is_validated(position)
+            is_restored = marks_validated and _is_validated(position)
             mark = marks.VALIDATED if is_restored else b"" if is_set(position) else marks.UNSET
             for name in _readable_keys(position):
                 if mark:

@@ -11,6 +11,7 @@ import re
 from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
 from contextlib import suppress
+from datetime import date
 from functools import cached_property, lru_cache
 from math import isfinite
 from typing import Annotated, Any, get_origin
@@ -18,7 +19,7 @@ from typing import Annotated, Any, get_origin
 import msgspec
 
 from palm.wire import marks
-from palm.wire.pydantic_fields import Position, add_marks, apply_marks, is_set, is_validated, positions, root_field
+from palm.wire.pydantic_fields import Position, add_marks, apply_marks, is_set, positions, root_field
 from palm.wire.pydantic_flat import FlatModel, is_flat
 from palm.wire.pydantic_traits import Traits, traits_of
 from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints
@@ -210,13 +211,13 @@ class _Codec:
         found = positions(value, root, self._root_field)
         problem = next(filter(None, map(_masked_secret, found)), "")
         # A server runs validators whatever the sender claims, so they must leave an argument as it is.
-        validated = list(filter(is_validated, found)) if self._role == "argument" else []
+        validated = list(filter(_may_change_again, found)) if self._role == "argument" else []
         add_marks(found, marks_validated=self._role == "result")
         payload = marks.write_marked(root[0])
         if self._needs_comparison and not problem:
             problem = _changed_member(found, self._read_back(payload))
         if validated:
-            problem = problem or self._changed_by_validator(validated, payload)
+            problem = problem or self._changed_by_validator(value, validated, payload)
         if problem and self._role != "result":
             raise ValueError(problem)
         return payload.rstrip() + marks.LOSSY if problem else payload
@@ -234,14 +235,22 @@ class _Codec:
         found = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
         return {position.path: position.value for position in found}
 
-    def _changed_by_validator(self, validated: list[Position], payload: bytes) -> str:
-        once = self._read_back(payload)
-        changed = [item for item in validated if once.get(item.path, item.value) != item.value]
+    def _json_by_path(self, value: Any, raw: bytes) -> dict[str, Any]:
+        found = positions(value, [marks.parse_marked(raw, keep_digits=False)], self._root_field)
+        return {position.path: position.container[position.key] for position in found}
+
+    def _changed_by_validator(self, value: Any, validated: list[Position], payload: bytes) -> str:
+        if (decoded := self._read(payload)) is None:
+            return ""
+        again = self._to_json(decoded)
+        before, once = self._json_by_path(value, self._to_json(value)), self._json_by_path(decoded, again)
+        changed = [item.path for item in validated if item.path in once and once[item.path] != before.get(item.path)]
         if not changed:
             return ""
         # A value that was assigned after validation changes once, and then stays the same.
-        twice = self._read_back(self._to_json(self._read(payload)))
-        for path in (item.path for item in changed if twice.get(item.path) != once[item.path]):
+        decoded = self._read(again)
+        twice = {} if decoded is None else self._json_by_path(decoded, self._to_json(decoded))
+        for path in (path for path in changed if twice.get(path) != once[path]):
             return (
                 f"the field at {path} has been through its validator, and the server's validation would change it "
                 "again: send a dict with the original input, or make the validator leave its own output unchanged"
@@ -348,6 +357,8 @@ def describe_error(error: Exception) -> str:
             reason = "{discriminator} should be one of {expected_tags}".format_map(item["ctx"])
         elif item["type"] in ("uuid_parsing", "bytes_invalid_encoding", "base64_decode"):
             reason = re.split("[,:]", reason)[0]
+        elif isinstance(text := item["input"], str) and len(text) > 2 and "expected" not in item.get("ctx", {}):
+            reason = reason.replace(text, "...") if text in str(item.get("ctx")) else reason
         problems.append(f"{reason} - at `${path}`")
     return "; ".join(problems)
 
@@ -357,6 +368,12 @@ def _is_default(data: Any, members: list[marks.Json]) -> bool:
     defaults = [member["default"] for member in members if "default" in member]
     is_literal = any("const" in member or "enum" in member for member in members)
     return not is_literal and type(data) is not dict and defaults == [data]
+
+
+def _may_change_again(position: Position) -> bool:
+    """Whether this field has been through a validator. A time is exempt, because a validator may set it on arrival."""
+    is_exempt = isinstance(position.value, date) or is_model(position.value)
+    return position.is_field and position.field.has_validator and is_set(position) and not is_exempt
 
 
 def _masked_secret(position: Position) -> str:

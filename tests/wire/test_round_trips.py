@@ -6,8 +6,10 @@ import dataclasses
 import datetime
 import decimal
 import enum
+import subprocess
+import sys
 import uuid
-from typing import Any, Literal, NamedTuple, NewType, TypedDict
+from typing import Annotated, Any, Generic, Literal, NamedTuple, NewType, TypedDict, TypeVar
 
 import msgspec
 import numpy
@@ -255,3 +257,32 @@ def test_tables_keep_their_index_dtypes_and_missing_values() -> None:
     assert as_argument(table, pyarrow.Table).equals(table)
     with pytest.raises(BadPayload, match="not an Arrow IPC stream"):
         as_argument(encode_value(table)[:-20], pyarrow.Table)
+
+
+def test_pandas_extension_types_survive_in_a_new_process() -> None:
+    frame = pandas.DataFrame({"month": pandas.period_range("2026-01", periods=1), "bin": pandas.interval_range(0, 1)})
+    code = (
+        "import sys, pandas; from palm.wire.payloads import codec_of\n"
+        "print(*codec_of(pandas.DataFrame).decode(sys.stdin.buffer.read()).dtypes)"
+    )
+    printed = subprocess.run([sys.executable, "-c", code], input=encode_value(frame), capture_output=True).stdout
+    assert printed.decode().strip() == " ".join(map(str, frame.dtypes))
+
+
+Item = TypeVar("Item")
+
+
+@dataclasses.dataclass
+class Box(Generic[Item]):
+    item: Item
+
+
+def test_generic_class_of_bytes_is_json() -> None:
+    assert as_argument(Box(b"\xff"), Box[bytes]) == Box(b"\xff")
+
+
+def test_list_that_a_validator_would_change_again_is_refused() -> None:
+    hashed = pydantic.AfterValidator(lambda codes: [f"#{code}" for code in codes])
+    recovery = pydantic.create_model("Recovery", codes=(Annotated[list[str], hashed], ...))
+    with pytest.raises(ValueError, match=r"\$.codes has been through its validator"):
+        encode_value(recovery(codes=["a"]))

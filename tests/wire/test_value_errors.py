@@ -48,6 +48,7 @@ class Account:
         (Annotated[Cat | Dog, pydantic.Field(discriminator="kind")], {"kind": SECRET}, "'kind' should be one of"),
         (Annotated[str, pydantic.Field(max_length=3)], SECRET, "at most 3 characters"),
         (Annotated[uuid.UUID, pydantic.Field()], SECRET, "UUID"),
+        (Annotated[int, pydantic.BeforeValidator(int)], SECRET, "invalid literal"),
         (Account, {"role": SECRET}, r"Invalid enum value - at `\$.role`"),
         (dict[str, Literal["a"]], {"key": SECRET}, "Invalid enum value"),
         (Tagged, {"type": SECRET}, r"Invalid value - at `\$.type`"),

@@ -170,7 +170,9 @@ class _KeyedStage:
     def store(self, call: _Call, index: int, returned: object) -> None:
         """Encode what the user's function returned for an event, and add it to the reply."""
         if not isinstance(returned, tuple) or len(returned) != 2:
-            raise _bad_result(f"returned {returned!r:.80}; it must return a pair, as in `return state, result`")
+            raise _bad_result(
+                f"returned a {type(returned).__name__}; it must return a pair, as in `return state, result`"
+            )
         state, result = returned
         if isinstance(result, list) or hasattr(result, "__next__"):
             results = [_as_bytes(self._encode_result(value), "result") for value in result if value is not None]
@@ -260,7 +262,9 @@ def _microseconds(time: Any) -> int:
     try:
         return microseconds_of(time)
     except ValueError as error:
-        raise _bad_result(f"has the event time {time!r:.80}; `time` must return {error}") from None
+        raise _bad_result(
+            f"has an invalid event time of type {type(time).__name__}; `time` must return {error}"
+        ) from None
 
 
 def _as_bytes(value: object, kind: str) -> bytes:
