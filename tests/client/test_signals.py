@@ -15,11 +15,12 @@ from traceback import format_stack, walk_stack
 import pytest
 
 from palm import Client, PalmError
+from palm.errors import NoSuchJob
 from tests.support.cluster import cluster, wait_until
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
 SERVER = """
-import signal, sys, palm
+import asyncio, signal, sys, threading, palm
 
 class TimeLimit(Exception):
     pass
@@ -35,9 +36,19 @@ class Echo(palm.RegisteredServer):
                 sys.setprofile(None)
                 signal.raise_signal(signal.SIGUSR1)
 
-        signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+        def on_signal(*_):
+            raise TimeLimit
+
+        signal.signal(signal.SIGUSR1, on_signal)
         sys.setprofile(on_event)
         return b"armed"
+
+    async def interrupt_idle(self, payload):
+        main = threading.main_thread().ident
+        while sys._current_frames()[main].f_code.co_name != "next_work":
+            await asyncio.sleep(0.01)
+        signal.pthread_kill(main, signal.SIGUSR1)
+        return b""
 
     def nested(self, route):
         def on_signal(*_):
@@ -154,8 +165,23 @@ def enqueue(client) -> None:
     assert client.enqueue("nobody.work", b"one").id
 
 
+def delete_job(client) -> None:
+    try:
+        client.named_jobs.delete("missing")
+    except NoSuchJob:
+        return
+    raise AssertionError("there is no such job")
+
+
 LONG = pytest.mark.long
-OPERATIONS = [call, enqueue, list_instances, pytest.param(use_store, marks=LONG), pytest.param(run_job, marks=LONG)]
+OPERATIONS = [
+    call,
+    enqueue,
+    delete_job,
+    list_instances,
+    pytest.param(use_store, marks=LONG),
+    pytest.param(run_job, marks=LONG),
+]
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
@@ -247,3 +273,10 @@ def test_nested_calls_survive_a_handler_that_raises_anywhere(client) -> None:
 def test_server_with_a_handler_keeps_its_event_loop_off_the_main_thread(client) -> None:
     assert client.call("front.arm", b"") == b"armed"
     assert [client.call("front.echo", b"one") for _ in range(3)] == [b"one"] * 3
+
+
+def test_idle_server_survives_a_handler_that_raises(client) -> None:
+    client.call("front.arm", b"")
+    before = {instance.peer for instance in client.instances()}
+    client.call("front.interrupt_idle", b"")
+    assert client.call("front.echo", b"one") == b"one" and {instance.peer for instance in client.instances()} == before

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import json
+import operator
 from collections import Counter
 from dataclasses import dataclass
 from itertools import chain
-from typing import Any, Iterator, Literal, Sequence
+from typing import Any, Callable, Iterator, Literal, Sequence
 
 from palm.client.durable.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.client.durable.streams.reading import StreamState
@@ -75,8 +76,9 @@ class NamedJobs:
     while a job is running.
     """
 
-    def __init__(self, journal: Journal, namespace: str = "palm") -> None:
+    def __init__(self, journal: Journal, namespace: str = "palm", shield: Callable[..., Any] = operator.call) -> None:
         self._journal = journal
+        self._shield = shield  # a signal handler that used the journal during a write would deadlock with SQLite
         self._namespace = namespace
 
     def list(self) -> Sequence[JobInfo]:
@@ -162,6 +164,9 @@ class NamedJobs:
         Raises:
             NoSuchJob: There is no job with this name.
         """
+        return int(self._shield(lambda: self._retry(name)))
+
+    def _retry(self, name: str) -> int:
         with self._journal.transaction() as tx:
             job = self._get(tx, name)
             tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])  # also locks the job
@@ -190,6 +195,9 @@ class NamedJobs:
         Raises:
             NoSuchJob: There is no job with this name.
         """
+        self._shield(lambda: self._delete(name))
+
+    def _delete(self, name: str) -> None:
         with self._journal.transaction() as tx:
             tx.execute("DELETE FROM palm_jobs WHERE id = ?", [self._get(tx, name).id])
 

@@ -21,6 +21,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 from palm.net.threads.shared_loop import SharedLoop
+from palm.net.threads.signal_safety import next_work
 
 T = TypeVar("T")
 
@@ -83,7 +84,7 @@ class MainThread:
                     self._exit_now(code)
 
         threading.Thread(target=run_loop, name="palm", daemon=True).start()
-        while (work := self._queue.get()) is not None:
+        while (work := next_work(self._queue)) is not None:
             work()
         flush()
         self._is_free.set()

@@ -7,6 +7,7 @@ use the client. The main thread must therefore not hold a lock or update shared 
 from __future__ import annotations
 
 import _thread
+import logging
 import os
 import threading
 import weakref
@@ -44,6 +45,17 @@ def active_handlers() -> dict[int, Any]:
         }
         cache = _cache = handlers, active
     return cache[1]
+
+
+def next_work(queue: SimpleQueue[Value | None]) -> Value | None:
+    """Wait for the next item of an idle server's queue. A late alarm is logged, and does not stop the server."""
+    while True:
+        try:
+            for item in iter(queue.get, None):  # unlike a call, a `for` runs no handler before it has stored the item
+                return item
+            return None
+        except Exception:  # from a signal handler; SystemExit still ends the process
+            logging.getLogger("palm.server").exception("a signal handler raised while no function was running")
 
 
 class Shield:
