@@ -7,6 +7,7 @@ languages read the same value as without it. Anyone can write a mark, so a serve
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Iterator
 from typing import Any
 
@@ -19,7 +20,7 @@ UTF8 = b"\t \t  \t"
 UNSET = b"\t \t \t "
 """Follows the key of a pydantic field that was not set."""
 VALIDATED = b"\t \t \t\t"
-"""Follows the key of a field in a result that has already been through the model's validators."""
+"""Follows the key of a field that has already been through its validators. See `validated_by`."""
 LOSSY = b"\t \t\t  "
 """Follows a result from which its pydantic type cannot be restored, such as one with a masked secret."""
 
@@ -28,12 +29,12 @@ TAB = ord("\t")
 
 Json = dict[str, Any]
 
-_MARK = rb"(\t \t[ \t]{3})(?![ \t])"
+_MARK = rb"(\t \t[ \t]{3}(?:[ \t]{16})?)(?![ \t])"
 _ANY_MARK = re.compile(rb"(?<!\s)" + _MARK)
 _STRING_MARK = re.compile(b'"' + _MARK)
 _SEPARATOR = "<mark 6f1c0b9e52d7a384>"
 """Separates a string from its mark while the mark is inside the quotes, which is how it passes through msgspec."""
-_QUOTED_MARK = re.compile(_SEPARATOR.encode() + rb'([0-9a-f]{12})"')
+_QUOTED_MARK = re.compile(_SEPARATOR.encode() + rb'([0-9a-f]+)"')
 _NUMBERS = {int, float, bool, type(None), msgspec.Raw}
 
 
@@ -49,8 +50,18 @@ def marked(text: str, mark: bytes) -> Marked:
     return result
 
 
+def validated_by(names: list[str]) -> bytes:
+    """Return the `VALIDATED` mark with a checksum of the validators' names, since a receiver may have other ones."""
+    bits = f"{zlib.crc32(repr(sorted(names)).encode()) & 0xFFFF:016b}"
+    return VALIDATED + bits.replace("0", " ").replace("1", "\t").encode()
+
+
 def mark_of(item: object) -> bytes:
     return item.mark if type(item) is Marked else b""
+
+
+def is_lossy(payload: bytes) -> bool:
+    return LOSSY in _ANY_MARK.findall(payload)
 
 
 def remove_marks(payload: bytes) -> bytes:
@@ -63,6 +74,17 @@ def tidy(result: bytes) -> bytes:
     if TAB not in result:
         return result
     return _ANY_MARK.sub(lambda match: UTF8 if match[1] == UTF8 else b"", result)
+
+
+def tidy_if_json(result: bytes) -> bytes:
+    """Like `tidy`, for a stored result whose type is not known."""
+    tidied = tidy(result)
+    if tidied != result:
+        try:
+            msgspec.json.decode(result, type=msgspec.Raw)
+        except (msgspec.DecodeError, RecursionError):
+            return result
+    return tidied
 
 
 def parse_marked(payload: bytes, *, keep_digits: bool = True) -> Any:

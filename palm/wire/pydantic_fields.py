@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from base64 import b64encode, urlsafe_b64encode
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Iterable
+from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from datetime import datetime
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, NamedTuple, get_args
+
+import msgspec
 
 from palm.wire import marks
 from palm.wire.values import exact_time, nested_hints
@@ -25,7 +28,8 @@ class Field(NamedTuple):
         name: The attribute name.
         written_as: The key under which pydantic writes the field.
         read_as: The keys under which pydantic looks for it.
-        has_validator: Whether a validator of the user may change the field.
+        validated_mark: The mark for the user's validators that may change the field, or empty if there are none.
+        has_serializer: Whether the user chooses how the field is written.
         is_custom: Whether its value may change by design, through a validator, a serializer or an `Any` in its hint.
         has_union: Whether its hint has a union of several types besides None.
     """
@@ -33,7 +37,8 @@ class Field(NamedTuple):
     name: str
     written_as: str
     read_as: list[str]
-    has_validator: bool = False
+    validated_mark: bytes = b""
+    has_serializer: bool = False
     is_custom: bool = False
     has_union: bool = False
 
@@ -53,45 +58,41 @@ class Position(NamedTuple):
     may_have_moved: bool = False
 
 
-def root_field(hint: Any) -> Field:
-    """Describe a whole value with this hint as if it were a field."""
-    parts = list(_hint_parts(hint))
-    hooks = [type(part).__name__ for part in parts]
-    has_validator = any(hook.endswith("Validator") for hook in hooks)
+def root_field(hint: Any, validators: Iterable[Any] = (), *, has_serializer: bool = False) -> Field:
+    """Describe a value with this hint as if it were a field. The other arguments add to what the hint says."""
+    parts = list(nested_hints(hint, into_classes=False))
+    validators = [*validators, *(part for part in parts if type(part).__name__.endswith("Validator"))]
+    functions = [getattr(item, "func", None) for item in validators]
+    mark = marks.validated_by([getattr(item, "__qualname__", "") for item in functions]) if functions else b""
+    has_serializer = has_serializer or any(type(part).__name__.endswith("Serializer") for part in parts)
     is_untyped = any(part is kind for part in parts for kind in (Any, object, dict, list, tuple, set))
-    is_custom = has_validator or is_untyped or any(hook.endswith("Serializer") for hook in hooks)
     has_union = any("Union" in type(part).__name__ and len({*get_args(part)} - {type(None)}) > 1 for part in parts)
-    return Field("", "", [], has_validator, is_custom, has_union)
-
-
-def _hint_parts(hint: Any) -> Iterator[Any]:
-    return nested_hints(hint, into_classes=False)
+    return Field("", "", [], mark, has_serializer, bool(mark or has_serializer or is_untyped), has_union)
 
 
 @lru_cache(maxsize=256)
 def fields_of(kind: Any) -> list[Field]:
+    """Describe the fields of a model or dataclass. Any other class has none."""
     declared = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None)
     if not declared:
         plain = fields(kind) if is_dataclass(kind) else ()
         return [root_field(item.type)._replace(name=item.name, written_as=item.name) for item in plain]
     decorators, described = kind.__pydantic_decorators__, []
     for name, info in declared.items():
-        field, alias = root_field(info.rebuild_annotation()), info.validation_alias or name
-        validators = [*decorators.field_validators.values(), *decorators.validators.values()]
-        has_validator = field.has_validator or _applies(validators, name)
-        has_validator = has_validator or bool(decorators.model_validators and info.is_required())
-        has_serializer = decorators.model_serializers or _applies(decorators.field_serializers.values(), name)
-        has_serializer = has_serializer or getattr(kind, "model_config", {}).get("json_encoders")
+        validators = _for_field(name, [*decorators.field_validators.values(), *decorators.validators.values()])
+        # A model validator that sets an optional field usually computes it, and is meant to do so each time.
+        validators += decorators.model_validators.values() if info.is_required() else ()
+        serializers = decorators.model_serializers or _for_field(name, decorators.field_serializers.values())
+        serializers = serializers or getattr(kind, "model_config", {}).get("json_encoders")
+        field = root_field(info.rebuild_annotation(), validators, has_serializer=bool(serializers))
+        alias = info.validation_alias or name
         read_as = [item for item in getattr(alias, "choices", [alias]) if isinstance(item, str)]
-        is_custom = bool(field.is_custom or has_validator or has_serializer)
-        described.append(
-            Field(name, info.serialization_alias or name, read_as, has_validator, is_custom, field.has_union)
-        )
+        described.append(field._replace(name=name, written_as=info.serialization_alias or name, read_as=read_as))
     return described
 
 
-def _applies(decorators: Any, name: str) -> bool:
-    return any({name, "*"} & set(item.info.fields) for item in decorators)
+def _for_field(name: str, decorators: Iterable[Any]) -> list[Any]:
+    return [item for item in decorators if {name, "*"} & set(item.info.fields)]
 
 
 def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
@@ -105,11 +106,11 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
             found.append(Position(value.root, container, key, path, fields_of(kind)[0], None, False, has_moved))
         elif type(data) is list and isinstance(value, list | tuple | set | frozenset | deque):
             if len(value) == len(data) and not marks.has_only_numbers(data):
-                has_moved = has_moved or field.has_validator or isinstance(value, set | frozenset)
+                has_moved = has_moved or bool(field.validated_mark) or isinstance(value, set | frozenset)
                 for index, item in enumerate(value):
                     found.append(Position(item, data, index, f"{path}[{index}]", field, owner, False, has_moved))
         elif type(data) is dict and isinstance(value, dict):
-            has_moved = has_moved or field.has_validator
+            has_moved = has_moved or bool(field.validated_mark)
             for item, name in zip(value.values(), data, strict=True) if len(value) == len(data) else ():
                 found.append(Position(item, data, name, f"{path}.{name}", field, owner, False, has_moved))
         elif type(data) is dict and (declared := fields_of(kind)):
@@ -127,19 +128,10 @@ def is_set(position: Position) -> bool:
     return given is None or position.field.name in given
 
 
-def _is_validated(position: Position) -> bool:
-    """Whether this is a scalar field that validators have produced, and whose JSON is the value itself."""
-    if not (position.is_field and position.field.has_validator and type(position.value) in _SCALARS):
-        return False
-    return is_set(position) and _as_type_of(position) == position.value
-
-
-def _as_type_of(position: Position) -> Any:
-    data = position.container[position.key]
-    try:
-        return type(position.value)(str(data) if isinstance(data, str | int | float) else bytes(data).decode())
-    except (TypeError, ValueError, ArithmeticError):
-        return None
+def is_validated_again(position: Position) -> bool:
+    """Whether the sender has already run this field's validators."""
+    mark = position.field.validated_mark
+    return bool(mark) and position.is_field and not position.may_have_moved and marks.mark_of(position.key) == mark
 
 
 def add_marks(found: list[Position], *, marks_validated: bool) -> None:
@@ -156,8 +148,7 @@ def add_marks(found: list[Position], *, marks_validated: bool) -> None:
         elif isinstance(value, datetime) and not position.field.is_custom:
             container[key] = exact_time(value, f" at {position.path}") or data
         if position.is_field:
-            is_restored = marks_validated and _is_validated(position)
-            mark = marks.VALIDATED if is_restored else b"" if is_set(position) else marks.UNSET
+            mark = marks.UNSET if not is_set(position) else position.field.validated_mark if marks_validated else b""
             for name in _readable_keys(position):
                 if mark:
                     marked_keys.setdefault(id(container), (container, {}))[1][name] = marks.marked(name, mark)
@@ -177,17 +168,23 @@ def _readable_keys(position: Position) -> list[str]:
     return [key, read_as[0]]
 
 
-def apply_marks(found: list[Position], *, trusts_sender: bool) -> None:
-    """Restore which fields of a decoded value are unset. If the sender is trusted, also undo the effect of validators
-    on the fields that had already been through them.
-    """
+def restore_unset(found: list[Position]) -> None:
+    """Make the fields of a decoded value unset that were unset when it was sent."""
     for position in found:
-        if not position.is_field or position.may_have_moved:
-            continue
-        mark, name = marks.mark_of(position.key), position.field.name
-        if mark == marks.UNSET:
-            getattr(position.owner, "__pydantic_fields_set__", set()).discard(name)
-        elif mark == marks.VALIDATED and trusts_sender and position.field.has_validator:
-            sent = _as_type_of(position) if type(position.value) in _SCALARS else None
-            if sent is not None and hasattr(position.owner, "__dict__"):
-                vars(position.owner)[name] = sent
+        if position.is_field and not position.may_have_moved and marks.mark_of(position.key) == marks.UNSET:
+            getattr(position.owner, "__pydantic_fields_set__", set()).discard(position.field.name)
+
+
+def restore_validated(found: list[Position]) -> None:
+    """Give the strings and numbers that have been validated twice the values with which they were sent."""
+    for position in filter(is_validated_again, found):
+        kind, data = type(position.value), position.container[position.key]
+        if (
+            kind in _SCALARS
+            and data is not None
+            and not position.field.has_serializer
+            and hasattr(position.owner, "__dict__")
+        ):
+            with suppress(TypeError, ValueError, ArithmeticError):  # the validator has changed the type
+                text = str(data) if type(data) is not msgspec.Raw else bytes(data).decode()
+                vars(position.owner)[position.field.name] = kind(text)

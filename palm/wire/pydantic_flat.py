@@ -9,7 +9,6 @@ from __future__ import annotations
 import re
 from collections import deque
 from datetime import datetime
-from decimal import Decimal
 from typing import Any
 
 import msgspec
@@ -48,13 +47,8 @@ class FlatModel:
                 return None
             if field.name not in given:
                 text = text.replace(key + b":", key + marks.UNSET + b":")
-            elif field.has_validator and marks_validated:
-                if kind is Decimal:
-                    return None
-                if kind in (str, int, float):
-                    item = b":" + msgspec.json.encode(value)
-                    for end in b",", b"}":  # no match if a serializer has written something other than the value
-                        text = text.replace(key + item + end, key + marks.VALIDATED + item + end)
+            elif field.validated_mark and marks_validated:
+                text = text.replace(key + b":", key + field.validated_mark + b":")
         return b"{" + text[1:]
 
     def omit_defaults(self, payload: bytes) -> bytes:

@@ -19,7 +19,16 @@ from typing import Annotated, Any, get_origin
 import msgspec
 
 from palm.wire import marks
-from palm.wire.pydantic_fields import Position, add_marks, apply_marks, is_set, positions, root_field
+from palm.wire.pydantic_fields import (
+    Position,
+    add_marks,
+    is_set,
+    is_validated_again,
+    positions,
+    restore_unset,
+    restore_validated,
+    root_field,
+)
 from palm.wire.pydantic_flat import FlatModel, is_flat
 from palm.wire.pydantic_traits import Traits, traits_of
 from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints
@@ -86,6 +95,7 @@ class _Codec:
     def __init__(self, hint: Any, role: Role) -> None:
         self._hint, self._role = hint, role
         self._adapter = _adapter(hint)
+        self._marks_validated = role in ("argument", "result")  # a stored value must stay readable
 
     @cached_property
     def _traits(self) -> Traits:
@@ -133,10 +143,9 @@ class _Codec:
                 return other
         if not self._needs_marks and "default" not in traits.kinds:
             return raw
-        if self._flat is not None and type(value) is self._hint and is_flat(raw):
-            payload = self._flat.add_marks(value, raw, marks_validated=self._role == "result")
-            if payload and (self._role != "argument" or not traits.has_validators or self._is_stable(payload, raw)):
-                return payload
+        flat = self._flat if type(value) is self._hint and is_flat(raw) else None
+        if flat is not None and (payload := flat.add_marks(value, raw, marks_validated=self._marks_validated)):
+            return payload
         if self._needs_marks or self._to_json(value, exclude_unset=True) != raw:
             return self._marked(value, raw)
         return raw
@@ -146,11 +155,6 @@ class _Codec:
             return False
         items = [*value.__dict__.values(), *(value.__pydantic_extra__ or {}).values()]
         return all(type(item) in _NOT_FLOATS or type(item) is float and isfinite(item) for item in items)
-
-    def _is_stable(self, payload: bytes, raw: bytes) -> bool:
-        """Whether validating the payload again leaves it as it is."""
-        decoded = self._read(payload)
-        return decoded is None or self._to_json(decoded) == raw
 
     @cached_property
     def _finished_class(self) -> Any:
@@ -210,14 +214,10 @@ class _Codec:
             return raw
         found = positions(value, root, self._root_field)
         problem = next(filter(None, map(_masked_secret, found)), "")
-        # A server runs validators whatever the sender claims, so they must leave an argument as it is.
-        validated = list(filter(_may_change_again, found)) if self._role == "argument" else []
-        add_marks(found, marks_validated=self._role == "result")
+        add_marks(found, marks_validated=self._marks_validated)
         payload = marks.write_marked(root[0])
         if self._needs_comparison and not problem:
             problem = _changed_member(found, self._read_back(payload))
-        if validated:
-            problem = problem or self._changed_by_validator(value, validated, payload)
         if problem and self._role != "result":
             raise ValueError(problem)
         return payload.rstrip() + marks.LOSSY if problem else payload
@@ -228,34 +228,12 @@ class _Codec:
 
     def _read(self, payload: bytes) -> Any:
         with suppress(BadPayload):
-            return self.decode(payload)
+            return self.decode(payload.replace(marks.VALIDATED, b" "))
 
     def _read_back(self, payload: bytes) -> dict[str, Any]:
         """Return the parts of the value that a receiver with this hint would get, by path."""
         found = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
         return {position.path: position.value for position in found}
-
-    def _json_by_path(self, value: Any, raw: bytes) -> dict[str, Any]:
-        found = positions(value, [marks.parse_marked(raw, keep_digits=False)], self._root_field)
-        return {position.path: position.container[position.key] for position in found}
-
-    def _changed_by_validator(self, value: Any, validated: list[Position], payload: bytes) -> str:
-        if (decoded := self._read(payload)) is None:
-            return ""
-        again = self._to_json(decoded)
-        before, once = self._json_by_path(value, self._to_json(value)), self._json_by_path(decoded, again)
-        changed = [item.path for item in validated if item.path in once and once[item.path] != before.get(item.path)]
-        if not changed:
-            return ""
-        # A value that was assigned after validation changes once, and then stays the same.
-        decoded = self._read(again)
-        twice = {} if decoded is None else self._json_by_path(decoded, self._to_json(decoded))
-        for path in (path for path in changed if twice.get(path) != once[path]):
-            return (
-                f"the field at {path} has been through its validator, and the server's validation would change it "
-                "again: send a dict with the original input, or make the validator leave its own output unchanged"
-            )
-        return ""
 
     # -- decoding ------------------------------------------------------------------------------------------------------
 
@@ -273,7 +251,7 @@ class _Codec:
 
     def _decode_marked(self, payload: bytes) -> Any:
         traits = self._traits
-        if marks.LOSSY in payload and (names := traits.secrets + traits.unions):
+        if (names := traits.secrets + traits.unions) and marks.is_lossy(payload):
             raise BadPayload(
                 f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
                 "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
@@ -281,9 +259,8 @@ class _Codec:
         if self._flat is not None and is_flat(payload) and not (self._has_decimals and _LONG_NUMBER.search(payload)):
             rest = self._flat.omit_defaults(payload)
             value = self._adapter.validator.validate_json(rest)
-            is_changed = self._role == "result" and marks.VALIDATED in rest and not self._writes_as(value, payload)
-            if is_changed or marks.UNSET in rest:
-                self._apply_marks(value, [marks.parse_marked(rest)])
+            if marks.TAB in rest and (marks.UNSET in rest or self._to_json(value) != marks.remove_marks(payload)):
+                self._apply_marks(value, [marks.parse_marked(rest)], payload)
             return value
         root = [marks.parse_marked(payload)]
         if self._resolve_marks(root):  # JSON cannot hold the bytes
@@ -293,14 +270,37 @@ class _Codec:
             value = self._adapter.validate_python(data, strict=False)
         else:
             value = self._adapter.validate_json(marks.write_marked(root[0]))
-        self._apply_marks(value, root)
+        self._apply_marks(value, root, payload)
         return value
 
-    def _writes_as(self, value: Any, payload: bytes) -> bool:
-        return self._to_json(value) == payload.replace(marks.VALIDATED, b"").replace(marks.UNSET, b"")
+    def _apply_marks(self, value: Any, root: list[Any], payload: bytes) -> None:
+        found = positions(value, root, self._root_field)
+        restore_unset(found)
+        if self._role == "result":
+            restore_validated(found)
+        # A server cannot trust the sender, so it keeps what its validators return. A time may be set on arrival.
+        elif paths := [item.path for item in found if is_validated_again(item) and not isinstance(item.value, date)]:
+            self._check_validated_once(value, payload, paths)
 
-    def _apply_marks(self, value: Any, root: list[Any]) -> None:
-        apply_marks(positions(value, root, self._root_field), trusts_sender=self._role == "result")
+    def _check_validated_once(self, value: Any, payload: bytes, paths: list[str]) -> None:
+        """Raise BadPayload if a validator changes its own output for one of these fields."""
+        written = self._to_json(value)
+        sent, once = self._json_by_path(value, payload), self._json_by_path(value, written)
+        paths = [path for path in paths if path in once and once[path] != sent.get(path)]
+        if not paths:
+            return
+        # A value that was assigned after the sender's validation changes once, and then stays the same.
+        again = self._read(written)
+        twice = {} if again is None else self._json_by_path(again, self._to_json(again))
+        for path in (path for path in paths if twice.get(path) != once[path]):
+            raise BadPayload(
+                f"the field at {path} has been through its validator, which would change it again: send a dict with "
+                "the original input, or make the validator leave its own output unchanged"
+            )
+
+    def _json_by_path(self, value: Any, raw: bytes) -> dict[str, Any]:
+        found = positions(value, [marks.parse_marked(raw, keep_digits=False)], self._root_field)
+        return {position.path: position.container[position.key] for position in found}
 
     def _resolve_marks(self, root: list[Any]) -> bool:
         """Convert each value of a parsed payload to the form that pydantic expects. Returns True if one is bytes."""
@@ -368,12 +368,6 @@ def _is_default(data: Any, members: list[marks.Json]) -> bool:
     defaults = [member["default"] for member in members if "default" in member]
     is_literal = any("const" in member or "enum" in member for member in members)
     return not is_literal and type(data) is not dict and defaults == [data]
-
-
-def _may_change_again(position: Position) -> bool:
-    """Whether this field has been through a validator. A time is exempt, because a validator may set it on arrival."""
-    is_exempt = isinstance(position.value, date) or is_model(position.value)
-    return position.is_field and position.field.has_validator and is_set(position) and not is_exempt
 
 
 def _masked_secret(position: Position) -> str:

@@ -242,6 +242,7 @@ def test_caller_without_returns_sees_plain_json(client):
     payload = {"change": Change(id=uuid.UUID(int=1))}
     plain = payload["change"].model_dump_json(by_alias=True).encode()
     assert [client.call("site.update", payload), *client.map([payload] * 3, "site.update")] == [plain] * 4
+    assert client.enqueue("site.update", payload).result() == plain
     assert client.call("site.raw", encode_value(payload)) == encode_value(payload)
 
 
@@ -279,13 +280,13 @@ def test_validators_take_effect_once(client):
     assert client.remote(Site.protect)("a") == "#a"
     assert client.remote(Site.register)({"password": "a"}).password == "#a"
     assert client.call("site.open", {"password": "a"}, returns=list[Account])[0].password == "#a"
-    with pytest.raises(TypeError, match=r"\$.password has been through its validator.*send a dict"):
-        client.call("site.register", User(password="a"))
+    for route, payload in ("site.register", User(password="a")), (["site.register"] * 2, {"password": "a"}):
+        with pytest.raises(palm.MessageFailed, match=r"\$.password has been through its validator.*send a dict"):
+            client.call(route, payload)
 
 
-def test_server_validates_whatever_the_sender_claims(client):
-    payload = codec_of(User, role="result").encode(User.model_construct(password="plain"))
-    assert client.call("site.register", payload, returns=dict) == {"password": "#plain"}
+def test_other_validators_of_the_receiver_still_run(client):
+    assert client.call("site.register", Account(password="a"), returns=Account).password == "###a"
 
 
 def test_result_may_mask_a_secret_unless_the_caller_expects_it(client):

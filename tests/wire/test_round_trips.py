@@ -284,5 +284,5 @@ def test_generic_class_of_bytes_is_json() -> None:
 def test_list_that_a_validator_would_change_again_is_refused() -> None:
     hashed = pydantic.AfterValidator(lambda codes: [f"#{code}" for code in codes])
     recovery = pydantic.create_model("Recovery", codes=(Annotated[list[str], hashed], ...))
-    with pytest.raises(ValueError, match=r"\$.codes has been through its validator"):
-        encode_value(recovery(codes=["a"]))
+    with pytest.raises(BadPayload, match=r"\$.codes has been through its validator"):
+        as_argument(recovery(codes=["a"]), recovery)

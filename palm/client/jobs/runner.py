@@ -21,7 +21,7 @@ from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.message import Early, Status, results_bytes
 from palm.core.route import RouteText
-from palm.errors import ClientClosed, PalmError
+from palm.errors import ClientClosed, PalmError, PayloadTooLarge
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.tally import length_of
@@ -345,10 +345,13 @@ class JobRunner:
 
     def encode(self, index: int, payload: object) -> bytes:
         """Encode the payload with index `index`. Raises TypeError or PayloadTooLarge if it cannot be sent."""
-        description = f"message {index} of the job to {self.route[0]}"
         if (by_sequence := self.payloads.by_sequence) is not None:
             by_sequence[index] = payload
-        return encoded_payload(payload, self.max_payload_bytes, description, self._form)
+        try:
+            return encoded_payload(payload, self.max_payload_bytes, "", self._form)
+        except (TypeError, PayloadTooLarge) as error:  # naming every message in advance takes longer than encoding it
+            error.args = (f"message {index} of the job to {self.route[0]}{error.args[0]}", *error.args[1:])
+            raise
 
     # -- JobSink: called by the engine on the I/O thread --------------------------------------------------------------
 

@@ -26,7 +26,7 @@ from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, ti
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
-from palm.wire.marks import remove_marks
+from palm.wire.marks import remove_marks, tidy_if_json
 
 POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
@@ -174,7 +174,7 @@ class TaskOperations:
         if stored.info.error is not None:
             raise stored.info.error
         if decoder is None:
-            return stored.results
+            return list(map(tidy_if_json, stored.results))
         decoder.source_form = stored.form
         return [decoder.decode(0, result, f"task {id!r}") for result in stored.results]
 
