@@ -85,7 +85,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         server, _, function = stored.info.route.partition(".")
         if (server.partition("-")[0], function) != (SERVER, FUNCTION):  # another server's task in the same journal
             raise exceptions.TaskResultDoesNotExist(result_id)
-        return stored_result(stored.info, Call.decode(payload, stored.info.priority, self.alias), stored.results)
+        return stored_result(stored, Call.decode(payload, stored.info.priority, self.alias))
 
     def check(self, **kwargs: Any) -> Iterator[Any]:
         """Report the mistakes in this backend's settings, as part of Django's system checks."""

@@ -10,13 +10,18 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.utils.module_loading import import_string
 
-from palm.client.tasks.records import TaskInfo
+from palm.client.tasks.records import TaskTry
+from palm.client.tasks.table import StoredTask
 from palm.django.tasks_api import base, normalize_json
-from palm.errors import HandlerFailed, PalmError
+from palm.errors import HandlerFailed, PalmError, Retry
 
 _STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
 _CLASS_NOTE = "exception class: "
 _CLASS_LINE = re.compile(rf"(?m)^[ |]*{_CLASS_NOTE}(\S+)\n")
+
+
+class TaskNotDeployed(Retry):
+    """A worker could not import a task, and will try again. Such a try is not an attempt in Django's sense."""
 
 
 class Call(NamedTuple):
@@ -70,20 +75,30 @@ def new_result(id: str, call: Call, enqueued_at: float) -> Any:
     )
 
 
-def stored_result(info: TaskInfo, call: Call, results: list[bytes]) -> Any:
+def stored_result(stored: StoredTask, call: Call) -> Any:
     """Return the `TaskResult` for the state of a task in the journal."""
+    info = stored.info
+    tries = [one for one in info.tries if not is_not_deployed(one)]
+    # The history has only an excerpt of the final error.
+    errors = [one.error for one in tries if one.at != info.finished_at] + [info.error] * (info.state == "failed")
+    current = [stored.dispatcher] * (info.state == "running")
     result = new_result(info.id, call, info.enqueued_at)
     update(
         result,
         status=base.TaskResultStatus(_STATUSES[info.state]),
-        started_at=to_datetime(info.started_at),
+        # Of an earlier try, the journal keeps only the time at which it ended.
+        started_at=to_datetime(min(info.started_at, tries[0].at) if info.started_at and tries else info.started_at),
         last_attempted_at=to_datetime(info.started_at),
         finished_at=to_datetime(info.finished_at),
-        errors=[_task_error(info.error)] if info.error else [],
-        worker_ids=["unknown"] * info.attempts,
-        _return_value=json.loads(results[0]) if results else None,
+        errors=[_task_error(error) for error in errors if error],
+        worker_ids=[one.instance for one in tries] + current,
+        _return_value=json.loads(stored.results[0]) if stored.results else None,
     )
     return result
+
+
+def is_not_deployed(one: TaskTry) -> bool:
+    return isinstance(one.error, HandlerFailed) and one.error.kind == TaskNotDeployed.__name__
 
 
 def update(result: Any, **attributes: object) -> None:

@@ -7,27 +7,38 @@ import time
 import traceback
 from typing import Any
 
-from palm.client.tasks.records import TaskInfo
+from palm.client.tasks.records import MISSING_FUNCTION_WAIT_S
+from palm.client.tasks.table import StoredTask
 from palm.django.backend import Backend
-from palm.django.results import Call, class_path, note_class, stored_result, to_datetime, update
+from palm.django.results import (
+    Call,
+    TaskNotDeployed,
+    class_path,
+    is_not_deployed,
+    note_class,
+    stored_result,
+    to_datetime,
+    update,
+)
 from palm.django.server import Server
 from palm.django.tasks_api import base, normalize_json, signals
-from palm.errors import JournalError
-from palm.runtime.user_code.declarations.options import function
+from palm.errors import JournalError, Retry
+from palm.runtime.user_code.declarations.options import MAX_RETRIES, function
+from palm.server.nested import nested
 
 JOURNAL_RETRY_S = 1.0
+IMPORT_RETRY_S = 10.0
 
 
 def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
     """Return a server class that runs the backend's tasks, on `concurrency` threads or else on the main thread."""
 
     class DjangoWorker(Server):
-        @function(concurrency=concurrency)
+        @function(concurrency=concurrency, retries=MAX_RETRIES, retry_on=Retry)
         def run(self, payload: bytes) -> bytes:
-            info = _read_info(self)
             try:
-                result = stored_result(info, Call.decode(payload, info.priority, backend.alias), [])
-                return _execute(result, type(backend))
+                stored = _read_current_task(self)
+                return _execute(stored_result(stored, _decode(payload, stored, backend)), type(backend))
             except BaseException as error:  # re-raised
                 note_class(error)
                 raise
@@ -35,11 +46,21 @@ def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
     return DjangoWorker
 
 
-def _read_info(server: Server) -> TaskInfo:
+def _decode(payload: bytes, stored: StoredTask, backend: Backend) -> Call:
+    """Import the task. If it is missing, wait for a deploy as long as a task waits for any other missing function."""
+    try:
+        return Call.decode(payload, stored.info.priority, backend.alias)
+    except ImportError as error:
+        if sum(map(is_not_deployed, stored.info.tries)) * IMPORT_RETRY_S >= MISSING_FUNCTION_WAIT_S:
+            raise
+        raise TaskNotDeployed(str(error), delay=IMPORT_RETRY_S) from error
+
+
+def _read_current_task(server: Server) -> StoredTask:
     """Read the current task from the journal. An outage must not fail a task that has not run, so wait it out."""
     while True:
         try:
-            return server.get_task(server.message.id).info()
+            return nested(server).client._palm_tasks.table.read(server.message.id)
         except JournalError as error:
             if error.reason != "unavailable" or server.message.cancelled:
                 raise
@@ -54,6 +75,8 @@ def _execute(result: Any, sender: type[Backend]) -> bytes:
     try:
         value = normalize_json(task.call(*context, *result.args, **result.kwargs))
         encoded = json.dumps(value).encode()
+    except Retry:
+        raise  # the task has not finished
     except BaseException as error:  # re-raised
         result.errors.append(base.TaskError(exception_class_path=class_path(error), traceback=traceback.format_exc()))
         update(result, status=base.TaskResultStatus.FAILED, finished_at=to_datetime(time.time()))

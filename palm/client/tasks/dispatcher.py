@@ -26,6 +26,7 @@ from palm.client.tasks.records import MISSING_FUNCTION_WAIT_S, Queue, parse_queu
 from palm.client.tasks.senders import Senders
 from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, task_transaction
 from palm.errors import PalmError
+from palm.ports.journal import journal_timeout
 from palm.runtime.user_code.declarations.capacity import Capacity
 
 HEARTBEAT_INTERVAL_S = 2.0
@@ -43,6 +44,9 @@ HEARTBEAT_TIMEOUT_S = 30.0
 server instance is still in the registry. A dispatcher that measures this timeout excludes any period in which it could
 not reach the journal itself.
 """
+
+JOURNAL_TIMEOUT_S = 60.0
+"""How long to wait for a silent database before reconnecting, in case it is a frozen primary that has been replaced."""
 
 RETRY_DELAY_S = 0.5
 WARNING_INTERVAL_S = 60.0
@@ -166,7 +170,7 @@ class Dispatcher:
 
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
-        with task_transaction(self._core.journal, self._core.namespace) as tx:
+        with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(self._core.journal, self._core.namespace) as tx:
             if tx.dialect == "postgresql":
                 # The statistics of a queue are always out of date, and a plan that trusts them can read every row.
                 tx.raw.executemany(_PREFER_INDEXES, [()])
@@ -321,7 +325,12 @@ class Dispatcher:
     def _find_dead(self) -> dict[str, float]:
         """Return the dispatchers that appear to be dead, with the time of the last heartbeat seen from each."""
         now = time.time()
-        late = [id for id, (seen_at, _) in self._other_dispatchers.items() if now - seen_at >= UNREGISTERED_TIMEOUT_S]
+        # A dispatcher with a registry of its own is never in this one, so allow for stalls and slow clocks.
+        late = [
+            id
+            for id, (seen_at, silent_s) in self._other_dispatchers.items()
+            if now - seen_at >= UNREGISTERED_TIMEOUT_S and silent_s > 1.5 * HEARTBEAT_INTERVAL_S
+        ]
         if late:
             try:
                 engine = self._run_steps(self._core.connect)

@@ -52,6 +52,7 @@ class StoredTask(NamedTuple):
     info: TaskInfo
     results: list[bytes]
     form: StringForm
+    dispatcher: str | None
 
 
 class Backlog(NamedTuple):
@@ -114,9 +115,10 @@ class TaskTable:
 
     def read(self, id: str) -> StoredTask:
         """Return a task with its results."""
-        number, count, form, result, *rest = self._read(id, "number, result_count, result_form, result")
+        columns = "number, result_count, result_form, result, dispatcher"
+        number, count, form, result, dispatcher, *rest = self._read(id, columns)
         results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
-        return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER))
+        return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
 
     def route(self, id: str) -> Route:
         with self.journal.transaction(read_only=True) as tx:

@@ -158,6 +158,23 @@ def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected
     assert finished(jobs.events.enqueue(result.id)).return_value[1] == ["Backend", "FAILED", True]
 
 
+def test_retries_are_attempts_and_only_the_last_one_finishes_the_task(worker):
+    result = finished(jobs.flaky.enqueue())
+    assert (result.return_value, result.attempts) == (2, 3) and result.started_at < result.last_attempted_at
+    assert [error.exception_class for error in result.errors] == [palm.Retry] * 2
+    events = finished(jobs.events.enqueue(result.id)).return_value
+    assert [status for _, status, _ in events] == ["RUNNING"] * 3 + ["SUCCESSFUL"]
+
+
+def test_task_that_the_worker_does_not_have_yet_waits(worker, client, monkeypatch):
+    monkeypatch.setattr(jobs.plain, "__qualname__", "added_later")
+    monkeypatch.setattr(jobs, "added_later", jobs.renamed, raising=False)
+    result = jobs.renamed.enqueue()
+    until(lambda: client.task(result.id).info().tries)
+    result.refresh()
+    assert not result.is_finished and result.errors == []
+
+
 def test_context_priorities_and_run_after(worker):
     run_after = timezone.now() + timedelta(seconds=0.5)
     with transaction.atomic():

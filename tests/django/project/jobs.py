@@ -9,6 +9,7 @@ from django.core.cache import cache
 from django.db import connection
 from django.dispatch import receiver
 
+import palm
 from palm.django.tasks_api import base, signals
 
 task = base.task
@@ -50,6 +51,13 @@ def fail(how):
 def describe(context):
     result = context.task_result
     return [context.attempt, result.id, result.status, result.task.priority, result.worker_ids, time.time()]
+
+
+@task(takes_context=True)
+def flaky(context):
+    if context.attempt < 3:
+        raise palm.Retry(delay=0.01)
+    return len(context.task_result.errors)
 
 
 @task
