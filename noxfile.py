@@ -15,6 +15,7 @@ nox.options.reuse_existing_virtualenvs = True
 
 SYSTEM_CASES = "5000"
 SWEEP_SEEDS = "0..199"
+INVARIANT_SEEDS = "300"
 
 LOWEST_TESTS = (
     "tests/conformance/test_journal.py",
@@ -108,7 +109,7 @@ def bench(session: nox.Session) -> None:
 
 @nox.session
 def sweep(session: nox.Session) -> None:
-    """Nightly: run every scenario with many seeds and the determinism guard, and check all planted bugs."""
+    """Nightly: run every scenario with many seeds and the determinism guard, all planted bugs and the invariants."""
     prepare(session)
     files = [str(path) for path in sorted(Path("scenarios").rglob("*.yaml"))]
     session.run("palm", "simulate", *files, "--seeds", SWEEP_SEEDS, "--keep-going", *session.posargs)
@@ -116,6 +117,7 @@ def sweep(session: nox.Session) -> None:
         session.run("palm", "simulate", file, "--guard", silent=True)
     session.run("palm", "simulate", "--score", "scenarios")
     session.run("pytest", "tests/scenarios/test_planted.py", env={"PALM_ALL_EXAMPLES": "yes"})
+    session.run("pytest", "tests/system/test_invariants.py", env={"PALM_INVARIANT_SEEDS": INVARIANT_SEEDS})
 
 
 @nox.session

@@ -72,16 +72,18 @@ def _error_of_failure(payload: Failure | bytes, route: Route) -> PalmError:
         elif failure.cause == "Forbidden":
             error.__cause__ = Forbidden(failure.text)
     is_later_stage = failure.server != route[0].server or (failure.server, failure.function) in route[1:]
-    has_run_before = isinstance(payload, Repeated) or (is_later_stage and len(route) > 1)
+    has_run_before = isinstance(payload, Repeated) or failure.attempt > 1 or (is_later_stage and len(route) > 1)
     return with_definite(error, _has_known_outcome(failure) and not has_run_before)
 
 
 def _has_known_outcome(failure: Failure) -> bool:
     """Whether the function did not start, or raised an exception of its own."""
+    if failure.indefinite or failure.kind == "Unreadable":
+        return False
     if failure.reason != "HANDLER_RAISED":
-        return failure.reason in ("NO_FUNCTION", "BAD_REQUEST") and failure.kind != "Unreadable"
+        return failure.reason in ("NO_FUNCTION", "BAD_REQUEST")
     has_timed_out = failure.kind == "TimeoutError" and not failure.remote_traceback  # see `Outcomes.timeout_failure`
-    return not (has_timed_out or failure.indefinite)
+    return not has_timed_out
 
 
 def _expiry_error(subject: str, payload: Payload) -> DeadlineExpired:

@@ -154,3 +154,16 @@ def test_rate_counts_each_retry_and_each_batch(function):
     with simulate(Limited, name="limited", seed=1) as sim:
         list(sim.client().map([b""] * (12 if function == "batched" else 1), f"limited.{function}", errors="skip"))
     assert [round(at - starts[0]) for at in starts] == [0, 1, 2]
+
+
+@pytest.mark.parametrize("outage_s", [25, 40])
+def test_named_job_survives_a_journal_outage_of_up_to_thirty_seconds(outage_s):
+    with simulate(Echo, name="echo", seed=1) as sim:
+        client, payloads = sim.client(), [b"%d" % number for number in range(30)]
+        sim.at(sim.now + 1, lambda: sim.journal_down(outage_s))
+        if outage_s > 30:
+            with pytest.raises(palm.errors.JournalError):
+                client.run("copy", payloads, "echo.run")
+            assert 30 < sim.now < outage_s
+            sim.run(outage_s)
+        assert client.run("copy", payloads, "echo.run").ledger.delivered == len(payloads)

@@ -25,7 +25,7 @@ def errors_tell_the_truth(record: Record) -> None:
         error, starts = answer.error, record.starts[answer.payload]
         assert error is None or error.definite or not isinstance(error, palm.Overloaded), answer
         if isinstance(error, palm.HandlerFailed) and error.definite:
-            assert error.kind == "ValueError" and len(starts) <= 1 + (answer.function == "retried"), (answer, starts)
+            assert error.kind == "ValueError" and len(starts) == 1, (answer, starts)
         elif error is not None and error.definite:
             assert not starts, (answer, starts)
         if answer.function == "once":

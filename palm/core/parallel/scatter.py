@@ -331,7 +331,8 @@ class Scatter:
     def _on_part_failed(
         self, message: OpenMessage, index: int, failure: Failure, status: int, update: ScatterUpdate
     ) -> None:
-        labelled = failure._replace(text=f"part {index} of {message.count}: {failure.text}")
+        text = f"part {index} of {message.count}: {failure.text}"
+        labelled = failure._replace(text=text, indefinite=True)  # the other parts may take effect
         message.failure = message.failure or (labelled, status)
         if self._policy.partial == "fail":
             self._end(message, *message.failure, update)

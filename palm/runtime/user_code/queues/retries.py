@@ -34,14 +34,15 @@ class Retries:
         """
         options, now, failure = self._options, self._host.now(), raised.failure
         if tries > options.retries:
-            return _with_tries(failure, f"{tries} tries")
+            return _with_tries(failure, tries, f"{tries} tries")
         if raised.delay_s is None:
             self._draws += 1
             delay = self._backoff.delay_ns(tries, self._host.rng(f"retry/{self._name}", self._draws).random())
         else:
             delay = round(raised.delay_s * 1e9)
         if effect.expires is not None and now + delay >= effect.expires:
-            return _with_tries(failure, f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more")
+            text = f"{tries} of {options.retries + 1} tries; its deadline leaves no time for more"
+            return _with_tries(failure, tries, text)
         self._stats.record_retry(failure, now, now + delay, tries)
         stored = _stored_retry(tries, delay, effect, index)
         return Retry(tries, max(1_000, delay)) if stored is None else failure._replace(retry=stored)
@@ -60,5 +61,5 @@ def _stored_retry(tries: int, delay: int, effect: Invoke, index: int) -> StoredR
     return None
 
 
-def _with_tries(failure: Failure, tries: str) -> Failure:
-    return failure._replace(text=f"{failure.text} ({tries})")
+def _with_tries(failure: Failure, tries: int, text: str) -> Failure:
+    return failure._replace(text=f"{failure.text} ({text})", indefinite=failure.indefinite or tries > 1)
