@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import dataclass
@@ -107,3 +108,17 @@ async def test_async_client_enqueues_in_a_with_block_without_a_registry(tmp_path
     async with palm.AsyncClient(f"127.0.0.1:{free_ports(1)[0]}", journal=tmp_path / "journal.db") as client:
         assert await (await client.enqueue("shop.ship", 1)).state == "waiting"
     assert caplog.text == ""
+
+
+def test_timeout_holds_in_the_simulator_while_another_process_locks_the_journal() -> None:
+    class Hog(palm.RegisteredServer):
+        def lock(self, seconds: float) -> None:
+            with sim.journal.transaction():
+                time.sleep(seconds)
+
+    with simulate(Hog, name="hog") as sim:
+        sim.client().enqueue(Hog.lock, 8.0)
+        sim.run(1)
+        with pytest.raises(palm.JournalError, match="locked"):
+            sim.client(timeout=3).enqueue(Hog.lock, 0.0)
+        assert sim.client().enqueue(Hog.lock, 0.0).result() is None
