@@ -13,7 +13,6 @@ import os
 import re
 from base64 import b64encode
 from dataclasses import fields, is_dataclass
-from datetime import date, datetime, timedelta
 from functools import lru_cache
 from typing import Any, get_type_hints
 
@@ -23,7 +22,7 @@ import msgspec.inspect
 from palm.wire import marks
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.pydantic_payloads import is_model, model_encoder, wants_pydantic
-from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints
+from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
 
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 _BINARY = (bytes, bytearray, memoryview)
@@ -132,7 +131,7 @@ def _prepare(value: Any, role: Role) -> Any:
         return value if _SCALARS.issuperset(map(type, value)) else [_prepare(item, role) for item in value]
     if isinstance(value, _BINARY) and value:
         return msgspec.Raw(b'"%b"%b' % (b64encode(value), marks.BASE64))
-    if isinstance(value, datetime):
+    if time_class(kind):
         return exact_time(value) or value
     return msgspec.Raw(model_encoder(kind, role)(value)) if is_model(value) else value
 
@@ -161,10 +160,10 @@ def _to_encodable(value: Any) -> Any:
         return float(value) if isinstance(value, float) else int(value)
     if isinstance(value, str):
         return str.__str__(value)  # `str(value)` may return the subclass again
-    if isinstance(value, date):
+    if kind := time_class(value.__class__):
+        if kind.__name__ == "timedelta":
+            return kind(value.days, value.seconds, value.microseconds)
         return value.isoformat().replace("+00:00", "Z")
-    if isinstance(value, timedelta) and not getattr(value, "nanoseconds", 0):
-        return timedelta(value.days, value.seconds, value.microseconds)
     if (holds_array(value) or type(value).__module__.partition(".")[0] == "numpy") and hasattr(value, "tolist"):
         if getattr(getattr(value, "dtype", None), "str", "").endswith(("[ns]", "[ps]", "[fs]", "[as]")):
             raise TypeError(f"{value.dtype} would become a plain integer: convert it to microseconds")
@@ -238,19 +237,10 @@ def _set_defaults(value: Any) -> None:
         pending += [child for child in children if type(child) not in _SCALARS]
 
 
-def _time_base(kind: Any) -> Any:
-    """Return the standard class from which `kind` derives, if it is the simulator's `date` or `datetime`, or pandas'
-    `Timestamp` or `Timedelta`. Return None for any other type.
-    """
-    package = getattr(kind, "__module__", "").partition(".")[0]
-    if package == "pandas":
-        return next((base for base in kind.__mro__ if base.__module__ == "datetime"), None)
-    return kind.__base__ if package == "datetime" else None
-
-
 def _read_time(kind: Any, value: Any) -> Any:
-    time = msgspec.convert(value, _time_base(kind))
-    return time if kind.__module__ == "datetime" else kind(value if isinstance(time, datetime) else time)
+    """Decode the simulator's `date` and `datetime`, and pandas' `Timestamp` and `Timedelta`."""
+    time = msgspec.convert(value, time_class(kind))
+    return time if kind.__module__ == "datetime" else kind(value if hasattr(time, "tzinfo") else time)
 
 
 def _unsupported_type(info: Any) -> Any:
@@ -261,7 +251,7 @@ def _unsupported_type(info: Any) -> Any:
     while pending:
         node = pending.pop()
         if isinstance(node, msgspec.inspect.CustomType):
-            if _time_base(node.cls) is None:
+            if not (time_class(node.cls) and node.cls.__module__.partition(".")[0] in ("datetime", "pandas")):
                 return node.cls
         elif isinstance(node, list | tuple):
             pending += node

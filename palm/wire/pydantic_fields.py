@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
-from datetime import datetime
 from decimal import Decimal
 from functools import lru_cache
 from typing import Any, NamedTuple, get_args
@@ -145,7 +144,7 @@ def add_marks(found: list[Position], *, marks_validated: bool) -> None:
                 container[key] = marks.marked(data, marks.UTF8)
             elif data.encode() in (b64encode(value), urlsafe_b64encode(value)):
                 container[key] = marks.marked(data, marks.BASE64)
-        elif isinstance(value, datetime) and not position.field.is_custom:
+        elif isinstance(data, str) and not position.field.has_serializer:
             container[key] = exact_time(value, f" at {position.path}") or data
         if position.is_field:
             mark = marks.UNSET if not is_set(position) else position.field.validated_mark if marks_validated else b""

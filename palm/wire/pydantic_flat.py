@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections import deque
-from datetime import datetime
 from typing import Any
 
 import msgspec
@@ -57,6 +56,6 @@ class FlatModel:
 
 
 def _may_change_time(value: Any, name: str) -> bool:
-    if isinstance(value, datetime):
-        return exact_time(value, f" at $.{name}") is not None
-    return isinstance(value, list | tuple | set | frozenset | deque) and not _UNCHANGING.issuperset(map(type, value))
+    if isinstance(value, list | tuple | set | frozenset | deque):
+        return not _UNCHANGING.issuperset(map(type, value))
+    return exact_time(value, f" at $.{name}") is not None

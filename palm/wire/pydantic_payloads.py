@@ -11,7 +11,6 @@ import re
 from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
 from contextlib import suppress
-from datetime import date
 from functools import cached_property, lru_cache
 from math import isfinite
 from typing import Annotated, Any, get_origin
@@ -31,11 +30,12 @@ from palm.wire.pydantic_fields import (
 )
 from palm.wire.pydantic_flat import FlatModel, is_flat
 from palm.wire.pydantic_traits import Traits, traits_of
-from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints
+from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints, time_class
 
 MAX_PROBLEMS = 10
 """The number of invalid fields that one error lists."""
 
+_TIMES = {"datetime", "timedelta"}
 _NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
@@ -114,7 +114,7 @@ class _Codec:
     def _needs_marks(self) -> bool:
         traits = self._traits
         has_fields = traits.secrets or traits.has_aliases or traits.has_validators
-        return bool(self._needs_comparison or has_fields or traits.kinds & {"bytes", "datetime"})
+        return bool(self._needs_comparison or has_fields or traits.kinds & {"bytes", *_TIMES})
 
     # -- encoding ------------------------------------------------------------------------------------------------------
 
@@ -127,7 +127,7 @@ class _Codec:
             return None
         properties = self._json_schemas[0].get("properties", {}).items()
         defaults = {key: item["default"] for key, item in properties if "default" in item and "$ref" not in item}
-        return FlatModel(self._hint, defaults, has_times="datetime" in traits.kinds)
+        return FlatModel(self._hint, defaults, has_times=bool(traits.kinds & _TIMES))
 
     def encode(self, value: Any) -> bytes:
         if type(value) is not self._finished_class:
@@ -279,7 +279,9 @@ class _Codec:
         if self._role == "result":
             restore_validated(found)
         # A server cannot trust the sender, so it keeps what its validators return. A time may be set on arrival.
-        elif paths := [item.path for item in found if is_validated_again(item) and not isinstance(item.value, date)]:
+        elif paths := [
+            item.path for item in found if is_validated_again(item) and not time_class(item.value.__class__)
+        ]:
             self._check_validated_once(value, payload, paths)
 
     def _check_validated_once(self, value: Any, payload: bytes, paths: list[str]) -> None:

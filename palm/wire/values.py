@@ -8,7 +8,7 @@ import math
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, is_dataclass
-from datetime import UTC, datetime
+from functools import lru_cache
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -67,17 +67,34 @@ def is_typed_dict(kind: Any) -> bool:
     return isinstance(kind, type) and issubclass(kind, dict) and hasattr(kind, "__required_keys__")
 
 
-def exact_time(time: datetime, where: str = "") -> str | None:
-    """Return a time as text in UTC if its offset has seconds, which RFC 3339 cannot express, and otherwise None.
+@lru_cache(maxsize=256)
+def time_class(kind: Any) -> Any:
+    """Return the standard class, such as `datetime` or `timedelta`, that this class is or derives from, or None.
 
-    Raises ValueError for a pandas `Timestamp` whose nanoseconds the receiver would drop.
+    Classes are recognized by their module, because the simulator replaces some of them with subclasses.
     """
-    if time != time:  # pandas' NaT
+    standard = [base for base in getattr(kind, "__mro__", ()) if base.__module__ == "datetime"]
+    return next((base for base in reversed(standard) if base.__qualname__ == standard[0].__qualname__), None)
+
+
+def exact_time(value: Any, where: str = "") -> str | None:
+    """Return other text for a time or duration that its usual text would misrepresent, and None for any other value.
+
+    RFC 3339 has no seconds in a UTC offset, and pydantic writes a duration in years, which only pydantic reads. Raises
+    ValueError for a pandas value that JSON cannot hold.
+    """
+    kind = time_class(value.__class__)
+    if kind is None:
+        return None
+    if value != value:
         raise ValueError(f"JSON has no NaT{where}: replace it with None")
-    if getattr(time, "nanosecond", 0):
-        raise ValueError(f'the {type(time).__name__}{where} would lose its nanoseconds: send its .floor("us")')
-    offset = time.utcoffset()
-    return time.astimezone(UTC).isoformat() if offset and offset.total_seconds() % 60 else None
+    if getattr(value, "nanosecond", 0) or getattr(value, "nanoseconds", 0):
+        raise ValueError(f'the {type(value).__name__}{where} would lose its nanoseconds: send its .floor("us")')
+    if kind.__name__ == "timedelta" and abs(value.days) >= 365:
+        return str(msgspec.to_builtins(kind(value.days, value.seconds, value.microseconds)))
+    if kind.__name__ == "datetime" and (offset := value.utcoffset()) and offset.total_seconds() % 60:
+        return f"{(value.replace(tzinfo=None) - offset).isoformat()}Z"
+    return None
 
 
 def check_finite(value: Any, to_encodable: Callable[[Any], Any] | None = None) -> None:

@@ -107,6 +107,7 @@ def is_unrepresentable(cell, records):
     st.sampled_from(HINTINGS),
     *[st.sampled_from(list(RECORDS))] * 2,
 )
+@example(("timedelta", timedelta(400)), "call", "model", "struct", "dataclass")
 @example(("bytes", b"hello"), "task", "model", "dict", "dataclass")
 @example(("bytes", b"abcd"), "call", "rpc", "model", "model")
 @example(("bytes", b"\xff"), "remote", "constrained", "dict", "dict")
