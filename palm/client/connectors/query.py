@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from itertools import pairwise
 from typing import Any, ContextManager, Sequence
 
@@ -18,6 +19,9 @@ MAX_PAGE_ROWS = 4096
 FIRST_PAGE_ROWS = 16
 PAGE_BYTES = 4 << 20
 """The target size of one page of query results. The number of rows per page is adjusted to reach about this size."""
+
+_COUNT = re.compile(r"[\d?(]|FIRST$|NEXT$")
+"""Matches the token after LIMIT, OFFSET or FETCH, unless that word is the name of a column."""
 
 
 class Query(Connector):
@@ -84,7 +88,7 @@ class Query(Connector):
         """Internal: return the next page of rows. `position` is the key of the last row that was read."""
         if position == self._last_position:
             return None
-        is_whole = position is None and _has_arbitrary_rows(self._statement)
+        is_whole = False
         try:
             if not self._columns:
                 self._columns = self._find_columns()
@@ -92,16 +96,12 @@ class Query(Connector):
             with self._transaction() as tx:
                 if position is None:
                     self._check_key(tx)
-                rows = self._page(tx, position, MAX_PAGE_ROWS + 1 if is_whole else self._page_rows)
+                    is_whole = self._check_repeatable(tx)
+                rows = self._page(tx, position, MAX_PAGE_ROWS if is_whole else self._page_rows)
         except JournalError as error:
             if self._database is None and error.reason == "unavailable":
                 raise
             raise ConnectorError(f"the query failed: {database_error_text(error)}") from error
-        if len(rows) > MAX_PAGE_ROWS:
-            raise BadRequest(
-                "the query cannot be read in pages, because LIMIT, OFFSET or row_number() without ORDER BY can select "
-                "other rows each time: add ORDER BY with a unique key"
-            )
         if not rows:
             return None
         if self._is_sqlite:
@@ -163,7 +163,7 @@ class Query(Connector):
         return columns
 
     def _check_key(self, tx: Transaction) -> None:
-        """Raise BadRequest if the key has duplicates, NULLs or random values, because paging would skip rows."""
+        """Raise BadRequest if the key has duplicates or NULLs, because paging by that key would skip rows."""
         key = list(map(quoted, self._key_columns))
         violation = " OR ".join(["count(*) > 1", *(f"{name} IS NULL" for name in key)])
         sql = f"SELECT {', '.join(key)} FROM {self._rows} GROUP BY {', '.join(key)} HAVING {violation} LIMIT 1"
@@ -173,12 +173,21 @@ class Query(Connector):
                 f"the key of a query must be unique and not NULL, but for the key {', '.join(key)}, {problem}: "
                 "choose other columns with the key= argument"
             )
-        sql = f"SELECT {', '.join(key)} FROM {self._rows} ORDER BY {', '.join(key)} LIMIT {MAX_PAGE_ROWS}"
-        if repr(tx.execute(sql, self._parameters)) != repr(tx.execute(sql, self._parameters)):
-            raise BadRequest(
-                "the query cannot be read in pages, because it returns other keys each time, as with random(): "
-                "store its result in a table, and read that table"
-            )
+
+    def _check_repeatable(self, tx: Transaction) -> bool:
+        """Raise BadRequest if the query may select other rows for each page. Returns True if it avoids that by being
+        read as one page.
+        """
+        key = ", ".join(map(quoted, self._key_columns))
+        sql = f"SELECT {key} FROM {self._rows} ORDER BY {key} LIMIT {MAX_PAGE_ROWS + 1}"
+        keys, limits = tx.execute(sql, self._parameters), _find_limits(self._statement)
+        if repr(keys) != repr(tx.execute(sql, self._parameters)):
+            cause = "it returns other keys each time, as with random(): store its result in a table, and read that"
+        elif len(keys) > MAX_PAGE_ROWS and "unordered" in limits:
+            cause = "LIMIT, OFFSET or row_number() may choose other rows each time: add ORDER BY with a unique key"
+        else:
+            return bool(limits) and len(keys) <= MAX_PAGE_ROWS
+        raise BadRequest(f"the query cannot be read in pages, because {cause}")
 
     def _encode_sqlite_rows(self, rows: list[Row]) -> list[bytes | Unreadable]:
         """Encode rows as JSON. A column without a declared type has the type of its values."""
@@ -206,16 +215,20 @@ def _only_statement(sql: str) -> str:
     return sql[: tokens[-1].end()]
 
 
-def _has_arbitrary_rows(sql: str) -> bool:
-    """Whether the database may choose which rows the query returns, or how it numbers them."""
-    words = " ".join(token[0].upper() for token in SQL_TOKEN.finditer(sql) if token[0][0] not in "'\"$-/")
-    is_ordered = [False]  # for each open parenthesis
-    for word, following in pairwise([*words.split(), ""]):
-        if word in ("LIMIT", "OFFSET", "FETCH") and not is_ordered[-1] and (following != "1" or len(is_ordered) == 1):
-            return True
-        if word == "(":
-            is_ordered.append(False)
-        elif word == ")" and len(is_ordered) > 1:
-            is_ordered.pop()
-        is_ordered[-1] |= word == "ORDER"
-    return "ROW_NUMBER ( ) OVER ( )" in words
+def _find_limits(sql: str) -> set[str]:
+    """Return "ordered" or "unordered" for each clause that selects or numbers rows by their position. A subquery for a
+    single row does not count.
+    """
+    words = [token[0].upper() for token in SQL_TOKEN.finditer(sql) if not token["comment"]]
+    limits = {"unordered"} if "ROW_NUMBER ( ) OVER ( )" in " ".join(words) else set()
+    orders = ["unordered"]  # for each open parenthesis
+    for word, following in pairwise(words):
+        if word in ("LIMIT", "OFFSET", "FETCH") and _COUNT.match(following) and (following != "1" or len(orders) == 1):
+            limits.add(orders[-1])
+        elif word == "ORDER":
+            orders[-1] = "ordered"
+        elif word == "(":
+            orders.append("unordered")
+        elif word == ")" and len(orders) > 1:
+            orders.pop()
+    return limits

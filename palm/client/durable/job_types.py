@@ -21,6 +21,9 @@ from palm.ports.journal import Transaction
 from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
 from palm.wire import marks
 from palm.wire.column_types import (
+    MIXED,
+    NAIVE_TIMESTAMP,
+    UTC_TIMESTAMP,
     ColumnType,
     Field,
     FunctionColumns,
@@ -38,7 +41,10 @@ these records ignore them, and delete them with the job.
 """
 
 _SOURCE_TYPES_KEY = (0, b"")
-_UNIFORM_TYPES = {"bool", "int64", "double", "decimal", "string", "date32", "time64", "uuid", "json", "mixed"}
+_UNIFORM_TYPES = {
+    "bool", "int64", "double", "decimal", "string", "date32", "time64", "uuid", "json", NAIVE_TIMESTAMP, UTC_TIMESTAMP,
+    MIXED,
+}  # fmt: skip
 """The types of source columns whose JSON encoding suits every function."""
 _MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
 _JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
