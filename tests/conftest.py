@@ -12,6 +12,7 @@ from __future__ import annotations
 import gc
 import os
 import signal
+import sys
 from collections import Counter
 from collections.abc import Generator, Iterator
 
@@ -59,6 +60,8 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
+            thread_locals.separate_thread_locals()  # or its first search would undo the freeze
         gc.freeze()
         gc.enable()
 

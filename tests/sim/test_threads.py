@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextvars
 import importlib
 import queue
 import random
 import threading
 import time
+import types
 from concurrent.futures import ThreadPoolExecutor, as_completed
 
 import cachetools
@@ -161,3 +163,29 @@ def test_a_library_that_imported_datetime_sees_the_simulated_date(tmp_path, monk
     sandbox._uninstall()  # another test's world may have left the replacements in place
     library = importlib.import_module("dated_library")
     assert run_simulated(library.year) == 2023 < library.year()
+
+
+class Connections(threading.local):
+    def __init__(self, url, *, user):
+        self.opened = [url, user]
+
+
+class Library:
+    handler = types.SimpleNamespace(storage=Connections("db", user="ann"))
+    request = contextvars.ContextVar("request", default="none")
+
+
+def test_local_state_is_separate_wherever_it_is_kept() -> None:
+    class Orm(RegisteredServer):
+        async def use(self, name: str) -> list[str]:
+            Library.handler.storage.opened.append(name)
+            return [*Library.handler.storage.opened, Library.request.get()]
+
+    def test():
+        Library.request.set("of the test")
+        with simulate(Orm, name="one") as sim:
+            sim.serve(Orm, name="two")
+            return [sim.client().call(f"{name}.use", name, returns=list[str]) for name in ("one", "two")]
+
+    assert contextvars.Context().run(test) == [["db", "ann", "one", "none"], ["db", "ann", "two", "none"]]
+    assert Library.handler.storage.opened == ["db", "ann"]

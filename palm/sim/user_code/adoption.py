@@ -10,32 +10,21 @@ from __future__ import annotations
 
 import re
 import sys
-import threading
 from collections.abc import Iterable
 from datetime import date, datetime
 from functools import partial
 from pathlib import Path
 from types import BuiltinMethodType, ModuleType
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from palm.sim.user_code import clocks
-from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.locks import SIMULATED, allocate
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.references import ModuleScan, Reference, references_in
-from palm.sim.user_code.user_files import is_library
+from palm.sim.user_code.thread_locals import separate_thread_locals
+from palm.sim.user_code.user_files import TOOLS, is_library
 
-_NativeLocal = threading.local
-_TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
-"""Large packages that the sandbox skips when it searches for references to real clocks. User code does not call these
-packages, so their references need no replacing.
-"""
-_NEED_LOCALS = frozenset({"anyio", "filelock"})
-"""Libraries whose module-level `threading.local` objects must be separate for each simulated thread. These libraries
-fail if simulated threads share such an object.
-"""
 _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})
 """The standard library modules that have simulated functions. If a third-party library has imported such a function
 with `from module import name`, the library's reference is replaced too. The simulated `datetime` and `date` classes are
@@ -58,12 +47,11 @@ class Adoption:
         """
         self._scan = ModuleScan()
         self._in_libraries: list[Reference] = []
-        self._locals: dict[int, _LocalProxy] = {}
 
     def adopt(self, holder: ModuleType | type, *, is_user_code: bool = True) -> None:
         """Replace a module's or class's references to real functions (`from time import sleep`) with simulated ones.
 
-        If `is_user_code` is true, the locks and thread-local objects of the module or class are replaced as well.
+        If `is_user_code` is true, the locks of the module or class are replaced as well.
         """
         size, references = self._found.get(holder, (0, []))
         if size != len(vars(holder)):
@@ -76,12 +64,14 @@ class Adoption:
         """Replace the clocks, random functions and thread primitives that third-party packages have imported with `from
         module import name`.
         """
-        for name in self._scan.new_names():
+        names = self._scan.new_names()
+        if names:
+            separate_thread_locals()
+        for name in names:
             self._scan.known.add(name)
             module, package = sys.modules.get(name), name.partition(".")[0]
-            if type(module) is ModuleType and package not in _TOOLS and is_library(vars(module).get("__file__") or ""):
-                wanted = self._is_local_or_for_libraries if package in _NEED_LOCALS else self._is_for_libraries
-                self._in_libraries += references_in(module, wanted, in_objects=False)
+            if type(module) is ModuleType and package not in TOOLS and is_library(vars(module).get("__file__") or ""):
+                self._in_libraries += references_in(module, self._is_for_libraries, in_objects=False)
                 if any(value is datetime or value is date for value in vars(module).values()) and _reads_current_date(
                     module
                 ):
@@ -91,10 +81,6 @@ class Adoption:
     def _replace(self, references: Iterable[Reference]) -> None:
         for reference in references:
             value = reference.get()
-            if _is_local(value):
-                # This replacement is never undone, because later imports copy it. Real threads see no difference.
-                reference.put(self._locals.setdefault(id(value), _LocalProxy(value)))
-                continue
             if type(value) in SIMULATED and id(value) not in self._patches.replaced:
                 self._patches.replaced[id(value)] = value, SIMULATED[type(value)](allocate(), current_environment)
             replacement = self._replacement(value)
@@ -116,7 +102,7 @@ class Adoption:
         return type(value) not in SIMULATED and self._replacement(value) is not None
 
     def _is_stateful_or_replaced(self, value: object, is_own: bool) -> bool:
-        return (is_own and (_is_local(value) or type(value) in SIMULATED)) or self._is_replaced(value, is_own)
+        return (is_own and type(value) in SIMULATED) or self._is_replaced(value, is_own)
 
     def _is_for_libraries(self, value: object, is_own: bool) -> bool:
         if id(value) not in self._patches.replaced or type(value) in SIMULATED:
@@ -126,49 +112,9 @@ class Adoption:
     def _is_date(self, value: object, is_own: bool) -> bool:
         return value is datetime or value is date
 
-    def _is_local_or_for_libraries(self, value: object, is_own: bool) -> bool:
-        return _is_local(value) or self._is_for_libraries(value, is_own)
-
 
 def _reads_current_date(module: ModuleType) -> bool:
     try:
         return bool(_READS_CURRENT_DATE.search(Path(module.__file__ or "").read_bytes()))
     except OSError:
         return False
-
-
-def _is_local(value: object) -> bool:
-    """Return whether the value is a `threading.local` whose class can be instantiated without arguments."""
-    kind = type(value)
-    if not issubclass(kind, _NativeLocal):
-        return False
-    code = getattr(kind.__init__, "__code__", None)
-    return code is None or code.co_argcount + code.co_kwonlyargcount == 1
-
-
-class _LocalProxy:
-    """Gives each simulated thread its own copy of a `threading.local` that was created outside the simulation."""
-
-    __slots__ = ("_real",)
-
-    def __init__(self, real: threading.local) -> None:
-        object.__setattr__(self, "_real", real)
-
-    def __getattribute__(self, name: str) -> Any:
-        return getattr(_own_copy(self), name)
-
-    def __setattr__(self, name: str, value: Any) -> None:
-        setattr(_own_copy(self), name, value)
-
-    def __delattr__(self, name: str) -> None:
-        delattr(_own_copy(self), name)
-
-
-def _own_copy(proxy: _LocalProxy) -> Any:
-    real = object.__getattribute__(proxy, "_real")
-    if current_process() is None:
-        return real
-    copies = vars(threading.current_thread()).setdefault("_palm_locals", {})
-    if id(real) not in copies:
-        copies[id(real)] = type(real)()
-    return copies[id(real)]

@@ -7,13 +7,14 @@ References to the real clock can come from `from time import time`, `clock = tim
 
 from __future__ import annotations
 
+import gc
 import sys
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import cache, partial
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.user_files import has_users_class, is_palm_file, is_user_file
+from palm.sim.user_code.user_files import has_users_class, is_palm_file, is_user_file, package_of
 
 MAX_DEPTH = 4
 """How many levels of attributes to search for references to the real clock, starting from a user's module. Four levels
@@ -42,7 +43,7 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
     seen = {id(holder)}
     pending: list[tuple[object, int]] = [(holder, 0)]
     for owner, depth in pending:
-        for value, get, put, key in _attributes(owner):
+        for value, get, put, key in attributes_of(owner):
             if wanted(value, depth == 0 or has_users_class(owner)):
                 found.append(Reference(partial(get, key), partial(put, key)))
             elif id(value) not in seen:
@@ -59,19 +60,28 @@ def references_in(holder: ModuleType | type, wanted: Wanted, *, in_objects: bool
     return found
 
 
+_unfreeze_once = cache(gc.unfreeze)  # `gc.freeze` hides objects from a search of the heap
+
+
+def instances_of(kind: type) -> list[Any]:
+    """Search the whole heap for the instances of a class, which takes some tens of milliseconds."""
+    _unfreeze_once()
+    return [value for value in gc.get_objects() if issubclass(type(value), kind)]
+
+
 def _is_plain_object(kind: type) -> bool:
-    package = str(kind.__module__).partition(".")[0]
+    package = package_of(kind)
     return package not in ("palm", "_pytest") and package not in sys.stdlib_module_names
 
 
-def _attributes(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callable[..., None], Any]]:
+def attributes_of(owner: Any) -> Iterator[tuple[Any, Callable[..., Any], Callable[..., None], Any]]:
     """Yield a (value, getter, setter, key) tuple for each attribute of `owner`. The getter and the setter use the key
     to read and replace that attribute.
     """
     kind = type(owner)
     if kind in (staticmethod, classmethod):
         if type(owner.__func__) is FunctionType:
-            yield from _attributes(owner.__func__)
+            yield from attributes_of(owner.__func__)
         return
     if kind is FunctionType:
         if is_palm_file(owner.__code__.co_filename) and not hasattr(owner, "__wrapped__"):

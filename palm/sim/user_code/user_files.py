@@ -12,6 +12,13 @@ from pathlib import Path
 _PALM = __file__.rpartition("sim")[0]
 _PYTHON = tuple(sysconfig.get_path(name) for name in ("stdlib", "platstdlib"))
 _LIBRARIES = ("/site-packages/", "/dist-packages/")
+TOOLS = frozenset({"_pytest", "coverage", "hypothesis", "pluggy", "pygments", "rich", "simpy", "xdist", "yaml"})
+"""Large packages that run the test, and whose state the sandbox leaves alone."""
+
+
+def package_of(kind: type) -> str:
+    """Return the name of the top-level package that defines a class."""
+    return str(kind.__module__).partition(".")[0]
 
 
 def is_palm_file(file: str) -> bool:
