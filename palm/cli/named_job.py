@@ -23,7 +23,7 @@ from palm.errors import BadRequest, PalmError
 if TYPE_CHECKING:
     from palm.client.durable.run import Run
 
-_FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter")
+_FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "decimal", "date_format")
 _OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database")
 
 
@@ -45,6 +45,8 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
     group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
     group.add_argument("--delimiter", metavar="CHAR", help="character between CSV fields (default: detected)")
+    group.add_argument("--decimal", metavar="CHAR", help="decimal separator in CSV files (default: detected)")
+    group.add_argument("--date-format", metavar="FORMAT", help="strptime format of CSV dates (default: detected)")
     group.add_argument("--query", metavar="SQL", help="read the rows of a query whose first column is unique")
     group.add_argument("--table", metavar="NAME", help="write each result as a row of this SQL table")
     group.add_argument("--database", metavar="URL", help="database for --query and --table (default: the journal's)")
@@ -102,7 +104,7 @@ def _check(args: argparse.Namespace) -> None:
     if args.database and not (args.query or args.table):
         raise BadRequest("--database applies only to --query and --table")
     if not _reads_files(args) and _options_that_are_set(args, _FILE_OPTIONS):
-        raise BadRequest("--format, --chunk, --encoding, --skip-lines and --delimiter need files: add --in FILE")
+        raise BadRequest("--format, --chunk, --encoding, --skip-lines and the CSV options need files: add --in FILE")
     check_not_an_input(args.target, [args.source])
 
 

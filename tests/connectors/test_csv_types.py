@@ -15,6 +15,8 @@ from palm.client.durable.job_types import JobTypes
 from palm.core.route import parse_route
 from palm.journal.urls import open_journal
 from palm.testing import Simulation
+from palm.wire.column_types import Field, FunctionColumns
+from tests.connectors.test_reading_files import read
 
 SALES = "order,amount,code,paid,day,size\n007,2.5,007,true,2026-01-02,1\n8,,x,0,,2\n9,abc,y,1,,1\n"
 
@@ -128,3 +130,16 @@ def test_unknown_hints_give_a_warning_that_names_the_option(tmp_path: Path, capl
     assert files.read(None).payloads == [b'{"count":"21"}']
     files.close()
     assert "pass types=" in caplog.text
+
+
+def test_a_job_that_has_sent_strings_continues_with_types_in_a_file_that_has_grown(tmp_path: Path) -> None:
+    """Release 0.3.0 sent strings to pydantic models, and a position has a checksum of the records that were sent."""
+    (tmp_path / "a.csv").write_text("count\n1\n")
+    position = read(Files(tmp_path / "a.csv"))[1]
+    (tmp_path / "a.csv").write_text("count\n1\n2\n")
+    files, types = (
+        Files(tmp_path / "a.csv"),
+        JobTypes(parse_route("a.b"), lambda _: FunctionColumns({"count": Field("int64")})),
+    )
+    files.open(JobContext("job", "token", open_journal(str(tmp_path / "journal.db")), types=types))
+    assert read(files, position)[0] == [b'{"count":2}']
