@@ -593,9 +593,9 @@ def test_withdrawn_part_that_never_reached_its_worker_is_dropped():
     dispatch.withdraw(PARTS, [0, 1])
     dispatch.on_undelivered(A, PARTS, [0])
     assert dispatch.workers[A].unfinished == 1
-    dispatch.on_idle(A, cutoff=100)
+    dispatch.drop_obsolete(A, cutoff=100)
     assert dispatch.workers[A].unfinished == 1, "the part may still be in transit"
-    dispatch.on_idle(A, cutoff=101)
+    dispatch.drop_obsolete(A, cutoff=101)
     assert dispatch.workers[A].unfinished == 0 and dispatch.table.unit_of == {}
 
 

@@ -15,7 +15,7 @@ from palm.lab.mutation import prepend, replace_result
 from palm.lab.planted import Planted
 from tests.system.workload import LONG_S, Record, generate, run
 
-PINNED = (0, 1, 2, 13)
+PINNED = (0, 1, 13, 104)
 SEEDS = range(int(os.environ["PALM_INVARIANT_SEEDS"])) if "PALM_INVARIANT_SEEDS" in os.environ else PINNED
 
 

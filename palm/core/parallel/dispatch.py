@@ -312,12 +312,13 @@ class Dispatch:
         units = (unit for peer, worker in self.workers.items() if peer != own_peer for unit in worker.units)
         return {int(item) for unit in units if unit.header.job == job for item in unit.messages.sequences}
 
-    def on_idle(self, worker: Peer, cutoff: int) -> None:
-        """Handle a worker's report that it is idle. Stop tracking the cancelled messages that were assigned to the
-        worker before the time `cutoff`.
+    def drop_obsolete(self, worker: Peer, cutoff: int) -> list[RemovedMessages]:
+        """Give up on the cancelled and expired messages that were assigned to the worker before the time `cutoff`.
+
+        Nobody resends such a message. If it was lost, it would fill the window of a worker that is never idle.
         """
-        units = self.workers[worker].units
-        self._drop([unit for unit in units if not unit.is_wanted and unit.assigned_at < cutoff])
+        old = (unit for unit in self.workers[worker].units if unit.assigned_at < cutoff)
+        return self._drop([unit for unit in old if not unit.is_wanted or (unit.expires or cutoff) < cutoff])
 
     def drop_lost_in_transit(self, worker: Peer, cutoff: int) -> list[RemovedMessages]:
         """Handle a worker's report that it is idle: give up on the at-most-once messages that were assigned to the
