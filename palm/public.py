@@ -9,6 +9,7 @@ from palm.client.connectors.query import Query as Query
 from palm.client.connectors.table import Table as Table
 from palm.client.durable.connector import Batch as Batch
 from palm.client.durable.connector import Connector as Connector
+from palm.client.durable.connector import RecordBatch as RecordBatch
 from palm.client.durable.connector import Unreadable as Unreadable
 from palm.client.durable.jobs import NamedJobs as NamedJobs
 from palm.client.durable.run import Run as Run

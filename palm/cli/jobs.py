@@ -29,13 +29,14 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser = subparsers.add_parser("jobs", help=SUMMARY, description=SUMMARY)
     parser.set_defaults(run=run, action=_list, journal="", namespace="palm", json=False)
     _add_options(parser)
-    actions = parser.add_subparsers(metavar="ls|show|failures|outcomes|retry|delete")
+    actions = parser.add_subparsers(metavar="ls|show|failures|outcomes|retry|reset-watermark|delete")
     for action_name, action, summary in (
         ("ls", _list, "list the jobs with their states and counts (the default)"),
         ("show", _show, "show a job's source, route, sinks, counts and first failures"),
         ("failures", _failures, "print every failed message with its error, one per line"),
         ("outcomes", _outcomes, "print the outcome of every message as JSON, one per line"),
         ("retry", _retry, "queue a job's failed messages, which the running job or its next run sends again"),
+        ("reset-watermark", _reset_watermark, "move a stream's watermark back, and keep its state"),
         ("delete", _delete, "delete a job and its outcomes, so that its name can be reused; sinks keep their data"),
     ):
         subparser = actions.add_parser(
@@ -43,6 +44,11 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         )
         if action_name != "ls":
             subparser.add_argument("name", help="name of the job")
+        if action is _retry:
+            subparser.add_argument("--late", action="store_true", help="also add late events to their windows")
+        if action is _reset_watermark:
+            subparser.add_argument("--to", type=float, metavar="SECONDS", help="new watermark (default: none)")
+            subparser.add_argument("--stage", metavar="SERVER.FUNCTION", help="windowed stage, if there are several")
         _add_options(subparser)
         subparser.set_defaults(action=action)
 
@@ -132,7 +138,7 @@ def _outcomes(jobs: NamedJobs, args: argparse.Namespace) -> None:
 
 
 def _retry(jobs: NamedJobs, args: argparse.Namespace) -> None:
-    count = jobs.retry(args.name)
+    count = jobs.retry(args.name, late=args.late)
     if args.json:
         print(json.dumps({"queued": count}))
     elif not count:
@@ -141,6 +147,14 @@ def _retry(jobs: NamedJobs, args: argparse.Namespace) -> None:
         print_notice("jobs", f"{count} queued; the running job will send them again")
     else:
         print_notice("jobs", f"{count} queued; to send them, repeat the command or program that ran the job")
+
+
+def _reset_watermark(jobs: NamedJobs, args: argparse.Namespace) -> None:
+    jobs.stream(args.name).reset_watermark(args.to, stage=args.stage)
+    if args.json:
+        print(json.dumps({"reset": args.name}))
+    else:
+        print_notice("jobs", "reset; to count the events that were late, use `palm jobs retry --late`")
 
 
 def _delete(jobs: NamedJobs, args: argparse.Namespace) -> None:

@@ -50,6 +50,8 @@ def encode_record(record: Record, sequence: int) -> bytes:
 
     The line is stored relative to the sequence number, so that consecutive lines can share their metadata.
     """
+    if record is NO_RECORD:
+        return b""
     encoded = msgspec.msgpack.encode(lines_later(record, -sequence))
     return encoded if len(encoded) <= MAX_RECORD_BYTES else _TOO_LARGE
 

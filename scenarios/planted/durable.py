@@ -38,8 +38,8 @@ BUGS = (
     ),
     Planted(
         "watermark-lost-at-a-restart",
-        "client.durable.streams.stages:_StatefulServer.read_settings",
-        replace_result("NO_WATERMARK"),
+        "client.durable.streams.stages:WindowedStage._load_watermarks",
+        prepend("return"),
         "a restarted stream forgets its watermark, and opens closed windows again",
         {"durable/stream": "program"},
     ),

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import re
+import time
 import uuid
 from collections.abc import Iterator
 from pathlib import Path
@@ -13,11 +15,13 @@ from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from palm import Client, ConnectorError, Files, Kafka
-from palm.client.connectors import kafka
+from palm.cli.main import main
+from palm.client.connectors import kafka_source
 from palm.client.durable.connector import JobContext
-from palm.errors import BadRequest, HarnessError, ResultRejected, UnreadableRecord
+from palm.errors import BadRequest, HarnessError, JobChanged, ResultRejected, UnreadableRecord
 from palm.journal.urls import open_journal
 from palm.testing import Simulation
+from tests.connectors import stream_servers
 from tests.support.cluster import Cluster, wait_until
 from tests.support.etcd import free_ports
 from tests.support.letters import Letters
@@ -31,9 +35,9 @@ class Broker:
         self._config = {"bootstrap.servers": servers, "enable.metrics.push": False}
         self.admin = AdminClient(self._config)
 
-    def topic(self, *partitions: list[bytes | None]) -> str:
-        name = uuid.uuid4().hex
-        self.admin.create_topics([NewTopic(name, len(partitions))])[name].result()
+    def topic(self, *partitions: list[bytes | None], name: str = "", config: dict[str, str] | None = None) -> str:
+        name = name or uuid.uuid4().hex
+        self.admin.create_topics([NewTopic(name, len(partitions), config=config or {})])[name].result()
         self.wait_for(name, len(partitions))
         for number, values in enumerate(partitions):
             self.append(name, number, values)
@@ -42,10 +46,10 @@ class Broker:
     def wait_for(self, topic: str, count: int) -> None:
         wait_until(lambda: len(self.admin.list_topics(topic, 30).topics[topic].partitions) == count, 30, lambda: topic)
 
-    def append(self, topic: str, partition: int, values: list[bytes | None]) -> None:
+    def append(self, topic: str, partition: int, values: list[bytes | None], **options: Any) -> None:
         producer = Producer(self._config | {"enable.idempotence": True})
         for value in values:
-            producer.produce(topic, value, partition=partition)
+            producer.produce(topic, value, partition=partition, **options)
         assert producer.flush(30) == 0
 
     def records(self, topic: str) -> list[Any]:
@@ -86,6 +90,12 @@ def broker(kafka_servers: str) -> Broker:
 def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
     with Client(letters.endpoint, journal=f"sqlite:///{tmp_path}/journal.db") as new_client:
         yield new_client
+
+
+@pytest.fixture(scope="module")
+def served(letters: Cluster) -> None:
+    for server in ("Users", "Minutes", "Relay"):
+        letters.serve(script=f"{stream_servers.__file__}:{server}")
 
 
 def numbers(start: int, stop: int) -> list[bytes | None]:
@@ -175,10 +185,11 @@ def test_records_that_retention_deleted_are_not_skipped_silently(broker: Broker)
 def test_a_job_can_start_at_the_end_and_reads_partitions_that_are_added(
     broker: Broker, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(kafka, "PARTITION_CHECK_S", 0.0)
+    monkeypatch.setattr(kafka_source, "TOPIC_CHECK_S", 0.0)
     topic = broker.topic([b"old"])
     source = Kafka(broker.servers, topic, config={"auto.offset.reset": "latest"})
     position = source.read(None).position
+    source.close()
     broker.admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
     broker.wait_for(topic, 2)
     broker.append(topic, 1, [b"new"])
@@ -197,6 +208,108 @@ def test_a_wrong_topic_partition_or_address_is_named(broker: Broker, client: Cli
     with pytest.raises(ConnectorError, match="'missing' .* Unknown topic"):
         client.run("job", [b"1"], "letters.echo", into=Kafka(broker.servers, "missing"))
     assert client.named_jobs.info("job").ledger.sent == 0
+
+
+def test_the_manuals_example_counts_a_backlog_in_several_partitions(broker, served, client) -> None:
+    """One partition is empty, and the job reads the others one after another."""
+    clicks = [json.dumps({"user": f"u{n}", "page": "/", "at": n / 2}).encode() for n in range(600)]
+    names = {"clicks": broker.topic(clicks[::2], [], clicks[1::2]), "counts": broker.topic([])}
+    manual = (Path(__file__).parents[2] / "docs/sources-and-sinks.md").read_text()
+    example = re.search(r"## Kafka\n+```py\n(.*?)```", manual, re.DOTALL)[1]
+
+    def local_kafka(servers, topic, **options):
+        return Kafka(broker.servers, names[topic], follow=False, **options)
+
+    exec(example, {"Kafka": local_kafka, "client": client})
+    written = [(record.key(), json.loads(record.value())) for record in broker.records(names["counts"])]
+    assert [(key, window["start"], window["value"]["newcomers"]) for key, window in written] == [
+        (b"/", 60 * minute, 120) for minute in range(5)
+    ]
+
+
+def test_the_command_line_resets_a_watermark_and_replays_late_events(served, letters, client, tmp_path) -> None:
+    hits = [{"page": "/", "at": at, "newcomers": 1} for at in (5, 500, 6)]
+    assert client.run("hits", hits, "minutes.add").stream.late == 1
+    for action in (["reset-watermark", "hits", "--to", "0"], ["retry", "hits", "--late"]):
+        assert main(["jobs", *action, "--journal", f"{tmp_path}/journal.db"]) == 0
+    run = client.run("hits", hits, "minutes.add")
+    assert json.loads([*run.outcomes()][-1].results[0])["value"]["newcomers"] == 2 and not run.stream.late
+
+
+def test_a_relay_keeps_keys_headers_timestamps_and_tombstones(broker, served, client) -> None:
+    source, sink = broker.topic([]), broker.topic([])
+    a_minute_ago_ms = int(time.time() - 60) * 1000 + 123
+    headers = [("a", b"1"), ("a", b"\xff"), ("empty", None)]
+    broker.append(source, 0, [b"one", b"", None], key=b"\0\xfe", headers=headers, timestamp=a_minute_ago_ms)
+    broker.append(source, 0, [b"no key"], timestamp=a_minute_ago_ms + 1)
+    client.run(
+        "job",
+        Kafka(broker.servers, source, follow=False, tombstones=True),
+        "relay.copy",
+        into=Kafka(broker.servers, sink),
+    )
+
+    def contents(topic):
+        return [
+            (one.key(), one.value(), one.timestamp(), [pair for pair in one.headers() or [] if pair[0] != "palm-id"])
+            for one in broker.records(topic)
+        ]
+
+    assert contents(sink) == contents(source) and len(contents(sink)) == 4
+
+
+@pytest.mark.parametrize("config", [{}, {"message.max.bytes": 100_000}], ids=["topic's limit", "higher limit"])
+def test_a_record_above_the_topics_limit_repeats_no_other(broker, client, config) -> None:
+    sink = broker.topic([], config={"max.message.bytes": "2000"})
+    into = Kafka(broker.servers, sink, config=config | {"batch.num.messages": 2})
+    run = client.run("job", [*numbers(0, 10), b"x" * 5000, *numbers(10, 20)], "letters.echo", into=into)
+    assert [outcome.sequence for outcome in run.failures()] == [10]
+    assert sorted(record.value() for record in broker.records(sink)) == sorted(numbers(0, 20))
+
+
+class StopAfter:
+    """A sink that ends the job once it has received this many results."""
+
+    def __init__(self, count, on_write=lambda: None):
+        self.count, self.on_write, self.results = count, on_write, []
+
+    def write(self, output):
+        self.results += output.payloads
+        self.on_write()
+        if len(self.results) == self.count:
+            raise InterruptedError
+
+
+def test_a_topic_that_was_created_again_stops_its_job(broker, client) -> None:
+    topic, sink = broker.topic(numbers(0, 3)), StopAfter(3)
+    with pytest.raises(InterruptedError):
+        client.run("job", Kafka(broker.servers, topic), "letters.echo", into=sink)
+    broker.admin.delete_topics([topic])[topic].result()
+    wait_until(lambda: topic not in broker.admin.list_topics(timeout=30).topics, 30, lambda: topic)
+    broker.topic(numbers(10, 20), name=topic)
+    with pytest.raises(JobChanged, match="was deleted and created again"):
+        client.run("job", Kafka(broker.servers, topic), "letters.echo", into=sink)
+    assert client.named_jobs.info("job").ledger.sent == 3
+
+
+def test_a_partition_that_is_added_gets_a_job(broker, client, monkeypatch) -> None:
+    monkeypatch.setattr(kafka_source, "TOPIC_CHECK_S", 0.2)
+    topic = broker.topic([b"old"])
+
+    def add_partition():
+        if sink.results == [b"old"]:
+            broker.admin.create_partitions([NewPartitions(topic, 2)])[topic].result()
+            broker.wait_for(topic, 2)
+            broker.append(topic, 1, [b"new"])
+
+    class Shared(StopAfter):
+        def __copy__(self):
+            return self
+
+    sink = Shared(2, add_partition)
+    with pytest.raises(InterruptedError):
+        Kafka(broker.servers, topic).run_partitions(client, "c", "letters.echo", into=sink)
+    assert sink.results == [b"old", b"new"]
 
 
 def test_the_simulator_says_what_to_use_instead() -> None:

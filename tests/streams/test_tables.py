@@ -32,7 +32,8 @@ def test_states_are_saved_paged_and_deleted_with_their_job(kind: str, tmp_path: 
         assert [row[:2] for row in table.page(tx, 10 * ROWS_PER_STATEMENT, after=second, until=7)] == [
             one for one in rest if one[0] <= 7
         ]
-        table.delete_through(tx, rest[-2])
+        table.archive(tx, table.page(tx, len(rest), until=2**60), now=0)
+        assert table.load_closed(tx, {second, rest[-1]}) == {second: b""}
         assert list(table.load(tx, states)) == rest[-1:] and table.last_window_end(tx) == 2**60
         assert other.load(tx, states) == {first: b"other"}
         tx.execute("DELETE FROM palm_jobs")

@@ -93,6 +93,10 @@ class CsvRows:
                 except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
                     yield self._unreadable(str(error))
 
+    @property
+    def line(self) -> int:
+        return self._text.line_number - len(self._lines_to_reparse) - len(self._row_lines) + 1
+
     def tell(self) -> Any:
         return None if self._lines_to_reparse else self._text.tell()
 
@@ -276,8 +280,7 @@ class CsvRows:
             yield line
 
     def _unreadable(self, problem: str) -> Unreadable:
-        number = self._text.line_number - len(self._lines_to_reparse) - len(self._row_lines) + 1
-        return self._text.unreadable(number, "".join(self._row_lines), problem)
+        return self._text.unreadable(self.line, "".join(self._row_lines), problem)
 
 
 def _match_names(columns: list[str], fields: list[str]) -> list[str]:

@@ -10,6 +10,7 @@ import csv
 import io
 import zlib
 from contextlib import ExitStack
+from itertools import islice
 from typing import Any, Callable, Iterator, Mapping
 
 import msgspec
@@ -18,11 +19,12 @@ from palm.client.connectors.locations import FileInfo, Location
 from palm.client.connectors.parquet import ParquetRows
 from palm.client.connectors.partitions import Partitions, add_columns
 from palm.client.connectors.readers import Format, Reader, ReadOptions, open_reader
-from palm.client.durable.connector import Batch, Unreadable
+from palm.client.durable.connector import Batch, RecordBatch, Unreadable
 from palm.client.durable.job_types import JobTypes
 from palm.client.durable.row_values import as_text
 from palm.errors import BadRequest, ConnectorError, JobChanged
 from palm.wire.column_types import Field
+from palm.wire.source_record import Record
 
 BATCH_RECORDS = 4096
 BATCH_FILES = 32
@@ -84,6 +86,8 @@ class FileSource:
         """
         self._reader: Reader | None = None
         self._records: Iterator[bytes | Unreadable] = iter(())
+        self._line_jumps: dict[int, int | None] = {}
+        """The line of each record that was read last, by its index, unless it follows from the record before it."""
         self._format: Format = "whole"
 
     def read(self, position: Any) -> Batch | None:
@@ -111,6 +115,7 @@ class FileSource:
         """
         payloads: list[bytes | Unreadable] = []
         ids: list[str] = []
+        origins: dict[int, Record] = {}
         free_bytes = BATCH_BYTES
         for _ in range(BATCH_FILES):
             if self._current.is_at_end and not self._open_next():
@@ -119,26 +124,35 @@ class FileSource:
             if payloads and is_whole != bool(ids):
                 break
             if self._chunk and not is_whole:
-                return Batch(self._as_chunk(self._read_records(self._chunk, BATCH_BYTES)[0]), self._position())
+                chunk = self._as_chunk(self._read_records(self._chunk, BATCH_BYTES)[0])
+                return RecordBatch(
+                    chunk, self._position(), records=dict(islice(self._origins(0), 1)) if chunk else None
+                )
             records, size = (
                 self._read_records(2, 1 << 62)
                 if is_whole
                 else self._read_records(BATCH_RECORDS - len(payloads), free_bytes)
             )
+            origins.update(self._origins(len(payloads)))
             payloads += records
             ids += [_printable(self._current.file)] if is_whole else []
             free_bytes -= size
             if free_bytes <= 0 or len(payloads) >= BATCH_RECORDS:
                 break
         else:
-            return Batch(payloads, self._position(), ids or None)
-        return Batch(payloads, self._position(), ids or None) if payloads else None
+            return RecordBatch(payloads, self._position(), ids or None, origins)
+        return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
 
     def _read_records(self, count: int, free_bytes: int) -> tuple[list[bytes | Unreadable], int]:
         """Return up to `count` records of the current file, and their size."""
         records: list[bytes | Unreadable] = []
         size, checksum = 0, self._current.checksum
+        reader, next_line, self._line_jumps = self._reader, None, {}
+        assert reader is not None, "a file is open"
         for record in self._records:
+            if (line := reader.line) != next_line or line is None:
+                self._line_jumps[len(records)] = line
+            next_line = line and line + 1
             records.append(record)
             payload = record if isinstance(record, bytes) else record.raw
             size += len(payload)
@@ -150,6 +164,11 @@ class FileSource:
         self._current.records += len(records)
         self._current.checksum = checksum
         return (add_columns(records, self._constants) if self._constants else records), size
+
+    def _origins(self, first_index: int) -> Iterator[tuple[int, Record]]:
+        """Yield the entries of `RecordBatch.records` for the records that were read last."""
+        name = _printable(self._current.file)
+        return ((first_index + index, Record(file=name, line=line)) for index, line in self._line_jumps.items())
 
     def _as_chunk(self, records: list[bytes | Unreadable]) -> list[bytes | Unreadable]:
         failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]

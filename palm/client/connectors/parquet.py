@@ -75,6 +75,10 @@ class ParquetRows:
                     record = Unreadable(f"{self._name}, row {self._next_row}: {record.reason}", record.raw)
                 yield record
 
+    @property
+    def line(self) -> int:
+        return self._next_row
+
     def last_rows(self, count: int, constants: Mapping[str, Any]) -> bytes:
         """Return the rows that were read last as a Parquet file with the same schema, and a column per constant."""
         arrow, file = import_pyarrow(), io.BytesIO()

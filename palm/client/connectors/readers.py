@@ -85,6 +85,11 @@ class ReadOptions:
 class Reader(Protocol):
     """The records of one file."""
 
+    @property
+    def line(self) -> int | None:
+        """The line on which the last record began, or None if the file is one record."""
+        ...
+
     def __iter__(self) -> Iterator[bytes | Unreadable]: ...
 
     def tell(self) -> Any:
@@ -167,6 +172,10 @@ class _Lines:
         self._text = text
         self._is_json = is_json
 
+    @property
+    def line(self) -> int:
+        return self._text.line_number
+
     def __iter__(self) -> Iterator[bytes | Unreadable]:
         check = msgspec.json.Decoder(msgspec.Raw).decode if self._is_json else None
         for line in self._text:
@@ -189,6 +198,8 @@ class _Lines:
 
 
 class _WholeFile:
+    line = None
+
     def __init__(self, name: str, file: BinaryIO) -> None:
         self._name = name
         self._file = file

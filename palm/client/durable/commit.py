@@ -15,10 +15,12 @@ from typing import Any, Sequence
 
 from palm.client.durable.connector import Connector, Output
 from palm.client.durable.jobs import JobInfo
-from palm.client.durable.outbox import MessageResults, output_id, write_isolating_rejections
+from palm.client.durable.outbox import output_id, write_isolating_rejections
 from palm.client.durable.records import BYTES, Chunk, NumberedIds, ledger_column_for, pack, pack_error, results_of
+from palm.client.durable.rejections import MessageResults, save_rejections, take_queued_results
 from palm.client.durable.sender_context import Ending, Progress
 from palm.client.durable.shared_state import OpenChunk, SharedState, UnsavedInputs
+from palm.client.durable.source_records import select_records
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
 from palm.ports.journal import Transaction
 from palm.wire.declared import StringForm
@@ -51,6 +53,8 @@ class Claim:
     """The indexes of the sinks that are outside the journal's database."""
     has_output: bool = False
     """Whether this run of the job has produced at least one result to write to the sinks."""
+    replayed_at: int = -1
+    """The job's count of retries when this run last looked for rejected results to write again."""
 
 
 class TransactionLost(Exception):
@@ -86,6 +90,8 @@ class Commit:
         self._outbox_bytes: dict[int, int] = {}
         self._has_output = False
         self._retries = 0
+        self._replayed_at = claim.replayed_at
+        self._can_replay = not (shared.pending_opens or shared.is_draining)
         if (claim.journal_sinks or claim.external_sinks) and shared.types.has_untyped_results():
             endings: list[Any] = [*self._endings.values(), *(ending for _, ending in self._emitted)]
             is_flat = set(map(type, endings)) <= {bytes}
@@ -143,6 +149,7 @@ class Commit:
                 shared.outbox_bytes[index] += size
             claim.form, shared.types.saved = self._form, self._types
             claim.has_output |= self._has_output
+            claim.replayed_at = self._replayed_at
             shared.ackable = ackable_position(shared, claim)
             shared.commits, shared.retries = self._number, self._retries
             shared.committed += len(self._progress)
@@ -177,6 +184,8 @@ class Commit:
             ids = None if isinstance(chunk.ids, NumberedIds) else pack(chunk.ids)
             row = [self._id, chunk.start, chunk.sequences.stop, now, ids, pack((chunk.type_codes, chunk.payloads))]
             tx.execute("INSERT INTO palm_inputs VALUES (?, ?, ?, ?, ?, ?)", row)
+            if chunk.records:
+                tx.execute("INSERT INTO palm_input_records VALUES (?, ?, ?)", [*row[:2], pack(chunk.records)])
             if self._readable(chunk):
                 tx.execute("INSERT INTO palm_open_inputs VALUES (?, ?, ?)", [self._id, chunk.start, previous])
         counts["sent"] = len(self._unsaved.payloads)
@@ -257,7 +266,11 @@ class Commit:
         """
         claim, retrying = self._claim, self._shared.retrying
         messages = self._results() if claim.journal_sinks or claim.external_sinks else []
-        self._has_output = bool(messages)
+        replays: list[tuple[int | None, MessageResults]] = []
+        if self._can_replay and claim.replayed_at != self._retries:
+            replays, self._replayed_at = take_queued_results(tx, self._id), self._retries
+        messages = [message for sink, message in replays if sink is None] + messages
+        self._has_output = bool(messages or replays)
         rejected: dict[int, Ending] = {}
         already_queued = {sequence for sequence in self._retried if retrying[sequence].had_results}
         if claim.journal_sinks and (
@@ -265,9 +278,12 @@ class Commit:
         ):
             write = partial(self._write_journal_sinks, tx)
             id = output_id(self._number)
-            rejected.update(write_isolating_rejections(write, id, new_messages, self._form, self._shared))
-        if claim.external_sinks and (accepted := [message for message in messages if message[0] not in rejected]):
-            self._write_outbox(tx, accepted, already_queued)
+            if rejections := write_isolating_rejections(write, id, new_messages, self._form, self._shared):
+                rejected.update(save_rejections(tx, self._id, None, rejections, self._shared.is_stateful))
+                rejected_keys = {message[:2] for message, _ in rejections}
+                messages = [message for message in messages if message[:2] not in rejected_keys]
+        if claim.external_sinks and (messages or replays):
+            self._write_outbox(tx, messages, already_queued, replays)
         return rejected
 
     def _write_journal_sinks(self, tx: Transaction, output: Output) -> None:
@@ -295,12 +311,18 @@ class Commit:
             raise rejection from error
         tx.execute("RELEASE palm_output")
 
-    def _write_outbox(self, tx: Transaction, messages: list[MessageResults], already_queued: set[int]) -> None:
+    def _write_outbox(
+        self,
+        tx: Transaction,
+        messages: list[MessageResults],
+        already_queued: set[int],
+        replays: list[tuple[int | None, MessageResults]],
+    ) -> None:
         """Queue results in the outbox table for the sinks outside the journal's database.
 
         `already_queued` holds the sequence numbers of retried messages whose results from an earlier attempt were
         already queued. The new results of such a message go only to the sinks that rejected the message's earlier
-        results.
+        results. `replays` are rejected results of windows and reductions, each with the sink that gets it.
         """
         delete_sql = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
         sequences = [message[0] for message in messages if message[0] in already_queued] if already_queued else []
@@ -309,10 +331,10 @@ class Commit:
         }
         data = b""
         for index in self._claim.external_sinks:
-            if sink_messages := [
+            if sink_messages := [message for sink, message in replays if sink == index] + [
                 message for message in messages if message[0] not in already_queued or (message[0], index) in rejections
             ]:
-                data = data if data and not already_queued else pack(sink_messages)
+                data = data if data and not (already_queued or replays) else pack(sink_messages)
                 lowest = min((message[0] for message in sink_messages if message[0] is not None), default=None)
                 row = [self._id, index, self._number, lowest, self._form.value, data]
                 tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
@@ -368,6 +390,9 @@ def _chunks_of(unsaved: UnsavedInputs, first: int, prefix: str) -> list[Chunk]:
         ids: Sequence[str] = NumberedIds(prefix, sequences)
         if unsaved.ids:
             ids = [unsaved.ids.get(sequence) or f"{prefix}{sequence}" for sequence in sequences]
-        chunks.append(Chunk(sequences.start, ids, chunk_payloads, chunk_codes if chunk_codes.strip(BYTES) else ""))
+        records = select_records(unsaved.records, sequences)
+        chunks.append(
+            Chunk(sequences.start, ids, chunk_payloads, chunk_codes if chunk_codes.strip(BYTES) else "", records)
+        )
         index += len(chunk_payloads)
     return chunks

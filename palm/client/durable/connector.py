@@ -6,11 +6,12 @@ Each source or sink is called from only one thread of the job, and its methods m
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Iterator, NamedTuple, Protocol, Sequence
+from typing import TYPE_CHECKING, Any, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
 from palm.ports.journal import Journal, Transaction
 from palm.wire.column_types import ColumnType
 from palm.wire.declared import StringForm
+from palm.wire.source_record import Record
 
 if TYPE_CHECKING:
     from palm.client.durable.job_types import JobTypes
@@ -53,6 +54,38 @@ class Batch(NamedTuple):
     payloads: Sequence[Any]
     position: Any
     ids: Sequence[str] | None = None
+
+
+class RecordBatch(Batch):
+    """A `Batch` that also says where its payloads came from. A source with partitions needs it to feed time windows.
+
+    Args:
+        payloads: As for `Batch`.
+        position: As for `Batch`.
+        ids: As for `Batch`.
+        records: The `Record` of each payload, by the payload's index in ascending order. A payload without an entry has
+            the record of the one before it, one line later.
+        partitions: All partitions of the source, each with whether it has now been read to its end.
+        source_id: A string that changes if the source is replaced by another of the same name. The job then stops.
+    """
+
+    records: Mapping[int, Record] = {}
+    partitions: Mapping[int, bool] = {}
+    source_id = ""
+
+    def __new__(
+        cls,
+        payloads: Sequence[Any],
+        position: Any,
+        ids: Sequence[str] | None = None,
+        records: Mapping[int, Record] | None = None,
+        partitions: Mapping[int, bool] | None = None,
+        source_id: str = "",
+    ) -> Self:
+        # The fields of `Batch` cannot grow, because programs unpack it.
+        batch = super().__new__(cls, payloads, position, ids)
+        batch.records, batch.partitions, batch.source_id = records or {}, partitions or {}, source_id
+        return batch
 
 
 @dataclass(frozen=True, slots=True)

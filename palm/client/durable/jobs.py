@@ -10,6 +10,7 @@ from itertools import chain
 from typing import Any, Callable, Iterator, Literal, Sequence
 
 from palm.client.durable.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
+from palm.client.durable.rejections import load_rejected_results, queue_rejected_results
 from palm.client.durable.streams.reading import StreamState
 from palm.client.jobs.message_outcomes import Outcome, decode_outcome
 from palm.client.payloads import ResultDecoder
@@ -149,24 +150,26 @@ class NamedJobs:
         """
         return self.stream_of(self.info(name))
 
-    def retry(self, name: str) -> int:
+    def retry(self, name: str, *, late: bool = False) -> int:
         """Queue a job's failed messages to be sent again, with the same ids.
 
         A running job sends them within a few seconds. If the job is not running, the next `Client.run` sends the queued
-        messages. Messages that failed because their source record was unreadable are not retried.
+        messages. Messages that failed because their source record was unreadable are not retried. Results of windows
+        and reductions that a sink has rejected are written to that sink again.
 
         Args:
             name: The job's name.
+            late: Also add late events to their windows. Each such window gives a second, corrected result.
 
         Returns:
-            The number of messages that were queued.
+            The number of messages and results that were queued.
 
         Raises:
             NoSuchJob: There is no job with this name.
         """
-        return int(self._shield(lambda: self._retry(name)))
+        return int(self._shield(lambda: self._retry(name, late)))
 
-    def _retry(self, name: str) -> int:
+    def _retry(self, name: str, late: bool) -> int:
         with self._journal.transaction() as tx:
             job = self._get(tx, name)
             tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])  # also locks the job
@@ -174,7 +177,10 @@ class NamedJobs:
             counts = Counter[str](
                 dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
             )
-            if counts:
+            results = queue_rejected_results(tx, job.id)
+            if late:
+                tx.execute("UPDATE palm_stream_failures SET is_queued = 1 WHERE job = ? AND is_late = 1", [job.id])
+            if counts or results:
                 tx.execute(f"UPDATE palm_failures SET state = 'queued' WHERE {retriable}", [job.id])
                 tx.execute(
                     "UPDATE palm_jobs SET failed = failed - ?, expired = expired - ?, "
@@ -182,7 +188,7 @@ class NamedJobs:
                     "state = CASE state WHEN 'finished' THEN 'stopped' ELSE state END WHERE id = ?",
                     [counts["failed"], counts["expired"], counts["dead_lettered"], job.id],
                 )
-        return counts.total()
+        return counts.total() + results
 
     def delete(self, name: str) -> None:
         """Delete a job with its outcomes and state. A later job with the same name starts from the beginning.
@@ -203,7 +209,7 @@ class NamedJobs:
 
     def stream_of(self, job: JobInfo) -> StreamState:
         """Internal: like `stream`, but without reading the journal."""
-        return StreamState(self._journal, job.id, parse_route(job.route))
+        return StreamState(self._journal, job.id, parse_route(job.route), self._shield)
 
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
         """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
@@ -232,7 +238,11 @@ class NamedJobs:
             yield _outcomes_of(chunk, results, failures)
 
     def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
+        """Yield the results that belong to no single message, followed by those that a sink has rejected."""
         number = 0
+        with self._journal.transaction(read_only=True) as tx:
+            rejected = load_rejected_results(tx, job.id)
+        rejected_ids = {id for id, _, _ in rejected}
         while True:
             with self._journal.transaction(read_only=True) as tx:
                 rows = tx.execute(
@@ -241,13 +251,14 @@ class NamedJobs:
                     [job.id, number, int(only_failures)],
                 )
             if not rows:
-                return
+                break
             [(number, data)] = rows
             yield [
                 Outcome(None, None, [] if is_error else [value], unpack_error(value) if is_error else None, id)
                 for id, value, is_error in unpack(data)
-                if is_error or not only_failures
+                if is_error or not (only_failures or id in rejected_ids)
             ]
+        yield [Outcome(None, result, [], error, id) for id, result, error in rejected if error is not None]
 
     def _get(self, tx: Transaction, name: str) -> JobInfo:
         job = find_job(tx, self._namespace, name, self._journal.now()) if name.isprintable() else None

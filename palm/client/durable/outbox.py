@@ -9,6 +9,7 @@ from palm.client.durable.connector import Connector, JobContext, Output, Sink
 from palm.client.durable.iterable_sources import description_of
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import pack_error, unpack
+from palm.client.durable.rejections import MessageResults, Rejection, save_rejections
 from palm.client.durable.sender_context import Progress
 from palm.client.durable.shared_state import SharedState
 from palm.errors import ResultRejected
@@ -22,31 +23,24 @@ number of journal commits that the write covers.
 """
 
 
-MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]
-"""A message's sequence number, id and results. The sequence number is None for the result of a window or reduction."""
-
-
 def write_isolating_rejections(
     write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState
-) -> dict[int, ResultRejected]:
+) -> list[Rejection]:
     """Write the messages' results to a sink. If the sink rejects the batch, split the batch in half repeatedly to find
-    the messages that cause the rejection.
-
-    Returns the rejection errors by sequence number. If the sink rejects the result of a window or reduction, the error
-    is raised instead, because there is no single message to mark as failed.
+    the messages that cause the rejection, and return them with their errors.
     """
     try:
         write(_output_of(id, messages, form, shared))
-        return {}
+        return []
     except ResultRejected as error:
         if len(messages) == 1:
             error.sequence = messages[0][0]
-            if error.sequence is None:
-                raise
-            return {error.sequence: error}
+            if error.sequence is None:  # no ledger counts such a result
+                shared.warn(f"{error}; to write {messages[0][1]} later, use `palm jobs retry`")
+            return [(messages[0], error)]
     half = len(messages) // 2
     first = write_isolating_rejections(write, f"{id}a", messages[:half], form, shared)
-    return first | write_isolating_rejections(write, f"{id}b", messages[half:], form, shared)
+    return first + write_isolating_rejections(write, f"{id}b", messages[half:], form, shared)
 
 
 def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState) -> Output:
@@ -162,7 +156,8 @@ class OutboxWriter:
             [*self._key, last_commit],
         )
 
-    def _remove(self, last_commit: int, rejected: dict[int, ResultRejected], tx: Transaction) -> None:
+    def _remove(self, last_commit: int, rejections: list[Rejection], tx: Transaction) -> None:
+        rejected = save_rejections(tx, self._job.id, self._index, rejections, self._shared.is_stateful)
         tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
         rows = [(self._job.id, sequence, self._index) for sequence in rejected]
         tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)

@@ -9,16 +9,18 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any, Iterator, Sequence
 
-from palm.client.durable.connector import Batch, Connector, JobContext, Source
+from palm.client.durable.connector import Batch, Connector, JobContext, RecordBatch, Source
 from palm.client.durable.iterable_sources import IterableSource
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
-from palm.client.durable.sender_context import Inputs
+from palm.client.durable.sender_context import CaughtUp, Inputs
 from palm.client.durable.shared_state import Retry, SharedState, UnsavedInputs
+from palm.client.durable.source_records import records_of
 from palm.core.backoff import Backoff
-from palm.errors import BadRequest
+from palm.errors import BadRequest, JobChanged
 from palm.ports.journal import Transaction
 from palm.wire.metadata import MAX_ID_BYTES
+from palm.wire.source_record import NO_RECORD
 
 IDLE_BACKOFF = Backoff(first_ns=1_000_000, max_ns=50_000_000)
 """The pause after a read that returned nothing. The pause doubles after each further empty read."""
@@ -49,6 +51,7 @@ class Reader:
         self._next_sequence = job.ledger.sent
         self._acked: tuple[int, Any] | None = None
         self._retries: int | None = None
+        self._source_id = ""
         self._known_ids: set[str] = set()
         self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
         """The ids in `_known_ids`, grouped in batches, oldest first. Each batch is stored with the sequence number of
@@ -151,7 +154,7 @@ class Reader:
                 continue
             batch = None if self._is_read else self._read()
             if batch is None:
-                self._queue_batch(Batch((), self._position), is_last=True)
+                self._queue_batch(RecordBatch((), self._position), is_last=True)
                 return
             if self._queue_batch(batch):
                 empty_reads = 0
@@ -161,10 +164,14 @@ class Reader:
                 with self._waiting_for_source():
                     shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
 
-    def _read(self) -> Batch | None:
+    def _read(self) -> RecordBatch | None:
         try:
             with self._waiting_for_source():
-                return _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
+                batch = _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
+            if batch is not None and batch.source_id not in ("", self._source_id):
+                self._shared.transact(partial(self._check_source_id, batch.source_id))
+                self._source_id = batch.source_id
+            return batch
         except Exception as error:  # raised again once the records that were read before it have been processed
             shared = self._shared
             if shared.backlog or shared.open_chunks:
@@ -175,6 +182,11 @@ class Reader:
             self._ack()
             raise
 
+    def _check_source_id(self, id: str, tx: Transaction) -> None:
+        update = "UPDATE palm_jobs SET source_id = COALESCE(source_id, ?) WHERE id = ? RETURNING source_id"
+        if any(stored != id for (stored,) in tx.execute(update, [id, self._job.id])):
+            raise JobChanged(f"its source {self._job.source} was deleted and created again, so its position is void")
+
     @contextmanager
     def _waiting_for_source(self) -> Iterator[None]:
         total_s, since = self._shared.source_wait[0], time.monotonic()
@@ -184,12 +196,12 @@ class Reader:
         finally:
             self._shared.source_wait = total_s + time.monotonic() - since, None
 
-    def _queue_batch(self, batch: Batch, is_last: bool = False) -> bool:
+    def _queue_batch(self, batch: RecordBatch, is_last: bool = False) -> bool:
         """Queue a batch for the next commit. Returns False if the batch has neither new records nor a new position."""
-        shared, (values, position, ids) = self._shared, batch
-        if ids is not None:
-            values, ids = self._without_duplicates(values, ids)
+        shared = self._shared
+        values, position, ids = batch = self._without_duplicates(batch)
         if not (len(values) or is_last) and position == self._position:
+            self._note_partitions(batch)
             return False
         payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
         unreadable = shared.types.adapt(values, payloads) | unreadable
@@ -202,21 +214,37 @@ class Reader:
             unsaved.payloads += payloads
             unsaved.type_codes.append(kinds)
             unsaved.ids.update(enumerate(ids or (), first))
+            if payloads and (batch.records or unsaved.records):
+                unsaved.records[first] = NO_RECORD
+                unsaved.records.update((first + index, record) for index, record in batch.records.items())
             unsaved.unreadable.update((first + index, reason) for index, reason in unreadable.items())
             unsaved.position, unsaved.is_last = position, is_last
             shared.add_backlog(payloads)
+            self._note_partitions(batch)
         return True
 
-    def _without_duplicates(self, values: Sequence[Any], ids: Sequence[str]) -> tuple[Sequence[Any], Sequence[str]]:
+    def _note_partitions(self, batch: RecordBatch) -> None:
+        active = {record.partition for record in batch.records.values() if record.partition is not None}
+        if are_at_end := dict.fromkeys(active, True) | dict(batch.partitions):
+            known, now = self._shared.partitions, CaughtUp(self._next_sequence, time.monotonic())
+            self._shared.partitions = known | {
+                partition: (partition not in active and known.get(partition) or now) if is_at_end else None
+                for partition, is_at_end in are_at_end.items()
+            }
+
+    def _without_duplicates(self, batch: RecordBatch) -> RecordBatch:
+        ids = batch.ids or ()
         if len(set(ids)) < len(ids) or not self._known_ids.isdisjoint(ids):
-            new_records: dict[str, Any] = {}
-            for id, value in zip(ids, values, strict=True):
+            first_indexes: dict[str, int] = {}
+            for index, id in enumerate(ids):
                 if id not in self._known_ids:
-                    new_records.setdefault(id, value)
-            values, ids = list(new_records.values()), list(new_records)
+                    first_indexes.setdefault(id, index)
+            ids, indexes = list(first_indexes), list(first_indexes.values())
+            records = dict(enumerate(records_of(batch.records, indexes))) if batch.records else None
+            batch = RecordBatch([batch.payloads[i] for i in indexes], batch.position, ids, records, batch.partitions)
         if ids:
             self._remember_ids(self._next_sequence + len(ids), ids)
-        return values, ids
+        return batch
 
     def _remember_ids(self, stop: int, ids: Sequence[str]) -> None:
         self._known_ids.update(ids)
@@ -235,7 +263,7 @@ class Reader:
             self._shared.acked = sequence
 
 
-def _batch_of(records: Any, position: Any, source: str) -> Batch | None:
+def _batch_of(records: Any, position: Any, source: str) -> RecordBatch | None:
     """Check and convert the value that a source's `read` has returned."""
     if records is None:
         return None
@@ -254,7 +282,9 @@ def _batch_of(records: Any, position: Any, source: str) -> Batch | None:
         raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
     if ids is not None and (len(ids) != len(records.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
         raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
-    return Batch(records.payloads, position, ids)
+    if isinstance(records, RecordBatch):
+        return RecordBatch(records.payloads, position, ids, records.records, records.partitions, records.source_id)
+    return RecordBatch(records.payloads, position, ids)
 
 
 def _text_if_bytes(id: Any) -> Any:

@@ -14,11 +14,13 @@ import msgspec
 from palm import errors
 from palm.client.durable.connector import Unreadable
 from palm.client.durable.sender_context import Ending, Inputs
+from palm.client.durable.source_records import Records, select_records
 from palm.client.payloads import encoded_payload
 from palm.errors import DeadLettered, DeadlineExpired, MessageFailed, PalmError, PayloadTooLarge
 from palm.ports.journal import Transaction
 from palm.wire.declared import StringForm
 from palm.wire.payloads import form_of_value
+from palm.wire.source_record import Record
 
 pack = msgspec.msgpack.encode
 unpack = msgspec.msgpack.decode
@@ -59,6 +61,7 @@ class Chunk(NamedTuple):
     ids: Sequence[str]
     payloads: Sequence[bytes]
     type_codes: str
+    records: Records = {}
 
     @property
     def sequences(self) -> range:
@@ -69,7 +72,7 @@ class Chunk(NamedTuple):
         forms = self.type_codes.replace(VALUE, StringForm.OTHER)
         forms = forms if forms.strip(StringForm.OTHER) else ""
         if len(sequences) == len(self.payloads):
-            return Inputs(self.sequences, self.ids, self.payloads, forms)
+            return Inputs(self.sequences, self.ids, self.payloads, forms, self.records)
         indexes = [sequence - self.start for sequence in sequences]
         ids = self.ids
         return Inputs(
@@ -77,6 +80,7 @@ class Chunk(NamedTuple):
             NumberedIds(ids.prefix, sequences) if isinstance(ids, NumberedIds) else [ids[i] for i in indexes],
             [self.payloads[i] for i in indexes],
             forms and "".join(forms[i] for i in indexes),
+            select_records(self.records, sequences),
         )
 
     def value(self, sequence: int) -> Any:
@@ -101,7 +105,9 @@ def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
     )
     type_codes, payloads = unpack(data)
     numbered = NumberedIds(prefix, range(start, start + len(payloads)))
-    return Chunk(start, numbered if ids is None else unpack(ids), payloads, type_codes)
+    rows = tx.execute("SELECT data FROM palm_input_records WHERE job = ? AND start = ?", [job, start])
+    records = msgspec.msgpack.decode(rows[0][0], type=dict[int, Record]) if rows else {}
+    return Chunk(start, numbered if ids is None else unpack(ids), payloads, type_codes, records)
 
 
 def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:

@@ -8,7 +8,7 @@ import time
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Callable, Sequence
+from typing import Any, Callable, Mapping, Sequence
 
 from palm.client.client_core import ClientCore
 from palm.client.durable.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
@@ -20,7 +20,7 @@ from palm.client.durable.outbox import OutboxWriter
 from palm.client.durable.reader import Reader
 from palm.client.durable.records import escape_for_storage
 from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
-from palm.client.durable.sender_context import Ending, Inputs, JobStopped, Value
+from palm.client.durable.sender_context import CaughtUp, Ending, Inputs, JobStopped, Value
 from palm.client.durable.shared_state import OpenChunk, SharedState
 from palm.client.durable.streams.sender import StreamSender
 from palm.client.jobs.results import run_steps
@@ -300,7 +300,14 @@ class JobSender:
         return total_s if since is None else total_s + time.monotonic() - since
 
     def has_backlog(self) -> bool:
-        return self._shared.backlog > 0
+        with self._shared.changed:
+            return self._shared.backlog > 0
+
+    def partitions(self) -> Mapping[int, CaughtUp | None]:
+        return self._shared.partitions
+
+    def retries(self) -> int:
+        return self._shared.retries
 
     def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
         return send(self._shared, self._options, route, inputs)
@@ -347,7 +354,11 @@ def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
         [state, error, time.time(), key, claim.owner],
     ):
         raise takeover_error(tx, claim.job)
-    if tx.execute("SELECT 1 FROM palm_failures WHERE job = ? AND state = 'queued' LIMIT 1", [key]):
+    if tx.execute(
+        "SELECT 1 FROM palm_failures WHERE job = ? AND state = 'queued' "
+        "UNION ALL SELECT 1 FROM palm_rejected_results WHERE job = ? AND is_queued = 1 LIMIT 1",
+        [key, key],
+    ):
         tx.execute("UPDATE palm_jobs SET state = 'stopped' WHERE id = ?", [key])
 
 
@@ -365,3 +376,4 @@ def _prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
         [job.id, before, acked if lowest is None else min(acked, lowest)],
     )
     tx.execute("DELETE FROM palm_emitted WHERE job = ? AND emitted_at < ? AND failures = 0", [job.id, before])
+    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", [job.id, before])

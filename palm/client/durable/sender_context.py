@@ -7,7 +7,7 @@ the sinks. After a restart, the sender again receives every input whose outcome 
 
 from __future__ import annotations
 
-from typing import Callable, NamedTuple, Protocol, Sequence, TypeVar
+from typing import Callable, Mapping, NamedTuple, Protocol, Sequence, TypeVar
 
 from palm.client.jobs.result_buffer import Ending as Ending
 from palm.core.message import Instance
@@ -15,6 +15,7 @@ from palm.core.route import Route
 from palm.errors import PalmError
 from palm.ports.journal import Journal, Transaction
 from palm.wire.declared import StringForm, convert
+from palm.wire.source_record import Record
 
 Value = TypeVar("Value")
 
@@ -27,12 +28,14 @@ class Inputs(NamedTuple):
         ids: The stable id of each message.
         payloads: The encoded payloads.
         forms: The `StringForm` of each payload, one character each, or "" if none of them is a string.
+        records: The source's records of the messages (see `palm.client.durable.source_records`).
     """
 
     sequences: Sequence[int]
     ids: Sequence[str]
     payloads: Sequence[bytes]
     forms: str = ""
+    records: Mapping[int, Record] = {}
 
     def payloads_as(self, form: StringForm) -> Sequence[bytes]:
         """Return the payloads, with strings converted to the encoding `form` (plain text or JSON)."""
@@ -62,6 +65,15 @@ class Progress(NamedTuple):
     emitted: Sequence[tuple[str, bytes | PalmError]] = ()
     form: StringForm = StringForm.OTHER
     write: Callable[[Transaction], None] | None = None
+
+
+class CaughtUp(NamedTuple):
+    """The state of a source's partition that has been read to its end."""
+
+    sequence: int
+    """All of the partition's messages have lower sequence numbers."""
+    since: float
+    """The monotonic time at which the job reached the end."""
 
 
 class SenderContext(Protocol):
@@ -108,6 +120,17 @@ class SenderContext(Protocol):
 
     def has_backlog(self) -> bool:
         """Whether any records have been read from the source but not yet returned by `next_inputs`."""
+        ...
+
+    def partitions(self) -> Mapping[int, CaughtUp | None]:
+        """Return the source's partitions, with None for each one that has unread records.
+
+        The mapping is empty if the source has no partitions, and until this run has read the source.
+        """
+        ...
+
+    def retries(self) -> int:
+        """Return a number that changes when an operator asks for a retry or a reset."""
         ...
 
     def record(self, progress: Progress) -> None:

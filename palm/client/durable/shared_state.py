@@ -12,10 +12,11 @@ from typing import Any, Callable, Literal, Sequence, TypeVar
 from palm.client.client_core import ClientCore
 from palm.client.durable.job_types import JobTypes
 from palm.client.durable.records import results_of
-from palm.client.durable.sender_context import Inputs, JobStopped, Progress
+from palm.client.durable.sender_context import CaughtUp, Inputs, JobStopped, Progress
 from palm.core.backoff import Backoff
 from palm.errors import JournalError, PalmError
 from palm.ports.journal import Transaction, journal_timeout
+from palm.wire.source_record import Record
 
 Value = TypeVar("Value")
 Role = Literal["reader", "sender", "outbox"]
@@ -43,6 +44,7 @@ class UnsavedInputs:
     type_codes: list[str] = field(default_factory=list)
     ids: dict[int, str] = field(default_factory=dict)
     """The message ids that the source supplied, by sequence number."""
+    records: dict[int, Record] = field(default_factory=dict)
     unreadable: dict[int, str] = field(default_factory=dict)
     position: Any = None
     is_last: bool = False
@@ -113,6 +115,8 @@ class SharedState:
         """A pair: the total seconds that the job has spent waiting for its source, and the monotonic time at which the
         current wait began.
         """
+        self.partitions: dict[int, CaughtUp | None] = {}
+        """See `SenderContext.partitions`. The reader replaces the dict, and never changes it."""
         self.open_chunks: dict[int, OpenChunk] = {}
         """The input chunks that have unfinished messages, keyed and ordered by their first sequence number."""
         self.retrying: dict[int, Retry] = {}

@@ -17,6 +17,7 @@ import msgspec
 from palm.client.durable.sender_context import Ending
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
+from palm.wire.source_record import NO_RECORD, Record
 from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
 MIN_PARTITIONS, MAX_PARTITIONS = 8, 256
@@ -45,13 +46,16 @@ class Event(msgspec.Struct, gc=False):
     """An event that is passing through the route of a stream.
 
     `sequence` is the sequence number of the source message that produced the event. `sequence` is None if the event is
-    the result of a closed window. The fields after `payload` are set by the stage that is currently processing the
+    the result of a closed window. The fields from `key` on are set by the stage that is currently processing the
     event.
     """
 
     sequence: int | None
     id: str
     payload: bytes
+    record: Record = NO_RECORD
+    counted: int | None = None
+    """For a late event that is being replayed, the number of its windows in which it has already been counted."""
     key: bytes = b""
     time_us: int = 0
     state_keys: Sequence[StateKey] = ()
@@ -156,7 +160,10 @@ class _Partition:
         index_of = dict(zip(state_keys, range(len(state_keys)), strict=True))
         indexes = list(map(index_of.__getitem__, used))
         counts = [len(event.state_keys) for event in sent] if state_keys else []
-        return Request(self._operation, [event.id for event in sent], payloads, counts, indexes, states)
+        records = [event.record for event in sent]
+        if records.count(NO_RECORD) == len(records):
+            records = []
+        return Request(self._operation, [event.id for event in sent], payloads, counts, indexes, states, records)
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):

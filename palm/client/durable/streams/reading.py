@@ -1,9 +1,11 @@
-"""`StreamState`: reads the keyed state and the failed events of a named job from its journal."""
+"""`StreamState`: reads the keyed state, watermarks and failed events of a named job from its journal."""
 
 from __future__ import annotations
 
+import operator
 from dataclasses import dataclass
-from typing import Any, Iterator
+from datetime import datetime
+from typing import Any, Callable, Iterator, Literal
 
 import msgspec
 
@@ -11,7 +13,9 @@ from palm.client.durable.records import unpack_error
 from palm.client.durable.streams.partitions import StateKey
 from palm.client.durable.streams.stages import NO_WINDOW
 from palm.client.durable.streams.tables import BEFORE_ALL, StateTable
+from palm.client.durable.streams.watermarks import NO_WATERMARK
 from palm.core.route import Route
+from palm.core.windows import US_PER_S, microseconds_of
 from palm.errors import BadRequest, PalmError
 from palm.ports.journal import Journal, Transaction
 from palm.wire.json_payloads import encode_json
@@ -51,10 +55,12 @@ class StreamState:
         journal: The journal that holds the job.
         job: The job's id in the journal.
         route: The job's route.
+        shield: Internal: runs a write to the journal where no signal handler can interrupt it.
     """
 
-    def __init__(self, journal: Journal, job: int, route: Route) -> None:
+    def __init__(self, journal: Journal, job: int, route: Route, shield: Callable[..., Any] = operator.call) -> None:
         self._journal = journal
+        self._shield = shield
         self._job = job
         self._route = route
 
@@ -112,6 +118,49 @@ class StreamState:
             )
         return int(count)
 
+    def watermark(self, *, stage: str | int | None = None) -> float | None:
+        """Read the event time up to which windows have closed.
+
+        Args:
+            stage: The windowed stage, as for `state`. Needed only if there are several windowed stages.
+
+        Returns:
+            The time in seconds, or None if there is no watermark yet.
+
+        Raises:
+            palm.errors.BadRequest: The stage is unknown or ambiguous.
+        """
+        with self._journal.transaction(read_only=True) as tx:
+            key = [self._job, self._index_of(tx, stage, "windowed")]
+            rows = tx.execute("SELECT watermark FROM palm_stream_stages WHERE job = ? AND stage = ?", key)
+        return rows[0][0] / US_PER_S if rows and rows[0][0] != NO_WATERMARK else None
+
+    def reset_watermark(self, to: float | datetime | None = None, *, stage: str | int | None = None) -> None:
+        """Move the watermark back, after an event with a wrong time has advanced it. No state is lost.
+
+        A running job applies the reset within a few seconds, and a stopped job when it next runs.
+
+        Args:
+            to: The new watermark, as an event time. By default, the watermark starts again with the next event.
+            stage: The windowed stage, as for `state`. Needed only if there are several windowed stages.
+
+        Raises:
+            palm.errors.BadRequest: `to` is not a time, or the stage is unknown, is ambiguous or has had no event.
+        """
+        try:
+            reset_to = NO_WATERMARK if to is None else microseconds_of(to)
+        except ValueError as error:
+            raise BadRequest(f"to is {to!r:.80}; it must be {error}") from None
+        self._shield(lambda: self._request_reset(reset_to, stage))
+
+    def _request_reset(self, reset_to: int, stage: str | int | None) -> None:
+        with self._journal.transaction() as tx:
+            tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [self._job])  # also locks the job
+            if (index := self._index_of(tx, stage, "windowed")) is None:
+                raise BadRequest("the job has no watermark to reset: no such windowed stage has received an event")
+            update = "UPDATE palm_stream_stages SET reset_to = ? WHERE job = ? AND stage = ?"
+            tx.execute(update, [reset_to, self._job, index])
+
     def failed_events(self) -> Iterator[FailedEvent]:
         """Read the events that failed or were late, in constant memory.
 
@@ -133,16 +182,21 @@ class StreamState:
                 yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
 
     def _table(self, tx: Transaction, stage: str | int | None) -> StateTable | None:
-        """Return the state table of the chosen keyed stage, or None if the stage has not received an event yet."""
+        index = self._index_of(tx, stage, "keyed")
+        return None if index is None else StateTable(self._job, index)
+
+    def _index_of(self, tx: Transaction, stage: str | int | None, kind: Literal["keyed", "windowed"]) -> int | None:
+        """Return the index of the chosen stage, or None if the stage has not received an event yet."""
         names = list(map(str, self._route))
         if stage is not None and stage not in (*names, *range(len(names))):
             raise BadRequest(f"the job's route has no stage {stage!r}; it has {', '.join(names)}")
-        rows = tx.execute("SELECT stage FROM palm_stream_stages WHERE job = ? AND shape = ?", [self._job, NO_WINDOW])
+        query = f"SELECT stage FROM palm_stream_stages WHERE job = ? AND shape {'=' if kind == 'keyed' else '<>'} ?"
+        rows = tx.execute(query, [self._job, NO_WINDOW])
         indexes = sorted(index for (index,) in rows if stage in (None, index, names[index]))
         if len(indexes) > 1:
             choices = ", ".join(f"{names[index]!r} (index {index})" for index in indexes)
-            raise BadRequest(f"the job has several keyed stages: choose one with stage=, from {choices}")
-        return StateTable(self._job, indexes[0]) if indexes else None
+            raise BadRequest(f"the job has several {kind} stages: choose one with stage=, from {choices}")
+        return indexes[0] if indexes else None
 
 
 def _decode_state(state: bytes, returns: Any) -> Any:

@@ -13,9 +13,11 @@ from functools import partial
 from typing import Sequence
 
 from palm.client.durable.records import escape_for_storage, pack_error, unpack_error
+from palm.client.durable.rejections import forget_rejected_messages, load_rejected_messages
 from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
+from palm.client.durable.source_records import records_of
 from palm.client.durable.streams.partitions import Event
-from palm.client.durable.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage
+from palm.client.durable.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
 from palm.core.kinds import kind_named
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
@@ -35,6 +37,7 @@ repeated.
 """
 
 IDLE_CHECK_INTERVAL_S = 0.1
+RESET_CHECK_INTERVAL_S = 2.0
 
 
 class BatchSize:
@@ -66,39 +69,53 @@ class StreamSender:
         """The inputs that are waiting for the next batch, each with the code for its string encoding (see
         `StringForm`)."""
         self._is_finished = False
+        self._retries = -1
         self._next_sequence = job.read(self._read_next_sequence)
         """The first sequence number that has not been processed. A message with a lower number must be a retry."""
 
     def run(self) -> None:
         self._emit_closed_windows()
         while not self._is_finished or self._waiting:
-            if batch := self._next_batch():
-                self._process_inputs(batch)
+            batch = self._next_batch()
+            if self._retries != (retries := self._job.retries()):  # an operator has asked for something
+                self._retries = retries
+                for stage in self._windows:
+                    stage.apply_reset()
+            is_replay = bool(batch) and self._process_inputs(batch)
+            # A reopened window would otherwise give a new result after every batch of its replayed events.
+            if not (is_replay and self._has_backlog()):
                 self._emit_closed_windows()
             if not (self._waiting or self._is_finished):
                 self._close_idle_windows()
         for stage in self._windows:
-            stage.close_all()
+            stage.close_all(is_finished=True)
             self._emit_closed_windows()
+
+    def _has_backlog(self) -> bool:
+        return bool(self._waiting) or self._job.has_backlog()
 
     # -- inputs -------------------------------------------------------------------------------------------------------
 
     def _next_batch(self) -> list[tuple[Event, str]]:
-        can_idle = any(stage.has_open_windows and stage.window.idle_s for stage in self._windows)
-        timeout_s = 0 if self._waiting else IDLE_CHECK_INTERVAL_S if can_idle else None
+        can_idle = any(
+            stage.has_open_windows and (stage.window.idle_s or stage.is_held_back) for stage in self._windows
+        )
+        timeout_s = 0 if self._waiting else IDLE_CHECK_INTERVAL_S if can_idle else RESET_CHECK_INTERVAL_S
         size_bytes = sum(len(event.payload) for event, _ in self._waiting)
         while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
-            events = map(Event, inputs.sequences, inputs.ids, inputs.payloads)
+            records = records_of(inputs.records, inputs.sequences)
+            events = map(Event, inputs.sequences, inputs.ids, inputs.payloads, records)
             self._waiting += zip(events, inputs.forms or StringForm.OTHER * len(inputs.payloads), strict=True)
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
         return [self._waiting.popleft() for _ in range(min(self._size.limit, len(self._waiting)))]
 
-    def _process_inputs(self, batch: list[tuple[Event, str]]) -> None:
+    def _process_inputs(self, batch: list[tuple[Event, str]]) -> bool:
+        """Pass a batch through the route. Returns whether the batch had retried messages."""
         started_at, changes = time.monotonic(), Changes(size_bytes=sum(len(event.payload) for event, _ in batch))
         sequences = [event.sequence for event, _ in batch if event.sequence is not None]
         events_by_stage: dict[int, list[Event]] = {}
@@ -111,6 +128,7 @@ class StreamSender:
         changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
         self._pass_through(events_by_stage, forms if forms.strip(StringForm.OTHER) else "", sequences, errors, changes)
         self._size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
+        return bool(retried)
 
     def _resume(
         self,
@@ -125,31 +143,43 @@ class StreamSender:
 
         Returns the events of the batch that must start at the first stage.
         """
-        text = "the message has already changed the job's state, so it cannot be retried after a sink has rejected it"
+        text = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
         errors.update((sequence, MessageFailed(text)) for sequence in retried)
-        wanted, from_start, numbers = set(retried), set(), []
+        wanted, numbers = set(retried), []
+        sources = {event.sequence: event for event, _ in batch}
+        from_start: set[int] = set()
         self._job.flush()
         rows = [row for row in self._job.read(partial(self._read_failures, retried)) if row[1] in wanted]
-        for row in rows:
-            errors.pop(row[1], None)
-        for number, sequence, stage, id, payload, packed in rows:
-            # Do not retry a late event: it may already be counted in some of its windows.
+        rejected = self._job.read(partial(load_rejected_messages, self._job.id, retried))
+        for sequence in (*rejected, *(row[1] for row in rows)):
+            errors.pop(sequence, None)
+        for sequence, results in rejected.items():
+            events = [Event(sequence, sources[sequence].id, result) for result in results]
+            events_by_stage.setdefault(len(self._job.route), []).extend(events)
+        for number, sequence, stage, id, payload, packed, is_queued in rows:
+            counted = None
             if isinstance(error := unpack_error(packed), LateEvent):
-                errors.setdefault(sequence, error)
-                continue
+                if not is_queued:
+                    errors.setdefault(sequence, error)
+                    continue
+                counted = windows_counted_in(error)
             numbers.append((number,))
             if stage:
-                events_by_stage.setdefault(stage, []).append(Event(sequence, id, payload))
+                event = Event(sequence, id, payload, sources[sequence].record, counted)
+                events_by_stage.setdefault(stage, []).append(event)
             else:
+                sources[sequence].counted = counted
                 from_start.add(sequence)
         changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
+        changes.writes.append(partial(forget_rejected_messages, self._job.id, list(rejected)))
         return [(event, form) for event, form in batch if event.sequence not in wanted or event.sequence in from_start]
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
     def _emit_closed_windows(self) -> None:
-        """Send the results of closed windows through the rest of the route, committing them in batches."""
+        """Advance the watermarks, and send the results of closed windows through the rest of the route in batches."""
         for stage, size in self._windows.items():
+            stage.advance(self._next_sequence, self._has_backlog)
             while stage.has_closed_windows:
                 started_at, changes = time.monotonic(), Changes()
                 if events := stage.closed_results(size.limit, changes):
@@ -163,7 +193,9 @@ class StreamSender:
                 # open too, because they will receive this stage's results.
                 if self._job.source_wait_s() - stage.last_event_at < stage.window.idle_s or self._job.has_backlog():
                     return
-                stage.close_all()
+                if stage.awaits_unread_records:  # the brokers may be unreachable
+                    return
+                stage.close_all(is_finished=False)
                 self._emit_closed_windows()
 
     # -- one batch ----------------------------------------------------------------------------------------------------
@@ -189,7 +221,7 @@ class StreamSender:
                 events = stage.process(arriving, changes, "" if stage.index else forms)
                 failures += [(stage.index, event, event.error) for event in arriving if event.error is not None]
                 changes.size_bytes += sum([len(event.payload) for event in events])
-        events = events_by_stage.get(len(self._job.route), events)
+        events = events_by_stage.get(len(self._job.route), []) + events
 
         emitted: list[tuple[str, bytes | PalmError]] = []
         for _, event, error in failures:
@@ -235,7 +267,7 @@ class StreamSender:
 
     def _read_failures(self, sequences: list[int], tx: Transaction) -> list[Row]:
         return tx.execute(
-            "SELECT number, sequence, stage, id, payload, error FROM palm_stream_failures "
+            "SELECT number, sequence, stage, id, payload, error, is_queued FROM palm_stream_failures "
             "WHERE job = ? AND sequence >= ? AND sequence <= ? ORDER BY sequence, number",
             [self._job.id, min(sequences), max(sequences)],
         )
@@ -275,7 +307,11 @@ def _stages_of(job: SenderContext) -> list[Stage]:
         if start < index:
             stages.append(StatelessStages(job, start, slice_route(route, start, index)))
         description = _fetch_description(job, index)
-        stages.append((KeyedStage if description.window is None else WindowedStage)(job, index, description))
+        if description.window is None:
+            stages.append(KeyedStage(job, index, description))
+        else:
+            is_first = not any(isinstance(stage, WindowedStage) for stage in stages)
+            stages.append(WindowedStage(job, index, description, reads_source=is_first))
         start = index + 1
     if start < len(route):
         stages.append(StatelessStages(job, start, slice_route(route, start, len(route))))

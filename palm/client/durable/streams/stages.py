@@ -6,26 +6,30 @@ the event's `error`. It adds its database writes to a `Changes` object, which `S
 
 from __future__ import annotations
 
+import re
+import time
+import zlib
 from dataclasses import dataclass, field
 from functools import partial
+from math import inf
 from typing import Callable, Sequence, TypeVar
 
 import msgspec
 
-from palm.client.durable.records import results_of
-from palm.client.durable.sender_context import Ending, Inputs, SenderContext
+from palm.client.durable.records import pack, results_of, unpack
+from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
 from palm.client.durable.streams.partitions import Event, PartitionedSender, StateKey
 from palm.client.durable.streams.tables import StateTable
+from palm.client.durable.streams.watermarks import NO_WATERMARK, Watermarks
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
-from palm.errors import JobChanged, LateEvent, PalmError
+from palm.errors import JobChanged, LateEvent, MessageFailed, PalmError
 from palm.ports.journal import Transaction
 from palm.wire.declared import StringForm
 from palm.wire.streams import Description
 
 Value = TypeVar("Value")
 
-NO_WATERMARK = -(2**63)
 STATE_OVERHEAD_BYTES = 100
 """The approximate memory overhead of holding one key's state, in addition to the size of the state's value."""
 
@@ -58,7 +62,9 @@ class StatelessStages:
         self._route = route
 
     def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
-        inputs = Inputs(range(len(events)), [event.id for event in events], [event.payload for event in events], forms)
+        ids, payloads = [event.id for event in events], [event.payload for event in events]
+        records = {index: event.record for index, event in enumerate(events)}
+        inputs = Inputs(range(len(events)), ids, payloads, forms, records)
         endings, self.gives = self._job.send(self._route, inputs)
         for event, ending in zip(events, endings, strict=True):
             event.error = ending if isinstance(ending, PalmError) else None
@@ -73,28 +79,32 @@ class KeyedStage:
         self.index = index
         self.gives = description.gives
         self._server = _StatefulServer(job, index, description)
-        job.read(partial(self._server.read_settings, NO_WINDOW))
+        job.read(partial(self._server.check_shape, NO_WINDOW))
 
     def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
         events = self._server.classify(events, forms)
         for event in events:
             event.state_keys = ((0, event.key),)
         self._server.apply(events, changes)
-        changes.writes.append(partial(self._server.write_settings, NO_WINDOW, NO_WATERMARK))
+        changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
         return _results_of(events)
 
 
 class WindowedStage:
     """A stage of a stream that calls a function of a `WindowedServer`.
 
-    The *watermark* is the latest event time seen, minus the allowed lateness. A window closes when the watermark
-    reaches the window's end. Once a window is closed, its per-key states no longer change. These states stay in the
-    journal until `closed_results` removes them in batches.
+    A window closes when the watermark (see `Watermarks`) reaches the window's end. Its per-key states stay in the
+    journal until `closed_results` archives them in batches. The watermark can depend on the clock, so every advance is
+    committed before the results that it releases leave the stage.
+
+    A replay or a reset of the watermark reopens windows. A reopened window continues from its archived value.
+
+    `reads_source` is False if the stage receives the results of other windows, which have no partitions.
     """
 
     gives = StringForm.OTHER
 
-    def __init__(self, job: SenderContext, index: int, description: Description) -> None:
+    def __init__(self, job: SenderContext, index: int, description: Description, *, reads_source: bool) -> None:
         assert description.window is not None, "a windowed stage has a window"
         self.index = index
         self.window = window = description.window
@@ -105,61 +115,135 @@ class WindowedStage:
         self.last_event_at = job.source_wait_s()
         """The total seconds that the job had spent waiting for its source when this stage last received an event."""
         self._job = job
+        self._key = [job.id, index]
+        self._reads_source = reads_source
         self._server = _StatefulServer(job, index, description)
         self._value_encoding = description.value_encoding
-        self._window_description = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
-        self._watermark_us = job.read(partial(self._server.read_settings, self._window_description))
+        self._ahead_us = inf if description.ahead_s is None else description.ahead_s * US_PER_S
+        self._shape = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
+        self._watermarks = Watermarks(NO_WATERMARK, {}, window.idle_s)
+        self._reopened_until = NO_WATERMARK
+        """The end of the last window that may have been reopened."""
+        job.read(partial(self._server.check_shape, self._shape))
+        job.read(self._load_watermarks)
 
     def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
-        ends_of, late_us, watermark = self.window.ends_of, self.window.late_us, self._watermark_us
+        ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
+        by_partition, combined = watermarks.by_partition, watermarks.combined
+        clock_limit_us = time.time() * US_PER_S + self._ahead_us
         accepted, late_events = [], []
         for event in self._server.classify(events, forms):
-            ends = ends_of(event.time_us)
-            event.state_keys = [(end, event.key) for end in ends if end > watermark]
+            if event.time_us > clock_limit_us and event.time_us > watermarks.highest + self._ahead_us:
+                event.error = self._future_error(event)
+                continue
+            ends, partition = ends_of(event.time_us), event.record.partition
+            own = by_partition.get(partition, NO_WATERMARK)
+            if event.counted is None:
+                # Judging by the event's own partition makes the outcome independent of how partitions are interleaved.
+                watermark = own if own > combined else combined
+                event.state_keys = [(end, event.key) for end in ends if end > watermark]
+                if ends[0] <= watermark:
+                    late_events.append((event, ends[0]))
+            else:
+                event.state_keys = [(end, event.key) for end in ends[: len(ends) - event.counted]]
+                self._reopened_until, self.has_closed_windows = max(self._reopened_until, ends[-1]), True
             if event.state_keys:
                 accepted.append(event)
-            if ends[0] <= watermark:
-                late_events.append((event, ends[0]))
-            if event.time_us - late_us > watermark:
-                watermark = event.time_us - late_us
-        self._server.apply(accepted, changes)
+            if event.time_us - late_us > own:
+                by_partition[partition] = event.time_us - late_us
+        self._server.apply(accepted, changes, self._reopened_until)
         for event, end in late_events:
             event.error = event.error or self._late_error(event, end)
-        self._advance(watermark)
-        changes.writes.append(partial(self._server.write_settings, self._window_description, watermark))
+        watermarks.on_events(time.monotonic())
+        changes.writes.append(self._save_watermarks())
         self.has_open_windows, self.last_event_at = True, self._job.source_wait_s()
         return []
 
-    def close_all(self) -> None:
+    @property
+    def is_held_back(self) -> bool:
+        """Whether the watermark is waiting for a partition."""
+        return self._watermarks.combined < self._watermarks.highest
+
+    @property
+    def awaits_unread_records(self) -> bool:
+        partitions = self._job.partitions()
+        return None in partitions.values() if partitions else self._watermarks.has_partitions
+
+    def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
+        """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
+        partitions = self._job.partitions() if self._reads_source else {}
+        # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
+        processed = next_sequence if has_backlog() else inf
+        self._advance_to(self._watermarks.reachable(partitions, processed, time.monotonic()))
+
+    def close_all(self, *, is_finished: bool) -> None:
         """Close every open window, because the source is idle or finished."""
         last_end = self._server.read(self._server.table.last_window_end)
-        if last_end is not None and last_end > self._watermark_us:
-            self._advance(last_end)
+        # After a reset, the window of the event that had advanced the watermark too far may still be open.
+        newest_end = self.window.ends_of(self._watermarks.highest + self.window.late_us)[-1]
+        if last_end is not None:
+            self._advance_to(last_end if is_finished else min(last_end, newest_end))
         self.has_open_windows = False
 
+    def apply_reset(self) -> None:
+        """Move the watermark back if `StreamState.reset_watermark` has asked for it."""
+        query = "SELECT reset_to FROM palm_stream_stages WHERE job = ? AND stage = ? AND reset_to IS NOT NULL"
+        for (reset_to,) in self._server.read(lambda tx: tx.execute(query, self._key)):
+            self._reopened_until = max(self._reopened_until, self._watermarks.combined)
+            self._watermarks.reset(reset_to)
+            self.has_open_windows = True
+            self._job.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
+
     def closed_results(self, limit: int, changes: Changes) -> list[Event]:
-        """Return up to `limit` results of closed windows, ordered by window and key. The stored states behind the
-        returned results are scheduled for deletion.
-        """
+        """Return up to `limit` results of closed windows, ordered by window and key, and archive their states."""
         table = self._server.table
-        rows = self._server.read(partial(table.page, limit=limit, until=self._watermark_us))
+        rows = self._server.read(partial(table.page, limit=limit, until=self._watermarks.combined))
         self.has_closed_windows = len(rows) == limit
         if rows:
-            changes.writes.append(partial(table.delete_through, last=rows[-1][:2]))
-            changes.writes.append(partial(self._server.write_settings, self._window_description, self._watermark_us))
+            changes.writes.append(partial(table.archive, rows=rows, now=time.time()))
             changes.size_bytes += sum(len(value) for _, _, value in rows)
         return [self._window_result(*row) for row in rows]
 
-    def _advance(self, watermark_us: int) -> None:
-        size, step = self.window.size_us, self.window.step_us
-        self.has_closed_windows |= (watermark_us - size) // step > (self._watermark_us - size) // step
-        self._watermark_us = watermark_us
+    def _advance_to(self, watermark_us: int) -> None:
+        size, step, before = self.window.size_us, self.window.step_us, self._watermarks.combined
+        if watermark_us > before:
+            self.has_closed_windows |= (watermark_us - size) // step > (before - size) // step
+            self._watermarks.combined = watermark_us
+            self._job.record(Progress(write=self._save_watermarks()))
+
+    def _load_watermarks(self, tx: Transaction) -> None:
+        query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
+        for watermark, partitions, reopened_until in tx.execute(query, self._key):
+            self._watermarks.combined = watermark
+            if partitions is not None:  # release 0.3.0 stored only the first column
+                self._watermarks.by_partition, self._reopened_until = dict(unpack(partitions)), reopened_until
+
+    def _save_watermarks(self) -> Callable[[Transaction], None]:
+        """Return a write that stores the watermarks as they are now."""
+        values = [self._watermarks.combined, pack(list(self._watermarks.by_partition.items())), self._reopened_until]
+
+        def write(tx: Transaction) -> None:
+            tx.execute(
+                "INSERT INTO palm_stream_stages (job, stage, shape, watermark, partitions, reopened_until) "
+                "VALUES (?, ?, ?, ?, ?, ?) ON CONFLICT (job, stage) DO UPDATE SET watermark = excluded.watermark, "
+                "partitions = excluded.partitions, reopened_until = excluded.reopened_until",
+                [*self._key, self._shape, *values],
+            )
+
+        return write
+
+    def _finish_reset(self, reset_to: int, save: Callable[[Transaction], None], tx: Transaction) -> None:
+        save(tx)
+        clear = "UPDATE palm_stream_stages SET reset_to = NULL WHERE job = ? AND stage = ? AND reset_to = ?"
+        tx.execute(clear, [*self._key, reset_to])
 
     def _window_result(self, end_us: int, key: bytes, value: bytes) -> Event:
         start_us, encoding = end_us - self.window.size_us, self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
         result = WindowResult(msgspec.Raw(key), start_us / US_PER_S, end_us / US_PER_S, embedded)
         id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
+        if end_us <= self._reopened_until:  # sinks would take a corrected result with the same id for a duplicate
+            id += f".{zlib.crc32(value):08x}"
         return Event(None, id, msgspec.json.encode(result))
 
     def _late_error(self, event: Event, end_us: int) -> LateEvent:
@@ -168,6 +252,19 @@ class WindowedStage:
             f"event {event.id} with time {_seconds(event.time_us)} reached {self._job.route[self.index]} after the "
             f"window that ends at {_seconds(end_us)} had closed ({counted}raise `late` or `idle` in its Window)"
         )
+
+    def _future_error(self, event: Event) -> MessageFailed:
+        return MessageFailed(
+            f"event {event.id} has the time {_seconds(event.time_us)}, which is more than {_seconds(self._ahead_us)} s "
+            f"ahead of the clock and of the watermark of {self._job.route[self.index]}: `time` must return seconds, "
+            "not milliseconds (to lift the limit, set ahead=None in its Window)"
+        )
+
+
+def windows_counted_in(error: LateEvent) -> int:
+    """Return the number of windows in which a late event has been counted, which the journal has only in this text."""
+    match = re.search(r"\(it counts only in (\d+) later windows; [^(]*$", str(error))
+    return int(match[1]) if match else 0
 
 
 class _StatefulServer:
@@ -195,9 +292,11 @@ class _StatefulServer:
         self._sender.classify(events)
         return [event for event in events if event.error is None]
 
-    def apply(self, events: list[Event], changes: Changes) -> None:
+    def apply(self, events: list[Event], changes: Changes, reopened_until: int = NO_WATERMARK) -> None:
         state_keys = {state_key for event in events for state_key in event.state_keys}
         before = self._load(state_keys)
+        if reopened := {state_key for state_key in state_keys - before.keys() if state_key[0] <= reopened_until}:
+            before |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
         states = dict(before)
         self._sender.apply(events, states)
         changed: dict[StateKey, bytes | None] = {
@@ -212,19 +311,16 @@ class _StatefulServer:
         self._job.flush()
         return self._job.read(query)
 
-    def read_settings(self, window_description: str, tx: Transaction) -> int:
-        """Return the stage's stored watermark. Raises JobChanged if the window size or step has changed."""
-        query = "SELECT shape, watermark FROM palm_stream_stages WHERE job = ? AND stage = ?"
-        [(stored, watermark)] = tx.execute(query, [self._job.id, self._index]) or [(window_description, NO_WATERMARK)]
-        if stored != window_description:
-            raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {window_description}")
-        return int(watermark)
+    def check_shape(self, shape: str, tx: Transaction) -> None:
+        """Raise JobChanged if the stage has stored states for windows of another size or step."""
+        query = "SELECT shape FROM palm_stream_stages WHERE job = ? AND stage = ? AND shape <> ?"
+        for (stored,) in tx.execute(query, [self._job.id, self._index, shape]):
+            raise JobChanged(f"its stage {self._job.route[self._index]} had {stored}, but now has {shape}")
 
-    def write_settings(self, window_description: str, watermark_us: int, tx: Transaction) -> None:
+    def save_shape(self, shape: str, tx: Transaction) -> None:
         tx.execute(
-            "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) "
-            "ON CONFLICT (job, stage) DO UPDATE SET watermark = excluded.watermark",
-            [self._job.id, self._index, window_description, watermark_us],
+            "INSERT INTO palm_stream_stages (job, stage, shape, watermark) VALUES (?, ?, ?, ?) ON CONFLICT DO NOTHING",
+            [self._job.id, self._index, shape, NO_WATERMARK],
         )
 
     def _load(self, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
@@ -245,11 +341,13 @@ def _results_of(events: list[Event]) -> list[Event]:
     next_events = []
     for event in events:
         if len(event.results) == 1:
-            next_events.append(Event(event.sequence, event.id, event.results[0]))
+            next_events.append(Event(event.sequence, event.id, event.results[0], event.record))
         else:
-            next_events += [Event(event.sequence, f"{event.id}#{n}", result) for n, result in enumerate(event.results)]
+            next_events += [
+                Event(event.sequence, f"{event.id}#{n}", result, event.record) for n, result in enumerate(event.results)
+            ]
     return next_events
 
 
-def _seconds(microseconds: int) -> str:
+def _seconds(microseconds: float) -> str:
     return str(microseconds / US_PER_S).removesuffix(".0")

@@ -8,6 +8,7 @@ from itertools import chain
 from operator import itemgetter
 from typing import Iterable, Mapping, Sequence
 
+from palm.client.durable.records import pack, unpack
 from palm.client.durable.streams.partitions import StateKey
 from palm.ports.journal import Transaction
 
@@ -69,12 +70,36 @@ class StateTable:
             [*after, until, limit],
         )
 
-    def delete_through(self, tx: Transaction, last: StateKey) -> None:
+    def archive(self, tx: Transaction, rows: Sequence[tuple[int, bytes, bytes]], now: float) -> None:
+        """Move the rows that `page` has returned to the table of closed windows, where a replay finds them."""
+        last = rows[-1][:2]
+        tx.execute(
+            "INSERT INTO palm_closed_windows (job, stage, closed_at, first_end, last_end, data) "
+            "VALUES (?, ?, ?, ?, ?, ?)",
+            [self._job, self._stage, now, rows[0][0], last[0], pack(rows)],
+        )
         tx.execute(
             f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end <= ? "
             "AND (window_end, key) <= (?, ?)",
             [last[0], *last],
         )
+
+    def load_closed(self, tx: Transaction, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
+        """Return the value with which each window and key last closed, if the journal still has it."""
+        states: dict[StateKey, bytes | None] = {}
+        numbers = {
+            number
+            for end in {end for end, _ in state_keys}
+            for (number,) in tx.execute(
+                f"SELECT number FROM palm_closed_windows WHERE {self._stage_filter} "
+                "AND last_end >= ? AND first_end <= ?",
+                [end, end],
+            )
+        }
+        for number in sorted(numbers):
+            for (data,) in tx.execute("SELECT data FROM palm_closed_windows WHERE number = ?", [number]):
+                states.update({(end, key): value for end, key, value in unpack(data) if (end, key) in state_keys})
+        return states
 
     def last_window_end(self, tx: Transaction) -> int | None:
         [(end,)] = tx.execute(f"SELECT max(window_end) FROM palm_stream_states WHERE {self._stage_filter}")

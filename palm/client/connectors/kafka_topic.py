@@ -1,0 +1,68 @@
+"""The settings and requests that reading and writing a Kafka topic share. Only this module imports confluent-kafka."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Any, Iterator, Mapping
+
+from palm.errors import BadRequest, ConnectorError
+
+REQUEST_TIMEOUT_MS = 15_000
+"""The default for `socket.timeout.ms`, which also limits how long a job waits for the brokers when it starts."""
+
+log = logging.getLogger("palm.kafka")
+
+
+def library() -> Any:
+    try:
+        import confluent_kafka.admin
+    except ImportError as error:
+        raise BadRequest(f"Kafka needs confluent-kafka: pip install confluent-kafka ({error})") from error
+    return confluent_kafka
+
+
+@dataclass(frozen=True)
+class Topic:
+    """A topic, or one partition of it, and the user's librdkafka settings."""
+
+    servers: str
+    name: str
+    partition: int | None
+    user_config: Mapping[str, Any]
+
+    @property
+    def config(self) -> dict[str, Any]:
+        defaults = {"socket.timeout.ms": REQUEST_TIMEOUT_MS, "enable.metrics.push": False, "logger": log}
+        return {"bootstrap.servers": self.servers, **defaults, **self.user_config}
+
+    @property
+    def producer_config(self) -> dict[str, Any]:
+        return {name: value for name, value in self.config.items() if name not in ("group.id", "auto.offset.reset")}
+
+    @property
+    def timeout_s(self) -> float:
+        return int(self.config["socket.timeout.ms"]) / 1000
+
+    def admin(self) -> Any:
+        return library().admin.AdminClient(self.producer_config)
+
+    def partitions(self, client: Any) -> list[int]:
+        """Return the numbers of the partitions to use. `client` is any client of confluent-kafka."""
+        topic = client.list_topics(self.name, self.timeout_s).topics[self.name]
+        if topic.error is not None:
+            raise library().KafkaException(topic.error)
+        if self.partition is not None and self.partition not in topic.partitions:
+            last = len(topic.partitions) - 1
+            raise BadRequest(f"partition is {self.partition}, but the topic {self.name!r} has partitions 0 to {last}")
+        return sorted(topic.partitions) if self.partition is None else [self.partition]
+
+    @contextmanager
+    def translating_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except library().KafkaException as error:
+            raise ConnectorError(
+                f"the Kafka topic {self.name!r} at {self.servers} cannot be used: {error.args[0].str()}"
+            ) from error

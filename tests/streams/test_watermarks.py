@@ -1,0 +1,209 @@
+"""Watermarks of partitions, events from the future, and repairing a stream, in simulated named jobs."""
+
+import json
+import time
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from palm import KeyedServer, Record, RecordBatch, ReduceServer, Table, Window, WindowedServer
+from palm.errors import BadRequest, ResultRejected
+from palm.testing import simulate
+
+FAR = 40_000_000
+
+
+class Count(WindowedServer):
+    """Counts events of the form `[time, 1]`."""
+
+    window = Window(10, idle=30)
+
+    def time(self, event: list[int]) -> int:
+        return event[0]
+
+    def add(self, one: list[int], other: list[int]) -> list[int]:
+        return [one[0], one[1] + other[1]]
+
+
+class Topic:
+    """A source that offers each `(second, partition, time)` in the given order, once that second has come."""
+
+    def __init__(self, schedule, partitions=1, end_s=0, on_read=lambda elapsed_s: None):
+        self.schedule, self.partitions, self.end_s, self.on_read = schedule, partitions, end_s, on_read
+        self.began = None
+
+    def elapsed_s(self):
+        self.began = time.monotonic() if self.began is None else self.began
+        return time.monotonic() - self.began
+
+    def read(self, position):
+        time.sleep(0.25)
+        start, now = position or 0, self.elapsed_s()
+        self.on_read(now)
+        if start == len(self.schedule) and now >= self.end_s:
+            return None
+        due = [entry for entry in self.schedule[start:] if entry[0] <= now]
+        read, unread = due[:3], {partition for _, partition, _ in due[3:]}
+        return RecordBatch(
+            [[at, 1] for _, _, at in read],
+            start + len(read),
+            records={index: Record(partition=partition) for index, (_, partition, _) in enumerate(read)},
+            partitions={partition: partition not in unread for partition in range(self.partitions)},
+        )
+
+    def ack(self, position):
+        pass
+
+
+class Results:
+    """A sink that keeps `(start, count)` of each window, and rejects the windows that start at `rejected`."""
+
+    def __init__(self, clock=lambda: 0, rejected=()):
+        self.windows, self.ids, self.seconds, self.clock, self.rejected = [], [], [], clock, rejected
+
+    def write(self, output):
+        windows = [(window["start"], window["value"][1]) for window in map(json.loads, output.payloads)]
+        if any(start in self.rejected for start, _ in windows):
+            raise ResultRejected("no")
+        self.windows += windows
+        self.ids += output.ids
+        self.seconds += [int(self.clock())] * len(output)
+
+
+@settings(max_examples=8, derandomize=True, deadline=None)
+@given(st.permutations([0, 1, 2] * 10), st.floats(0.1, 3))
+def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
+    """Each partition has the times 0, 5, 10 and so on, but partition 0 ends with an event that is out of order."""
+    schedule = [(0, partition, 5 * order[:index].count(partition)) for index, partition in enumerate(order)]
+    sink = Results()
+    with simulate(Count, name="count") as sim:
+        client = sim.client()
+        sim.at(kill_at, lambda: sim.crash(client))
+        run = client.run("job", Topic([*schedule, (0, 0, 31)], partitions=4), "count.add", into=sink)
+        assert sorted(set(sink.windows)) == [(start, 6) for start in range(0, 50, 10)] and run.stream.late == 1
+
+
+@pytest.mark.parametrize(("first", "wait_s"), [([], 5), ([(0, 1, 0)], 30)], ids=["empty", "idle"])
+def test_quiet_partition_holds_windows_back_for_a_limited_time(first, wait_s):
+    source = Topic([*first, *((second, 0, 10 * second) for second in range(40))], partitions=2)
+    sink = Results(source.elapsed_s)
+    with simulate(Count, name="count") as sim:
+        sim.client().run("job", source, "count.add", into=sink)
+    assert sink.seconds[0] == wait_s and len(sink.windows) == 40
+
+
+def test_burst_after_a_silence_waits_for_every_partition():
+    class Patient(Count):
+        window = Window(10)
+
+    source = Topic([(0, 0, 0), (0, 1, 0), (60, 0, 15), (60, 0, 25), (62, 1, 15)], partitions=2, end_s=80)
+    sink = Results(source.elapsed_s)
+    with simulate(Patient, name="count") as sim:
+        sim.client().run("job", source, "count.add", into=sink)
+    assert sink.windows == [(0, 2), (10, 2), (20, 1)] and sink.seconds[:2] == [62, 62 + 5]
+
+
+@pytest.mark.parametrize(("ahead", "failed"), [({}, [1]), ({"ahead": None}, [2])])
+def test_time_in_milliseconds_fails_alone_unless_the_limit_is_lifted(ahead, failed):
+    class Limited(Count):
+        window = Window(10, **ahead)
+
+    with simulate(Limited, name="count") as sim:
+        run = sim.client().run("job", [[1, 1], [1_800_000_000_000, 1], [2, 1]], "count.add")
+        assert [failure.sequence for failure in run.failures()] == failed
+        assert ("not milliseconds" in str(next(run.failures()).error)) == (not ahead)
+
+
+def test_events_can_walk_into_the_future_with_the_watermark():
+    with simulate(Count, name="count") as sim:
+        run = sim.client().run("job", [[at, 1] for at in range(0, 4_000_000_000, 30_000_000)], "count.add")
+        assert run.ledger.failed == 0
+
+
+def test_reset_and_replay_repair_a_running_stream():
+    """The event at FAR closes the first window early, and makes the next two events late."""
+
+    def operate(elapsed_s):
+        if elapsed_s > 5 and not seen:
+            stream = client.named_jobs.stream("job")
+            seen.append((stream.watermark(), stream.late))
+            stream.reset_watermark()
+            assert client.named_jobs.retry("job", late=True) == 2
+
+    schedule = [(0, 0, 1), (0, 0, FAR), (1, 0, 2), (1, 0, 11), (20, 0, 12), (70, 0, 25)]
+    seen, sink = [], Results()
+    with simulate(Count, name="count") as sim:
+        client = sim.client()
+        run = client.run("job", Topic(schedule, on_read=operate), "count.add", into=sink)
+        assert seen == [(FAR, 2)] and run.stream.late == run.ledger.failed == 0
+    assert sink.windows == [(0, 1), (0, 2), (10, 2), (20, 1), (FAR, 1)] and len(set(sink.ids)) == 5
+
+
+def test_replay_adds_a_late_event_only_to_the_windows_that_missed_it():
+    class Sliding(Count):
+        window = Window(10, step=5)
+
+    events, sink = [[6, 1], [11, 1], [9, 1]], Results()
+    with simulate(Sliding, name="count") as sim:
+        client = sim.client()
+        client.run("job", events, "count.add", into=sink)
+        client.named_jobs.retry("job", late=True)
+        assert client.run("job", events, "count.add", into=sink).ledger.delivered == 3
+    assert sink.windows == [(0, 1), (5, 3), (10, 1), (0, 2)]
+
+
+def test_reset_needs_a_watermark_and_a_time():
+    with simulate(Count, name="count") as sim:
+        stream = sim.client().run("job", [], "count.add").stream
+        assert stream.watermark() is None
+        with pytest.raises(BadRequest, match="no watermark to reset"):
+            stream.reset_watermark(5)
+        with pytest.raises(BadRequest, match="seconds or a datetime"):
+            stream.reset_watermark("5")
+
+
+def test_rejected_window_is_a_failure_and_is_retried_at_that_sink_only():
+    events, picky, other = [[1, 1], [11, 1], [21, 1]], Results(rejected=[10]), Results()
+    with simulate(Count, name="count") as sim:
+        client = sim.client()
+        run = client.run("job", events, "count.add", into=[picky, other])
+        [failure] = run.failures()
+        assert isinstance(failure.error, ResultRejected) and json.loads(failure.payload)["start"] == 10
+        assert [outcome.error is None for outcome in run.outcomes() if outcome.sequence is None] == [True, True, False]
+        picky.rejected = []
+        assert client.named_jobs.retry("job") == 1
+        assert not list(client.run("job", events, "count.add", into=[picky, other]).failures())
+    assert picky.windows == [(0, 1), (20, 1), (10, 1)] and other.windows == sorted(picky.windows)
+
+
+class Sums(KeyedServer):
+    def key(self, number: int) -> int:
+        return 0
+
+    def add(self, total: int | None, number: int) -> tuple[int, dict]:
+        return (total or 0) + number, {"total": (total or 0) + number}
+
+
+class Total(ReduceServer):
+    def add(self, one: dict, other: dict) -> dict:
+        return {"total": one["total"] + other["total"]}
+
+
+@pytest.mark.parametrize(
+    ("server", "payloads", "totals"), [(Sums, [1, 2, 3], [1, 3, 6]), (Total, [{"total": 1}, {"total": 2}], [3])]
+)
+def test_result_that_a_table_rejected_is_written_by_a_retry_without_running_again(server, payloads, totals):
+    def execute(statement):
+        with sim.journal.transaction() as tx:
+            return tx.execute(statement)
+
+    with simulate(server, name="server") as sim:
+        client = sim.client()
+        execute("CREATE TABLE totals (total INTEGER)")
+        execute("CREATE TRIGGER no BEFORE INSERT ON totals WHEN NEW.total = 3 BEGIN SELECT RAISE(ABORT, 'no'); END")
+        assert len(list(client.run("job", payloads, "server.add", into=Table("totals")).failures())) == 1
+        execute("DROP TRIGGER no")
+        client.named_jobs.retry("job")
+        assert not list(client.run("job", payloads, "server.add", into=Table("totals")).failures())
+        assert execute("SELECT total FROM totals ORDER BY 1") == [(total,) for total in totals]
