@@ -16,6 +16,7 @@ from palm.errors import PalmError
 from palm.runtime.client.route_text import route_text
 
 MAX_TASKS = 50
+MAX_TRIES = 5
 MAX_JOBS = 100
 MAX_ERROR_LENGTH = 300
 
@@ -87,7 +88,8 @@ class JournalWatch:
 
 
 def _task(info: TaskInfo) -> dict[str, Any]:
-    return info.as_dict() | {"error": str(info.error or "")[:MAX_ERROR_LENGTH], "is_cancelled": info.is_cancelled}
+    task = info.as_dict(lambda error: str(error)[:MAX_ERROR_LENGTH])
+    return task | {"error": task["error"] or "", "tries": task["tries"][-MAX_TRIES:], "is_cancelled": info.is_cancelled}
 
 
 def _job(job: JobInfo) -> dict[str, Any]:

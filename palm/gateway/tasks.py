@@ -186,7 +186,7 @@ def as_dict(info: TaskInfo) -> dict[str, Any]:
     """Return a task as JSON. If the task has an error, the error has the same format as the gateway's HTTP error
     responses.
     """
-    return info.as_dict() | {"error": None if info.error is None else details(info.error)}
+    return info.as_dict(details)
 
 
 def _require_call_or_operate(request: web.Request) -> None:

@@ -253,3 +253,14 @@ def test_task_gets_its_result_whatever_fails_around_any_commit(sim: Simulation) 
             assert client.enqueue("mail.send", "ann", id="order-7").result(timeout=300) == b"sent to ann"
             break
     assert [task.id for task in client.tasks()] == ["order-7"]
+
+
+def test_stalled_journal_does_not_make_dispatchers_take_each_other_for_dead() -> None:
+    with simulate(Mail, name="mail", instances=2, seed=1) as sim:
+        sim.run(1)
+        tasks = sim.client().enqueue_many("mail.nap", [60, 60])
+        sim.run(5)
+        for _ in range(4):  # the journal ends an idle transaction after 10 s
+            with sim.journal.transaction():
+                sim.run(9)
+        assert [task.result(timeout=100) for task in tasks] == [b"60.0"] * 2 and len(RUNS) == 2

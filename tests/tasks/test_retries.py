@@ -134,3 +134,15 @@ def test_task_waits_for_an_instance_that_has_its_function() -> None:
         classes.append(Newer)
         sim.scale("steps", 2)
         assert task.result(timeout=5) == b"hello ann"
+
+
+def test_draining_dispatcher_starts_no_task_on_the_instance_that_replaces_it(steps_sim: Simulation) -> None:
+    client = steps_sim.client()
+    client.enqueue("steps.block", 600)
+    tasks = [client.enqueue("steps.run", 50, id="running", key="k"), client.enqueue("steps.note", 0, id="queued")]
+    steps_sim.run(1)
+    steps_sim.scale("steps", 2)
+    steps_sim.run(1)
+    steps_sim.drain("steps[0]")
+    assert [task.result(timeout=200) for task in tasks] == [b"50.0", b"0.0"]
+    assert started() == ["running", "queued", "running"] and SPANS[0].end is None

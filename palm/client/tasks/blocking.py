@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Collection
 
+from palm.client.tasks.notices import CHECK
 from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column
 from palm.errors import DeadlineExpired, DependencyFailed, PalmError
 
@@ -49,16 +50,31 @@ def advance(tx: TaskTransaction, numbers: Collection[int]) -> None:
         waiting = [number for number, _, at in rows if at is None]
         sql = f"DELETE FROM {_DEPENDENCIES} WHERE parent {{numbers}} RETURNING task"
         candidates.update(first_column(tx.for_tasks(sql, done)))
-        # This update waits for any transaction that is finishing a parent, so no outcome can go unnoticed.
-        parents = tx.for_tasks(
-            "UPDATE palm_tasks SET is_watched = 1 WHERE is_watched = 0 AND number IN "
-            f"(SELECT parent FROM {_DEPENDENCIES} WHERE task {{numbers}}) RETURNING number, finished_at",
-            waiting,
-        )
+        finished_parents = _watch_parents(tx, waiting)
         errors = _dependency_errors(tx, "parent", failed) | _dependency_errors(tx, "task", waiting)
         tx.fail(errors)
-        numbers = {*errors, *(number for number, at in parents if at is not None)}
+        numbers = {*errors, *finished_parents}
     _unblock(tx, candidates)
+
+
+def _watch_parents(tx: TaskTransaction, numbers: Collection[int]) -> list[int]:
+    """Mark the parents of these tasks as watched, and return those that have already finished.
+
+    Waiting for a parent that a dispatcher has locked could deadlock, so its dependents are checked again later instead.
+    """
+    unwatched = f"is_watched = 0 AND number IN (SELECT parent FROM {_DEPENDENCIES} WHERE task {{numbers}})"
+    wanted = first_column(tx.for_tasks(f"SELECT number FROM palm_tasks WHERE {unwatched}", numbers))
+    locked = first_column(
+        tx.for_tasks(f"SELECT number FROM palm_tasks WHERE number {{numbers}} {tx.skip_locked}", wanted)
+    )
+    rows = tx.for_tasks(
+        "UPDATE palm_tasks SET is_watched = 1 WHERE number {numbers} RETURNING number, finished_at", locked
+    )
+    if len(locked) < len(wanted):
+        sql = "UPDATE palm_tasks SET needs_check = 1 WHERE number {numbers} RETURNING server"
+        for server in sorted({server for (server,) in tx.for_tasks(sql, numbers)}):
+            tx.notify(server, f"{CHECK} {min(numbers)}")
+    return [number for number, finished_at in rows if finished_at is not None]
 
 
 def _link(tx: TaskTransaction, numbers: Collection[int]) -> None:
@@ -85,14 +101,14 @@ def _dependency_errors(tx: TaskTransaction, column: str, numbers: Collection[int
     is in `numbers`.
     """
     errors: dict[int, PalmError] = {}
-    for number, id, parent_id, state in tx.for_tasks(
-        "SELECT task.number, task.id, parent_id, CASE WHEN parent.id = parent_id THEN parent.state END "
+    rows = tx.for_tasks(
+        "SELECT edge.parent, parent_id, task.number, task.id, CASE WHEN parent.id = parent_id THEN parent.state END "
         f"FROM {_DEPENDENCIES} AS edge JOIN palm_tasks AS task ON task.number = edge.task "
         "LEFT JOIN palm_tasks AS parent ON parent.number = edge.parent WHERE task.finished_at IS NULL AND "
-        f"COALESCE(parent.state, 'failed') IN ('failed', 'cancelled') AND edge.{column} {{numbers}} "
-        "ORDER BY edge.parent DESC",
+        f"COALESCE(parent.state, 'failed') IN ('failed', 'cancelled') AND edge.{column} {{numbers}}",
         numbers,
-    ):
+    )
+    for _, parent_id, number, id, state in sorted(rows, reverse=True):  # the oldest parent is named
         cause = {"failed": "failed", "cancelled": "was cancelled"}.get(state, "does not exist")
         error = errors[number] = DependencyFailed(f"task {id!r} did not run, because task {parent_id!r} {cause}")
         error.task_id = parent_id

@@ -31,6 +31,8 @@ MAX_CRASHES = 5
 MAX_DELETED_TASKS = 500
 """The maximum number of tasks that one transaction deletes."""
 
+MAX_JOINED_RESULTS_BYTES = 1 << 20
+
 _SERVER_FILTER = "namespace = ? AND server = ?"
 _IS_SAME_ATTEMPT = "number = ? AND attempts = ? AND state = 'running'"
 # The queries use a range because `queue = ?` can make PostgreSQL scan the primary key, which includes finished tasks.
@@ -170,12 +172,12 @@ class Claims:
             "result_form = ?, resume_payload = NULL, result = "
         )
         shared = tx.now, tx.now, count, form
-        if tx.dialect == "sqlite" or len(outcomes) == 1:
+        sizes = [len(outcome.result) for outcome in outcomes]
+        if tx.dialect == "sqlite" or len(outcomes) == 1 or sum(sizes) > MAX_JOINED_RESULTS_BYTES:
             rows = [(*shared, outcome.result, *outcome[:2]) for outcome in outcomes]
             tx.raw.executemany(f"{sql}? WHERE {_IS_SAME_ATTEMPT}", rows)
             return
         # One statement for all tasks costs a fraction of one for each. The results travel as one string of bytes.
-        sizes = [len(outcome.result) for outcome in outcomes]
         columns = [outcome.number for outcome in outcomes], [outcome.attempts for outcome in outcomes], sizes
         tx.execute(
             f"{sql}SUBSTRING(CAST(? AS BYTEA) FROM CAST(stop - size + 1 AS INTEGER) FOR size) FROM (SELECT task, "

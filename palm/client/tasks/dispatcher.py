@@ -63,11 +63,6 @@ whole table for work that no notice has announced. Otherwise every heartbeat is 
 INTERRUPTED_KEY_DELAY_S = 3.0
 """How long a task with a key waits after a shutdown has interrupted it, so that its process can exit first."""
 
-_PREFER_INDEXES = (
-    "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), "
-    "set_config('enable_sort', 'off', true), set_config('jit', 'off', true)"
-)
-
 Value = TypeVar("Value")
 
 log = logging.getLogger("palm.server")
@@ -100,7 +95,7 @@ class Dispatcher:
         """The claimed tasks whose outcomes are not stored yet, keyed by `(number, attempts)`."""
         self._outcomes: list[TaskOutcome] = []
         self._must_reconcile = False
-        """Whether a commit may have failed, so that the journal may list claims that `_claimed` does not."""
+        """Whether the journal may list claims that `_claimed` does not, as after a commit without a reply."""
         self._heartbeat_at = self._swept_at = -inf
         self._snapshot: str | None = None
         self._due_at = inf
@@ -171,9 +166,7 @@ class Dispatcher:
     @contextmanager
     def _transaction(self) -> Iterator[TaskTransaction]:
         with journal_timeout(JOURNAL_TIMEOUT_S), task_transaction(self._core.journal, self._core.namespace) as tx:
-            if tx.dialect == "postgresql":
-                # The statistics of a queue are always out of date, and a plan that trusts them can read every row.
-                tx.raw.executemany(_PREFER_INDEXES, [()])
+            tx.prefer_indexes()
             yield tx
         self._notices.extend(text for server, text in tx.notices if server == self._server)
 
@@ -182,7 +175,10 @@ class Dispatcher:
         if time.monotonic() - self._heartbeat_at >= HEARTBEAT_INTERVAL_S:
             self._heartbeat(senders)
         is_draining = self._is_draining
-        started = self._call_on_io_thread(senders.started_tasks) if is_draining else []
+        withdrawn, is_running = self._call_on_io_thread(senders.drain) if is_draining else ([], False)
+        for task in withdrawn:
+            self._claimed.pop(task[:2], None)
+            self._must_reconcile = True
         watched = self._exchange(senders, is_draining)
         if watched or self._must_expire or self._check_from is not None:
             self._unblock(watched)
@@ -190,7 +186,7 @@ class Dispatcher:
             with self._transaction() as tx:
                 self._must_delete = self._claims.delete_past_keep(tx)
         if is_draining:
-            self.is_busy = bool(started and self._claimed)
+            self.is_busy = is_running and bool(self._claimed)
         if self._warned_at is not None:
             self._warned_at = None
             log.warning("the tasks of %s are being dispatched again", self._server)
@@ -244,7 +240,9 @@ class Dispatcher:
             if was_cancelled or self._must_reconcile:
                 held = self._claimed.keys() - ended.keys()
                 stored = claims.running(tx, None if self._must_reconcile else [number for number, _ in held])
-                claims.requeue(tx, [number for number, _ in stored - held])
+                unheld = [number for number, _ in stored - held]
+                claims.requeue(tx, unheld)
+                free_keys.update(unheld)
                 lost = held - stored
             if free_keys:
                 watched += claims.release_keys(tx, free_keys - {key[0] for key in self._claimed if key not in ended})

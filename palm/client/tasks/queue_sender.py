@@ -89,6 +89,7 @@ class QueueSender:
         self._is_ready = False
         self._unfinished: dict[int, Claim] = {}
         """The unfinished tasks, by their sequence number in the job."""
+        self._withdrawn: set[int] = set()
         self._unfinished_bytes = self._sent = 0
         self._finished = self._busy_s = 0.0
         self._measured_at = self.used_at = self.opened_at = engine.host.now()
@@ -178,13 +179,16 @@ class QueueSender:
         self._sent += len(claims)
         self._unfinished_bytes += sum(len(claim.payload) for claim in claims)
         job, form = engine.node.jobs[self._number], engine.directory.declared(self._route[0]).argument
-        for retried, group in groupby(claims, _last_failure):
+        for (retried, has_key), group in groupby(claims, lambda claim: (_last_failure(claim), claim.key is not None)):
             tasks = list(group)
-            job.preferred_link = None if retried else self._local_link()
+            # A task with a key stays in this process, so that it cannot outlive the dispatcher that holds its key.
+            job.preferred_link = None if retried and not has_key else self._local_link()
             payloads = [
                 task.payload if self._stage else convert(task.payload, StringForm(task.form), form) for task in tasks
             ]
-            engine.offer(self._number, payloads, metadata=list(map(_metadata, tasks)), retried=retried)
+            engine.offer(
+                self._number, payloads, metadata=list(map(_metadata, tasks)), retried=retried, prefers_strictly=has_key
+            )
 
     def _local_link(self) -> Link | None:
         """Return the link to the server instance in this process, unless that instance is failing or blocked.
@@ -211,14 +215,34 @@ class QueueSender:
         if sequences := tuple(unwanted):
             self._engine.cancel(self._number, sequences)
 
-    def started_tasks(self) -> list[Claim]:
-        """Return the tasks that have reached an instance and are not waiting to be sent again."""
+    def started_tasks(self, *, with_lost: bool = False) -> list[Claim]:
+        """Return the tasks that an instance holds and, if `with_lost`, those that may have started and were lost."""
         job = self._engine.node.jobs.get(self._number)
-        flights = ((claim, job and job.open_messages.get(sequence)) for sequence, claim in self._unfinished.items())
-        return [claim for claim, flight in flights if flight and flight.link is not None]
+        return [
+            claim
+            for sequence, claim in self._unfinished.items()
+            if job and (flight := job.open_messages.get(sequence))
+            if flight.link is not None or (with_lost and sequence in job.maybe_started)
+        ]
 
     def unrepeatable_tasks(self) -> list[Claim]:
-        return self.started_tasks() if self._engine.forbids_repeats(self._number) else []
+        return self.started_tasks(with_lost=True) if self._engine.forbids_repeats(self._number) else []
+
+    def withdraw(self) -> list[Claim]:
+        """Stop sending, and give up the tasks that have not started.
+
+        A draining dispatcher calls this. If it started a task on another instance and then exited, the task would run
+        twice at once. Pipelines keep sending, because their later stages depend on it.
+        """
+        job = self._engine.node.jobs.get(self._number)
+        if job is None or len(self._route) > 1:
+            return []
+        job.is_held, started = True, {claim[:2] for claim in self.started_tasks(with_lost=True)}
+        unstarted = {sequence: claim for sequence, claim in self._unfinished.items() if claim[:2] not in started}
+        if unstarted:
+            self._withdrawn.update(unstarted)
+            self._engine.cancel(self._number, tuple(unstarted))
+        return list(unstarted.values())
 
     def end(self) -> None:
         self._engine.cancel(self._number)
@@ -242,6 +266,8 @@ class QueueSender:
         for sequence, payload, status in zip(outcomes.sequences, outcomes.payloads, statuses, strict=True):
             claim = self._unfinished.pop(sequence)
             self._unfinished_bytes -= len(claim.payload)
+            if sequence in self._withdrawn:
+                continue
             if status == Status.OK and isinstance(payload, bytes):
                 count, result = 1, payload
             elif status == Status.MANY and isinstance(payload, tuple):
@@ -252,7 +278,7 @@ class QueueSender:
                 continue
             task_outcomes.append(TaskOutcome(claim.number, claim.attempts, count, form, result))
             successes, size = successes + 1, size + results_bytes(payload, status)
-        self._engine.taken(self._number, len(task_outcomes), successes, size)
+        self._engine.taken(self._number, len(statuses), successes, size)
         self._measure(len(task_outcomes))
         self._on_ended(task_outcomes)
 

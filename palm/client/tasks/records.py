@@ -7,7 +7,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass, field
 from functools import lru_cache
-from typing import Any, NamedTuple
+from typing import Any, Callable, NamedTuple
 
 from palm import errors
 from palm.client.dead_letters.file_store import route_as_json
@@ -83,18 +83,23 @@ class TaskInfo:
         """Whether the task failed because it was cancelled."""
         return isinstance(self.error, errors.JobCancelled)
 
-    def as_dict(self) -> dict[str, Any]:
+    def as_dict(self, convert_error: Callable[[PalmError], object] | None = None) -> dict[str, Any]:
         """Convert the task to JSON values.
 
+        Args:
+            convert_error: A function that gives the JSON value for an error.
+
         Returns:
-            The attributes by name. Each error is a dict with its class name in `error` and its text in `detail`.
+            The attributes by name. By default, each error is a dict with its class name in `error` and its text
+            in `detail`.
         """
+        convert = convert_error or _error_fields
         values = {name: getattr(self, name) for name in self.__slots__}
         tries = [
-            {"at": one.at, "instance": one.instance, "error": one.error and _error_fields(one.error)}
+            {"at": one.at, "instance": one.instance, "error": one.error and convert(one.error)}
             for one in self.tries
         ]
-        return values | {"error": self.error and _error_fields(self.error), "tries": tries}
+        return values | {"error": self.error and convert(self.error), "tries": tries}
 
 
 class Queue(NamedTuple):

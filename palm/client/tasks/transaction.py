@@ -16,6 +16,11 @@ from palm.ports.journal import Dialect, Journal, Row, Transaction
 MAX_SWEEP_TASKS = 2_000
 """The maximum number of tasks that one statement of a background or bulk operation selects."""
 
+_PREFER_INDEXES = (
+    "SELECT set_config('enable_seqscan', 'off', true), set_config('enable_bitmapscan', 'off', true), "
+    "set_config('enable_sort', 'off', true), set_config('jit', 'off', true)"
+)
+
 
 class TaskTransaction:
     """An open write transaction on the tasks of one namespace.
@@ -33,6 +38,7 @@ class TaskTransaction:
         self.namespace = namespace
         self.now = time.time()
         self.notices: list[tuple[str, str]] = []
+        self._prefers_indexes = False
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
 
     def for_tasks(self, sql: str, numbers: Collection[int], *values: object) -> list[Row]:
@@ -48,8 +54,17 @@ class TaskTransaction:
             return self.execute(sql.format(numbers="IN (SELECT value FROM json_each(?))"), [*values, f"[{listed}]"])
         return self.execute(sql.format(numbers="= ANY(CAST(? AS BIGINT[]))"), [*values, f"{{{listed}}}"])
 
+    def prefer_indexes(self) -> None:
+        """Make PostgreSQL use indexes. The statistics of a queue are always out of date, and a plan that trusts them
+        can read every row.
+        """
+        if self.dialect == "postgresql" and not self._prefers_indexes:
+            self._prefers_indexes = True
+            self.raw.executemany(_PREFER_INDEXES, [()])
+
     def lock_namespace(self) -> None:
         """Wait for the other transactions that block or unblock tasks. Call this before changing any row."""
+        self.prefer_indexes()
         if self.dialect == "postgresql":
             self.execute("SELECT pg_advisory_xact_lock(?)", [crc32(self.namespace.encode()) + (1 << 40)])
 

@@ -1,0 +1,169 @@
+"""Retries and task options on real processes and real databases, also next to release 0.3.0."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from pathlib import Path
+
+import psycopg
+import pytest
+
+import palm
+from palm.client.tasks.claims import Claims
+from palm.client.tasks.queue_sender import Capacity
+from palm.client.tasks.ready_queues import ReadyQueues
+from palm.client.tasks.records import queue_for
+from palm.client.tasks.table import TaskTable
+from palm.client.tasks.transaction import task_transaction
+from palm.journal.urls import open_journal
+from tests.released.test_together import released
+from tests.support.cluster import cluster, wait_until
+
+__all__ = ["released"]  # a fixture
+
+MARKS = str(Path(__file__).with_name("marks.py"))
+
+
+@pytest.fixture(params=[pytest.param("sqlite", marks=pytest.mark.long), "postgresql"])
+def journal(request: pytest.FixtureRequest, tmp_path: Path) -> str:
+    return f"sqlite:///{tmp_path}/journal.db" if request.param == "sqlite" else request.getfixturevalue("postgres_url")
+
+
+def events(folder: Path, prefix: str) -> list[str]:
+    log = folder / "log"
+    return [line for line in log.read_text().splitlines() if line.split()[1].startswith(prefix)] if log.exists() else []
+
+
+def test_options_hold_through_a_restart_and_a_kill(journal: str, tmp_path: Path) -> None:
+    def wait_for_starts(count: int) -> None:
+        wait_until(
+            lambda: len(events(tmp_path, "key")) == len(events(tmp_path, "tick")) == count,
+            60,
+            lambda: str(events(tmp_path, "")),
+        )
+
+    folder, options = str(tmp_path), ["--journal", journal, "--workers", "1", "--drain", "0.1"]
+    with cluster() as real, palm.Client(journal=journal) as client, closing(open_journal(journal)) as opened:
+        server, table = real.serve(*options, script=MARKS), TaskTable(opened, "palm")
+        (tmp_path / "retried").touch()
+        (tmp_path / "part 0").touch()
+        retried = client.enqueue("marks.retry", folder, id="retried")
+        wait_until(lambda: bool(retried.info().tries), 60, lambda: "the first try has not failed")
+        (tmp_path / "hold").touch()
+        table.pause("marks.other")
+        paused = client.enqueue("marks.other", folder, id="paused")
+        keyed = client.enqueue_many("marks.run", [folder] * 3, ids=["key 2", "key 1", "key 0"], key="k")
+        parts = client.enqueue_many("marks.run", [folder] * 3, ids=["part 0", "part 1", "part 2"])
+        join = client.enqueue("marks.run", folder, id="join", after=parts)
+        late = client.enqueue("marks.run", folder, id="late", after=parts[1], expires=0.5)
+        client.every("* * * * * *", "marks.run", folder, name="tick", overlap=False)
+        wait_for_starts(1)
+        assert real.palm("restart", "marks").returncode == 0
+        wait_for_starts(2)
+        server.kill()
+        real.serve(*options, script=MARKS)
+        wait_for_starts(3)
+        assert len(set(events(tmp_path, "tick"))) == 1 and client.unschedule("tick")
+        (tmp_path / "hold").unlink()
+        with pytest.raises(palm.DependencyFailed, match="'part 0' failed"):
+            join.result()
+        (tmp_path / "part 0").unlink()
+        parts[0].replay()
+        assert (join.result(), keyed[-1].result()) == (b"join", b"key 0")
+        assert events(tmp_path, "key")[2:] == [f"{event} {task.id}" for task in keyed for event in ("start", "end")]
+        assert isinstance(late.info().error, palm.DeadlineExpired) and paused.state == "waiting"
+        assert events(tmp_path, "late") == events(tmp_path, "paused") == []
+        assert len(events(tmp_path, "retried")) == 2 and retried.info().due_at > time.time() + 2000
+        table.resume()
+        assert paused.result() == b"paused"
+
+
+OLD_CLIENT = """
+import sys, palm
+assert not hasattr(palm, "Retry")
+client = palm.Client(journal=sys.argv[1])
+client.task("failed join").replay()
+client.task("deleted").delete()
+assert client.enqueue("marks.run", sys.argv[2], id="old").result() == b"old"
+assert {info.state for info in client.tasks()} == {"waiting", "done", "failed"} and client.schedules()
+"""
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("release", ["334e9b3d"])
+def test_release_0_3_keeps_working_and_runs_nothing_early(journal: str, released: str, tmp_path: Path) -> None:
+    folder, script = str(tmp_path), Path(released).with_name("old_client.py")
+    script.write_text(OLD_CLIENT)
+    with cluster() as real, palm.Client(journal=journal) as client, closing(open_journal(journal)) as opened:
+        real.start("run", MARKS, "--journal", journal, script=released).wait_for("serves at")  # creates the tables
+        TaskTable(opened, "palm").pause("marks.other")
+        client.enqueue("marks.other", folder, id="paused")
+        client.enqueue("marks.run", folder, id="late", expires=0)
+        client.every("* * * * * *", "marks.run", folder, name="tick", overlap=False)
+        keyed = client.enqueue_many("marks.run", [folder] * 2, key="k")
+        cancelled, deleted = client.enqueue_many("marks.run", [folder] * 2, ids=["cancelled", "deleted"], delay=3600)
+        failed_join = client.enqueue("marks.run", folder, id="failed join", after=cancelled)
+        orphan = client.enqueue("marks.run", folder, after=deleted, key="other")
+        cancelled.cancel()
+        join = client.enqueue(
+            "marks.run", folder, after=client.enqueue("marks.run", folder, id="part", delay=1, keep=0)
+        )
+        subprocess.run([sys.executable, script, journal, folder], check=True)
+        wait_until(lambda: "end part" in events(tmp_path, ""), 60, lambda: "the part has not run")
+        assert {line.split()[1] for line in events(tmp_path, "")} == {"old", "part"}
+        real.serve("--journal", journal, script=MARKS)
+        assert join.result() and keyed[-1].result()
+        for task in failed_join, orphan:
+            with pytest.raises(palm.DependencyFailed):
+                task.result()
+        assert events(tmp_path, "paused") == events(tmp_path, "late") == []
+
+
+def test_bulk_enqueues_of_the_same_ids_in_opposite_orders_do_not_deadlock(postgres_url: str) -> None:
+    """The test holds the id in the middle until both calls wait, so that each has passed the other's last id."""
+    ids = ["a", "b", "c"]
+    with (
+        palm.Client(journal=postgres_url) as client,
+        ThreadPoolExecutor() as pool,
+        psycopg.connect(postgres_url) as other,
+    ):
+        client.enqueue("mail.send", id="b", connection=other)
+        calls = [pool.submit(client.enqueue_many, "mail.send", [b""] * 3, ids=order) for order in (ids, ids[::-1])]
+        waiting = "SELECT COUNT(*) FROM pg_locks WHERE NOT granted AND pid IN (SELECT pid FROM pg_locks WHERE {})"
+        waiting = waiting.format("database = (SELECT oid FROM pg_database WHERE datname = current_database())")
+        wait_until(lambda: other.execute(waiting).fetchone() == (2,), 30, lambda: "the calls do not wait")
+        other.rollback()
+        assert [len(call.result()) for call in calls] == [3, 3]
+        assert [info.id for info in client.tasks()] in (ids, ids[::-1])
+
+
+def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:
+    queue = queue_for("mail.send", 0).key
+    queues = ReadyQueues(Claims("palm", "mail", "dispatcher"), ())
+    read = "SELECT pg_stat_get_xact_tuples_returned('palm_tasks_ready'::regclass)"
+
+    def claim() -> tuple[int, int]:
+        """Return how many tasks were claimed, and how many index entries were read for that."""
+        with task_transaction(opened, "palm") as tx:
+            tx.prefer_indexes()
+            [(before,)] = tx.execute(read)
+            claimed, _ = queues.claim(tx, {queue: Capacity(1_000, 1_000)})
+            return len(claimed[queue]), tx.execute(read)[0][0] - before
+
+    with (
+        palm.Client(journal=postgres_url) as client,
+        closing(open_journal(postgres_url)) as opened,
+        psycopg.connect(postgres_url) as report,
+    ):
+        client.enqueue_many("mail.send", [b""] * 500)
+        report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT COUNT(*) FROM palm_tasks")
+        with task_transaction(opened, "palm") as tx:
+            queues.scan(tx)
+        assert claim() == (500, 500)
+        client.enqueue("mail.send")
+        queues.poll()
+        assert claim() == (1, 1)
