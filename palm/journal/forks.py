@@ -11,20 +11,24 @@ import os
 import threading
 import time
 from contextlib import contextmanager, nullcontext
-from typing import TYPE_CHECKING, Iterator
+from typing import Iterator, Protocol
 from weakref import WeakKeyDictionary
 
 from palm.errors import JournalError
 
-if TYPE_CHECKING:
-    from palm.journal.sqlite import SqliteConnection
-
 FORK_TIMEOUT_S = 15.0
 """How long a fork waits for other threads' transactions, which may themselves wait 10 s for SQLite's write lock."""
 
+
+class Connection(Protocol):
+    is_open: bool
+
+    def close(self) -> None: ...
+
+
 _gate = threading.RLock()
 _busy_threads: list[int] = []
-_connections: WeakKeyDictionary[SqliteConnection, tuple[int, str]] = WeakKeyDictionary()
+_connections: WeakKeyDictionary[Connection, tuple[int, str]] = WeakKeyDictionary()
 """The process id and the file of each connection."""
 
 
@@ -40,7 +44,7 @@ def postponing_forks() -> Iterator[None]:
         _busy_threads.remove(thread)
 
 
-def register(connection: SqliteConnection, path: str) -> None:
+def register(connection: Connection, path: str) -> None:
     """Close the connection before the next fork. Raises JournalError if the process has inherited one to that file."""
     for reference in _connections.keyrefs():
         other = reference()
@@ -52,7 +56,7 @@ def register(connection: SqliteConnection, path: str) -> None:
     _connections[connection] = os.getpid(), path
 
 
-def _is_own(connection: SqliteConnection) -> bool:
+def _is_own(connection: Connection) -> bool:
     return _connections[connection][0] == os.getpid()
 
 
