@@ -1,5 +1,5 @@
 # At-most-once messages are never sent again, so the leader must notice when one is lost between it and a worker. The
-# message then fails with `FateUnknown`. Otherwise it would occupy the worker's send window, and its job would never end.
+# message then fails with `FateUnknown`. Otherwise it would occupy the worker's send window until its client gives up.
 palm: scenario/1
 name: load-lost-once-parallel
 about: A leader and its only worker lose at-most-once messages and answers in a short partition.
@@ -16,8 +16,9 @@ load:
 script:
   - {id: apart, at: 1750ms, do: cut, link: "one <-> two", for: 500ms}
 expect:
+  eventually:
+    - {check: drained, job: main, within: 25s, after: apart}
   finally:
-    - {check: drained, job: main}
     - {check: at-most-once, job: main}
     - {check: no-orphans}
   sometimes:
