@@ -71,6 +71,7 @@ class JobTypes:
         self._columns: dict[int, FunctionColumns | None] = {}
         self._hinted: ColumnType = None
         self._declared: ColumnType = None
+        self._has_sinks = False
         self._marked_names: set[bytes] = set()
 
     def add_source(self, columns: ColumnType) -> None:
@@ -94,7 +95,8 @@ class JobTypes:
         return not isinstance(declared, dict) or None in declared.values() or "json" in scalars_in(declared)
 
     def fetch_result(self) -> None:
-        """Ask the route's servers for the types that `result` needs."""
+        """Ask the route's servers for the types that `result` needs. Only a job with sinks calls this."""
+        self._has_sinks = True
         self._hinted = with_base64({name: field.type for name, field in (self.payload() or {}).items()}) or None
         for index in range(len(self._route)):
             result = (self._columns_of(index) or FunctionColumns()).result
@@ -135,7 +137,8 @@ class JobTypes:
         """
         if not set(map(type, values)) <= {bytes, Unreadable}:
             with suppress(RecursionError):  # a value that contains itself has already failed
-                self.add_source(type_of_values([one for one in values if not isinstance(one, bytes | Unreadable)]))
+                records = [one for one in values if not isinstance(one, bytes | Unreadable)] if self._has_sinks else []
+                self.add_source(type_of_values(records))
             return {}
         source = self.source if isinstance(self.source, dict) else {}
         if scalars_in(source) <= _UNIFORM_TYPES:
