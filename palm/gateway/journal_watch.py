@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 import time
 from dataclasses import asdict
-from typing import Any, NamedTuple, Sequence
+from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
 from palm.client.durable.jobs import JobInfo, NamedJobs
 from palm.client.tasks.records import TaskInfo
-from palm.client.tasks.schedules import Schedule, Schedules
-from palm.client.tasks.table import Backlog, TaskTable, is_missing
+from palm.client.tasks.schedules import Schedule, Schedules, missing_functions_of
+from palm.client.tasks.table import Backlog, ErrorGroup, TaskTable, is_missing
 from palm.core.route import parse_route
 from palm.errors import PalmError
 from palm.runtime.client.route_text import route_text
@@ -38,15 +38,23 @@ class JournalView(NamedTuple):
     failed: Sequence[TaskInfo] = ()
     schedules: Sequence[Schedule] = ()
     jobs: Sequence[JobInfo] = ()
+    error_groups: Sequence[ErrorGroup] = ()
+    paused: Sequence[str] = ()
+    functions: Mapping[str, Collection[str]] = {}
     error: str = ""
 
     def as_dict(self) -> dict[str, Any]:
+        missing = missing_functions_of(self.schedules, self.functions)
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
         return {
             "task_counts": [backlog._asdict() for backlog in self.backlogs],
             "tasks": list(map(_task, self.latest)),
             "failed_tasks": list(map(_task, self.failed)),
-            "schedules": list(map(asdict, self.schedules)),
+            "task_errors": [
+                group._replace(error=group.error[:MAX_ERROR_LENGTH])._asdict() for group in self.error_groups
+            ],
+            "paused_tasks": self.paused,
+            "schedules": [asdict(one) | {"missing_function": missing.get(one.name)} for one in self.schedules],
             "named_jobs": list(map(_job, jobs[:MAX_JOBS])),
         }
 
@@ -61,6 +69,8 @@ class JournalWatch:
         self._view = JournalView()
         self._reading: asyncio.Task[None] | None = None
         self._stale_at = 0.0
+        self._failures: object = None
+        """A summary of the failed tasks at the last read. They are grouped again only if it changes."""
 
     async def view(self) -> JournalView:
         if (self._reading is None or self._reading.done()) and time.monotonic() >= self._stale_at:
@@ -74,13 +84,20 @@ class JournalWatch:
         journal, pause_s = table.journal, MIN_INTERVAL_S
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
+                backlogs, failed = table.backlogs(), table.latest("failed", limit=MAX_TASKS)
+                failures = [one.failed for one in backlogs], [(one.id, one.finished_at) for one in failed]
+                groups = self._view.error_groups if failures == self._failures else table.error_groups()[:MAX_TASKS]
                 self._view = JournalView(
-                    table.backlogs(),
+                    backlogs,
                     table.latest(limit=MAX_TASKS),
-                    table.latest("failed", limit=MAX_TASKS),
+                    failed,
                     Schedules(journal, table.namespace).all(),
                     NamedJobs(journal, table.namespace).list(),
+                    groups,
+                    table.paused(),
+                    table.functions(),
                 )
+                self._failures = failures
                 pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - started_at))
         except PalmError as error:
             self._view = self._view._replace(error=str(error))

@@ -65,6 +65,10 @@ _SCHEMAS = {
             **{name: {"type": "integer"} for name in ("priority", "attempts")},
             **{f"{name}_at": _TIME for name in ("enqueued", "due", "started", "finished", "expires")},
             "error": {"oneOf": [_PROBLEM, {"type": "null"}]},
+            "key": {"type": ["string", "null"]},
+            "start_by": _TIME,
+            "is_blocked": {"type": "boolean", "description": "Whether it waits for other tasks or for its key"},
+            "tries": {"type": "array", "items": {"type": "object"}, "description": "Each try's at, instance and error"},
             "detail": _STRING | {"description": "Why an unfinished task has no result yet"},
             "results": {"type": "array", "items": {"$ref": "#/components/schemas/Result"}},
         },
@@ -151,6 +155,9 @@ def _task_paths() -> Json:
         _parameter("query", "id", "The task's id; the same id enqueues once", _STRING),
         _parameter("query", "delay", "Seconds to wait before the task starts", _NUMBER),
         _parameter("query", "at", "The time before which the task does not start", _STRING | {"format": "date-time"}),
+        _parameter("query", "expires", "Seconds, or a time, by which the task must start", _STRING),
+        _parameter("query", "key", "Tasks with the same key run one at a time, in order", _STRING),
+        _parameter("query", "after", "The ids of tasks that must be done first", {"type": "array", "items": _STRING}),
         *shared,
     ]
     schedule = [
@@ -158,11 +165,18 @@ def _task_paths() -> Json:
         _parameter("query", "cron", "A cron expression, such as 0 3 * * *", _STRING) | {"required": True},
         _parameter("query", "route", route, _STRING) | {"required": True},
         _parameter("query", "timezone", "A time zone, such as Europe/Madrid; UTC by default", _STRING),
+        _parameter("query", "overlap", "Whether to fire while the last task is unfinished", {"type": "boolean"}),
         *shared,
     ]
-    listing = [
+    target = [_parameter("query", "target", "A server or server.function; all tasks by default", _STRING)]
+    filters = [
         _parameter("query", "state", "waiting, running, done or failed", _STRING),
         _parameter("query", "server", "The first server of the route", _STRING),
+        _parameter("query", "function", "A server.function on the route", _STRING),
+    ]
+    listing = [
+        *filters,
+        _parameter("query", "id", "A task's id, instead of the filters", _STRING),
         _parameter("query", "limit", "The maximum number of tasks", {"type": "integer", "default": 100}),
     ]
     tasks = {"application/json": {"schema": {"type": "array", "items": _TASK}}}
@@ -172,6 +186,9 @@ def _task_paths() -> Json:
     return {
         "/enqueue/{route}": {"post": _operation("enqueue", "Add a background task", _ACCEPTED, enqueue, _BYTES, "202")},
         "/tasks": {"get": _operation("list_tasks", "List tasks, newest first", tasks, listing)},
+        "/tasks/pause": {"post": _operation("pause_tasks", "Stop starting tasks", _OBJECT, target)},
+        "/tasks/resume": {"post": _operation("resume_tasks", "Start paused tasks again", _OBJECT, target)},
+        "/tasks/cancel": {"post": _operation("cancel_tasks", "Cancel the tasks that match", _OBJECT, filters)},
         "/tasks/{id}": {
             "get": _operation("get_task", "Read a task's status", status, waiting),
             "delete": _operation("delete_task", "Cancel and delete a task", None, task, status="204"),

@@ -54,11 +54,17 @@ const ACTIONS = {
   async replayTask(id) {
     await requestJson(`tasks/${encodeURIComponent(id)}/replay`, "POST");
     notify(`Task ${id} will run again.`);
+    await findTasks();
   },
   async cancelTask(id) {
     if (!confirm(`Cancel task ${id}?`)) return;
     await requestJson(`tasks/${encodeURIComponent(id)}/cancel`, "POST");
     notify(`Cancelled task ${id}.`);
+    await findTasks();
+  },
+  async resumeTasks(target) {
+    await requestJson(`tasks/resume?${new URLSearchParams({target})}`, "POST");
+    notify(`Resumed the tasks of ${target || "all servers"}.`);
   },
   async purge(id) {
     if (!confirm(`Permanently delete this message to ${findLetter(id).route}?`)) return;
@@ -79,6 +85,18 @@ byId("main").onclick = async event => {
     view.pending.delete(`${action} ${id}`);
   }
   if (action) draw();
+};
+
+async function findTasks() {
+  const query = new URLSearchParams([...new FormData(byId("tasks").querySelector("form"))].filter(([, value]) => value));
+  const tasks = String(query) ? await requestJson(`tasks?${query}`) : null;
+  view.foundTasks = tasks?.map(task => ({...task, is_cancelled: task.error?.error === "JobCancelled"}));
+  draw();
+}
+
+byId("tasks").onsubmit = event => {
+  event.preventDefault();
+  findTasks().catch(error => notify(`The search failed: ${error.message}`));
 };
 
 // A dead letter's payload is fetched when it is opened. Toggle events do not bubble, so they are captured.

@@ -2,6 +2,7 @@
 
 const dateTime = at => at == null ? "–" : new Date(at * 1000).toLocaleString([], {dateStyle: "short", timeStyle: "medium"});
 const STATE_CLASSES = {running: "working", done: "finished", finished: "finished", failed: "broken", stopped: "busy"};
+const TASK_STATES = ["waiting", "running", "done", "failed"];
 const stateCell = state => h(`td.state.${STATE_CLASSES[state] ?? ""}`, state);
 const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
 
@@ -15,10 +16,28 @@ function namedJobsView({named_jobs: jobs = []}) {
     table(columns, rows), showAll("named jobs", jobs)];
 }
 
+const errorText = error => error.detail ?? error;  // GET /tasks gives objects, and the snapshot gives texts
+
+const triesView = tries => tries.some(one => one.error) && h("details", h("summary.note", "Tries"), tries.map(one =>
+  h("p.note", `${dateTime(one.at)} · ${one.instance.slice(0, 8)} · ${one.error ? errorText(one.error) : "done"}`)));
+
+const searchView = () => [h("form", {"data-key": "task search", role: "search"},
+  h("input", {name: "id", placeholder: "task id", "aria-label": "task id"}),
+  h("input", {name: "function", placeholder: "server.function", "aria-label": "function"}),
+  h("select", {name: "state", "aria-label": "state"}, h("option", {value: ""}, "any state"), TASK_STATES.map(state => h("option", state))),
+  h("button", "Find tasks")),
+  ...(view.foundTasks?.length === 0 ? [h("p.note", "No task matches.")] : taskTable("Found tasks", view.foundTasks ?? []))];
+
+const errorGroupsView = groups => groups.length ? [h("h3", "Errors of tasks"),
+  table({error: "", tasks: "number"}, visibleRows("task errors", groups, 5).map(group => h("tr",
+    h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest ${group.latest}`)), countCell(group.tasks, true)))),
+  showAll("task errors", groups, 5)] : [];
+
 function taskTable(key, tasks) {
   const rows = visibleRows(key, tasks, 5).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
     h("td", task.id, h("span.note", ` · ${arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
-      task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), !task.is_cancelled && task.error && h("p.note.bad", task.error)),
+      task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), task.is_blocked && h("span.note", " · waits for other tasks"),
+      !task.is_cancelled && task.error && h("p.note.bad", errorText(task.error)), triesView(task.tries)),
     h("td.number.wide", dateTime(task.enqueued_at)),
     h("td.number.wide", task.started_at && task.state !== "waiting" ? time(1000 * Math.max(0, (task.finished_at ?? view.snapshot.at) - task.started_at)) : "–"),
     h("td.number", task.state === "failed" ? actionButton("Replay", "replayTask", task.id)
@@ -27,16 +46,18 @@ function taskTable(key, tasks) {
     showAll(key, tasks, 5)] : [];
 }
 
-function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], schedules = []}) {
+function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], task_errors: groups = [], paused_tasks: paused = [], schedules = []}) {
   const rows = counts.map(backlog => h("tr", {"data-key": backlog.server}, h("td", backlog.server),
     countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running),
     countCell(backlog.waiting), countCell(backlog.delayed, false, "wide"), countCell(backlog.running), countCell(backlog.done, false, "wide"),
     countCell(backlog.failed, backlog.failed)));
   const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number"};
   const scheduleRows = visibleRows("schedules", schedules).map(schedule => h("tr", {"data-key": schedule.name},
-    h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${arrows(schedule.route)}`)),
+    h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${arrows(schedule.route)}`),
+      schedule.missing_function && h("p.note.bad", `No running instance has the function ${schedule.missing_function}.`)),
     h("td", h("code", schedule.cron), h("span.note", ` ${schedule.timezone}`)), h("td.number", dateTime(schedule.next_at))));
   return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
-    ...taskTable("Failed tasks", failed.filter(task => !task.is_cancelled)), ...taskTable("Latest tasks", tasks),
+    ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
+    ...searchView(), ...errorGroupsView(groups), ...taskTable("Failed tasks", failed.filter(task => !task.is_cancelled)), ...taskTable("Latest tasks", tasks),
     ...(schedules.length ? [h("h3", "Schedules"), table({name: "", when: "", next: "number"}, scheduleRows), showAll("schedules", schedules)] : [])];
 }

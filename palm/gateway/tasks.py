@@ -14,6 +14,8 @@ from aiohttp import web
 
 from palm.client.json_results import as_json
 from palm.client.tasks.records import TaskInfo
+from palm.client.tasks.requests import check_id
+from palm.client.tasks.table import TaskTable
 from palm.core.route import Route, parse_route
 from palm.errors import BadRequest, NoSuchTask, WaitTimeout
 from palm.gateway import request_params
@@ -55,6 +57,9 @@ class TaskRoutes:
         return [
             (Scope.CALL, web.post("/enqueue/{route}", self._enqueue, expect_handler=defer_continue)),
             (Scope.READ, web.get("/tasks", self._list)),
+            (Scope.OPERATE, web.post("/tasks/pause", self._pause)),
+            (Scope.OPERATE, web.post("/tasks/resume", self._resume)),
+            (Scope.OPERATE, web.post("/tasks/cancel", self._cancel_all)),
             (Scope.NONE, web.get("/tasks/{id:[^/]+}", self._status)),
             (Scope.NONE, web.delete("/tasks/{id:[^/]+}", self._delete)),
             (Scope.NONE, web.get("/tasks/{id:[^/]+}/result", self._result)),
@@ -69,6 +74,11 @@ class TaskRoutes:
         route, options = request_params.route(request), _task_options(request)
         id = request.query.get("id", request.headers.get("Idempotency-Key"))
         options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
+        read_expires = _time if ":" in request.query.get("expires", "") else _seconds
+        options |= {"expires": read_expires(request, "expires"), "key": request.query.get("key")}
+        options["after"] = request.query.getall("after", [])
+        for parent in options["after"]:
+            await self._require_task(request, check_id(parent))
         options |= {
             "trace": request_params.trace(request),
             "headers": self._client.forwarded.select_http(request.headers),
@@ -91,8 +101,28 @@ class TaskRoutes:
         state, limit = request.query.get("state"), request.query.get("limit", "100")
         if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LISTED:
             raise BadRequest(f"limit is {limit!r:.80}; it must be a number from 1 to {MAX_LISTED}")
-        tasks = await self._client.use_tasks(lambda table: table.latest(state, request.query.get("server"), int(limit)))
+        server, function, tasks = request.query.get("server"), request.query.get("function", ""), []
+        if "id" not in request.query:
+            tasks = await self._client.use_tasks(lambda table: table.latest(state, server, int(limit), function))
+        else:
+            with suppress(NoSuchTask):
+                tasks = [await self._client.task(request.query["id"]).info()]
         return web.json_response(visible_to(request, list(map(as_dict, tasks))))
+
+    async def _pause(self, request: web.Request) -> web.Response:
+        await self._client.use_tasks(lambda table: table.pause(*_query(request, "target")))
+        return web.json_response({"paused": await self._client.use_tasks(TaskTable.paused)})
+
+    async def _resume(self, request: web.Request) -> web.Response:
+        await self._client.use_tasks(lambda table: table.resume(*_query(request, "target")))
+        return web.json_response({"paused": await self._client.use_tasks(TaskTable.paused)})
+
+    async def _cancel_all(self, request: web.Request) -> web.Response:
+        state, server, function = _query(request, "state", "server", "function")
+        if not (state or server or function):
+            raise BadRequest("to cancel tasks in bulk, give state, server or function")
+        count = await self._client.use_tasks(lambda table: table.cancel_all(state or None, server, function))
+        return web.json_response({"cancelled": count})
 
     async def _status(self, request: web.Request) -> web.Response:
         info, results = await self._wait(request)
@@ -144,6 +174,9 @@ class TaskRoutes:
         require_route(granted_scopes(request), route)
         options = _task_options(request)
         options["headers"] = self._client.forwarded.select_http(request.headers)
+        if (overlap := request.query.get("overlap", "true").lower()) not in ("true", "false"):
+            raise BadRequest(f"overlap is {overlap!r:.80}; it must be true or false")
+        options["overlap"] = overlap == "true"
         options["timezone"] = request.query.get("timezone", "UTC")
         with self._memory.reservation() as reservation:
             with self._drain.interruptible():
@@ -166,9 +199,12 @@ class TaskRoutes:
         """
         _require_call_or_operate(request)
         info = await self._client.task(request.match_info["id"]).info()
-        if Scope.OPERATE not in granted_scopes(request):
-            require_route(granted_scopes(request), list(map(str, await self._route_of(info.id))))
+        await self._require_task(request, info.id)
         return info
+
+    async def _require_task(self, request: web.Request, id: str) -> None:
+        if Scope.OPERATE not in granted_scopes(request):
+            require_route(granted_scopes(request), list(map(str, await self._route_of(id))))
 
     async def _wait(self, request: web.Request) -> tuple[TaskInfo, list[bytes]]:
         """Wait for the requested task to finish, and return the task and its results. The `wait` query parameter gives
@@ -203,6 +239,14 @@ def _url(request: web.Request, id: str) -> str:
     """Return the URL path of a task's status, including a proxy's prefix from the `X-Forwarded-Prefix` header."""
     prefix = request.headers.get("X-Forwarded-Prefix", "").rstrip("/")
     return f"{prefix if _PATH_PREFIX.fullmatch(prefix) else ''}/tasks/{quote(id, safe='')}"
+
+
+def _query(request: web.Request, *names: str) -> list[str]:
+    """Return these query parameters. Any other is refused, so that a misspelt filter cannot affect all tasks."""
+    for name in request.query:
+        if name not in names:
+            raise BadRequest(f"unknown query parameter {name!r:.80}; expected {', '.join(names)}")
+    return [request.query.get(name, "") for name in names]
 
 
 def _task_options(request: web.Request) -> dict[str, Any]:

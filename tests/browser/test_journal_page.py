@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(browser: B
         made.serve("--journal", journal)
         client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd")
         client.every("0 3 * * *", "letters.echo", name="clean up", timezone="Europe/Madrid")
+        client.every("0 4 * * *", "letters.removed")
         failing, stranded = client.enqueue("letters.fail", MARKUP, id=MARKUP), client.enqueue("mail.send", id="lonely")
         with pytest.raises(HandlerFailed):
             failing.result()
@@ -29,8 +31,18 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(browser: B
         expect(page.locator("#problems")).to_contain_text("Tasks of mail have no dispatcher", timeout=30_000)
         expect(page.locator("#named-jobs tbody td")).to_contain_text(["finished", f"nightly {MARKUP}", "3", "2", "1"])
         expect(page.locator("#tasks")).to_contain_text("0 3 * * * Europe/Madrid")
-        page.locator("#tasks tr", has_text=MARKUP).first.get_by_role("button", name="Replay").click()
+        page.locator("#tasks .tasks tr", has_text=MARKUP).first.get_by_role("button", name="Replay").click()
         expect(page.locator("#tasks")).to_contain_text("attempt 2", timeout=30_000)
         page.locator("#tasks tr", has_text="lonely").get_by_role("button", name="Cancel").click()
         expect(page.locator("#tasks tr", has_text="lonely")).to_contain_text("cancelled", timeout=30_000)
+        expect(page.locator("#tasks")).to_contain_text("No running instance has the function letters.removed.")
+        expect(page.locator("#tasks h3:text('Errors of tasks') + table")).to_contain_text("letters.fail, latest")
+        found = page.locator("#tasks h3:text('Found tasks') + div tbody tr")
+        page.get_by_label("state").select_option("failed")
+        page.get_by_label("function", exact=True).fill("mail.send")
+        page.get_by_role("button", name="Find tasks").click()
+        expect(found).to_have_text([re.compile("cancelled.*lonely")])
+        page.get_by_label("task id").fill(MARKUP)
+        page.get_by_role("button", name="Find tasks").click()
+        expect(found.locator("details p")).to_have_count(2)
         assert stranded.info().is_cancelled and page.evaluate("window.pwned") is None

@@ -88,11 +88,35 @@ def test_failed_task_is_inspected_and_replayed_from_the_shell(site: Site, tmp_pa
         site.client.task("invoice-7").result()
     assert "invoice-7  failed  ledger.read" in site.tasks("ls", "--state", "failed")[1]
     output = site.tasks("show", "invoice-7")[1]
-    assert "Traceback" in output and str(path) in output
+    assert "Traceback" in output and str(path) in output and "try 2" in output
+    assert str(path) not in site.http.get("/tasks?id=invoice-7", headers=TOKENS["read"]).text
     path.write_text("paid")
     assert json.loads(site.tasks("replay", "--all", "--server", "ledger", "--json")[1]) == {"replayed": 1}
     assert site.client.task("invoice-7").result() == b"paid"
     assert site.tasks("show", "invoice-7", "--result") == (0, "paid", "")
+
+
+@sqlite_only
+def test_options_and_bulk_operations_from_the_shell_and_over_http(site: Site) -> None:
+    http, operator = site.http, TOKENS["operator"]
+    assert http.post("/tasks/pause?target=ledger.header").status_code == 403
+    assert http.post("/tasks/pause?function=ledger.header", headers=operator).status_code == 400
+    assert http.post("/tasks/pause?target=ledger.header", headers=operator).json() == {"paused": ["ledger.header"]}
+    assert site.tasks("enqueue", "ledger.header", "x", "--id", "held", "--key", "k", "--expires", "600")[0] == 0
+    http.post("/enqueue/ledger.square?id=next&after=held&key=j&expires=2999-01-01T00:00:00Z", content="3")
+    [found] = http.get("/tasks?id=next", headers=TOKENS["read"]).json()
+    assert (found["key"], found["is_blocked"], found["start_by"]) == ("j", True, 32_472_144_000)
+    assert http.post("/enqueue/ledger.square?after=typo").status_code == 404
+    assert (
+        "the tasks of ledger.header are paused" in site.cluster.palm("why", "--journal", site.journal).stdout.decode()
+    )
+    assert site.tasks("cancel", "--all", "--function", "ledger.header")[2] == "palm tasks: 1 cancelled\n"
+    assert "DependencyFailed: the task did not run, because task 'held' was cancelled" in site.tasks("errors")[1]
+    assert site.tasks("replay", "held", "next")[0] == site.tasks("resume", "ledger")[0] == 0
+    assert http.get("/tasks/next/result?wait=30").content == b"9"
+    assert http.put("/schedules/s?cron=@yearly&route=ledger.gone&overlap=false").json()["overlap"] is False
+    assert "needs ledger.gone" in site.tasks("schedules")[2] and site.client.unschedule("s")
+    assert http.post("/tasks/cancel?server=nobody", headers=operator).json() == {"cancelled": 0}
 
 
 def test_missing_dispatcher_is_reported_by_palm_why_palm_tasks_and_metrics(site: Site) -> None:

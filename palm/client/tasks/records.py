@@ -96,8 +96,7 @@ class TaskInfo:
         convert = convert_error or _error_fields
         values = {name: getattr(self, name) for name in self.__slots__}
         tries = [
-            {"at": one.at, "instance": one.instance, "error": one.error and convert(one.error)}
-            for one in self.tries
+            {"at": one.at, "instance": one.instance, "error": one.error and convert(one.error)} for one in self.tries
         ]
         return values | {"error": self.error and convert(self.error), "tries": tries}
 

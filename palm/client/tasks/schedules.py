@@ -7,17 +7,20 @@ enqueued only once in the whole cluster.
 from __future__ import annotations
 
 import logging
+import re
 import time
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, tzinfo
 from math import inf
+from typing import Collection, Iterable, Mapping
 
 from palm.client.tasks.notices import work_channel
 from palm.client.tasks.records import parse_queue
 from palm.client.tasks.requests import NewTask, Request
 from palm.client.tasks.table import insert
 from palm.client.tasks.transaction import TaskTransaction
+from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
 from palm.ports.journal import Journal, Transaction
 from palm.wire.metadata import decode_metadata, encode_metadata
@@ -39,6 +42,8 @@ release 0.3.0, which would fire it regardless.
 """
 
 _OF_SERVER = "namespace = ? AND server IN (?, ?)"
+
+_STAGE = re.compile(r"([\w-]+)\.([\w-]+)")
 
 _NICKNAMES = {
     "@hourly": "0 * * * *",
@@ -126,6 +131,16 @@ class Schedules:
         with self._journal.transaction() as tx:
             sql = "DELETE FROM palm_schedules WHERE namespace = ? AND name = ? RETURNING 1"
             return bool(tx.execute(sql, [self._namespace, name]))
+
+
+def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, Collection[str]]) -> dict[str, str]:
+    """Map each schedule whose function is gone to that function. `functions` lists those of each running server."""
+    return {
+        schedule.name: f"{server}.{function}"
+        for schedule in schedules
+        for server, function in _STAGE.findall(schedule.route)
+        if server in functions and function not in functions[server] and function not in BUILT_IN
+    }
 
 
 def next_schedule_at(tx: TaskTransaction, server: str) -> float:

@@ -25,7 +25,7 @@ from palm.client.tasks.requests import FOREVER_S, NewTask, Request
 from palm.client.tasks.states import IS_FINISHED, STATES, state_named
 from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 from palm.core.route import Route
-from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, format_exception_line
+from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
 from palm.ports.journal import Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.wire.declared import StringForm
@@ -78,12 +78,12 @@ class Backlog(NamedTuple):
 
 
 class ErrorGroup(NamedTuple):
-    """The failed tasks of one route that have the same error. `latest` is the one that was enqueued last."""
+    """The failed tasks of one route that have the same error. `latest` is the id of the one enqueued last."""
 
     route: str
     error: str
     tasks: int
-    latest: TaskInfo
+    latest: str
 
 
 class TaskTable:
@@ -247,12 +247,18 @@ class TaskTable:
 
     def error_groups(self, server: str | None = None, function: str = "") -> list[ErrorGroup]:
         """Group the latest failed tasks, except cancelled ones, by route and error. The largest group comes first."""
+        with self.journal.transaction(read_only=True) as tx:
+            where, values = self._filter(tx, ["failed"], server, function)
+            rows = tx.execute(
+                "SELECT id, queue, error FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks "
+                f"WHERE {where} ORDER BY number DESC LIMIT {MAX_GROUPED_TASKS}) ORDER BY number DESC",
+                values,
+            )
         groups: dict[tuple[str, str], ErrorGroup] = {}
-        for info in self.latest("failed", server, MAX_GROUPED_TASKS, function):
-            if not info.is_cancelled:
-                key = info.route, _error_summary(info)
-                group = groups.get(key) or ErrorGroup(*key, 0, info)
-                groups[key] = group._replace(tasks=group.tasks + 1)
+        for id, queue, error in rows:
+            key = parse_queue(queue).text, _error_summary(id, decode_error(error))
+            group = groups.get(key) or ErrorGroup(*key, 0, id)
+            groups[key] = group._replace(tasks=group.tasks + 1)
         return sorted(groups.values(), key=lambda group: -group.tasks)
 
     def _numbers(self, states: Sequence[str], server: str | None, function: str) -> list[int]:
@@ -442,11 +448,11 @@ def _stored_states(state: str | None) -> list[str]:
     return states
 
 
-def _error_summary(info: TaskInfo) -> str:
+def _error_summary(id: str, error: PalmError) -> str:
     """Describe a task's error without the parts that differ for each task."""
-    if isinstance(error := info.error, HandlerFailed):
+    if isinstance(error, HandlerFailed):
         return format_exception_line(error.kind, error.text)
-    return format_exception_line(type(error).__name__, str(error).replace(f"task {info.id!r}", "the task", 1))
+    return format_exception_line(type(error).__name__, str(error).replace(f"task {id!r}", "the task", 1))
 
 
 def is_missing(journal: Journal) -> bool:
