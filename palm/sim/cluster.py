@@ -153,6 +153,7 @@ class Cluster:
         registry: RegistryShape = RegistryShape(),
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
+        self.world.kernel.on_stop = sandbox.restore_test_globals
         self.can_be_secure = False
         """Whether each new process queries the registry to find out if the cluster requires encrypted connections.
         Processes in production make this query too. Checking for encryption adds one registry watch per process.
@@ -543,7 +544,7 @@ def _construct_server(make: Callable[[], object], environment: Environment) -> o
     """Create an object of the user's server class, and raise StartFailed if its constructor raises."""
     if isinstance(make, type) and "<locals>" in make.__qualname__:
         sandbox.adopt(make)  # a class defined in a function cannot be found through its module
-    before = sandbox.enter(environment)
+    before = sandbox.fork(environment)
     try:
         return make()
     except PalmError:

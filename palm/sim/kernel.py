@@ -313,6 +313,8 @@ class Kernel:
         self.events = 0
         """The number of callbacks and simpy events that have run."""
         self.running = False
+        self.on_stop: Callable[[], None] = lambda: None
+        """Called whenever `run` or `run_until` has finished running events."""
         self._queue: list[Any] = self.environment._queue
         self._counter = self.environment._eid
         self._cancelled = 0
@@ -467,6 +469,7 @@ class Kernel:
             self.events += count
             self.running = False
             gc.set_threshold(*thresholds)
+            self.on_stop()
 
     def _on_cancel(self) -> None:
         self._cancelled += 1

@@ -13,7 +13,7 @@ from importlib.machinery import ExtensionFileLoader, ModuleSpec
 from pathlib import Path
 from types import ModuleType
 
-from palm.sim.user_code.user_files import is_library
+from palm.sim.user_code.user_files import is_library, is_user_file
 
 Load = Callable[[Callable[[], None]], None]
 _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b", re.MULTILINE)
@@ -22,11 +22,15 @@ _DATE_SUBCLASS = re.compile(rb"^\s*class \w+\((?=[^)]*,)[^)]*\bdate(?:time)?\b",
 class Imports(MetaPathFinder):
     """An import hook that lets the sandbox wrap the loading of certain modules.
 
-    The modules in `names` are loaded through the `load` callback, and C extensions through the `load_in_c` callback.
-    Each callback receives a function that performs the actual import. This finder must be first in `sys.meta_path`.
+    The modules in `names` are loaded through the `load` callback, C extensions through `load_in_c`, and the user's
+    modules through `load_users`. Each callback receives a function that performs the actual import. This finder must be
+    first in `sys.meta_path`.
     """
 
-    def __init__(self, names: Collection[str], load: Load, load_in_c: Load) -> None:
+    def __init__(
+        self, names: Collection[str], load: Load, load_in_c: Load, load_users: Callable[[str, Callable[[], None]], None]
+    ) -> None:
+        self._load_users = load_users
         self._names = names
         self._load = load
         self._load_in_c = load_in_c
@@ -41,6 +45,8 @@ class Imports(MetaPathFinder):
                 spec.loader = _Within(spec.loader, self._load)
             elif isinstance(spec.loader, ExtensionFileLoader) or _needs_real_dates(spec):
                 spec.loader = _Within(spec.loader, self._load_in_c)
+            elif spec.has_location and is_user_file(spec.origin or "<none>"):
+                spec.loader = _Within(spec.loader, partial(self._load_users, fullname))
         return spec
 
 
@@ -62,6 +68,9 @@ class _Within(Loader):
     def __init__(self, loader: Loader, load: Load) -> None:
         self._loader = loader
         self._load = load
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(self._loader, name)
 
     def create_module(self, spec: ModuleSpec) -> ModuleType | None:
         made: list[ModuleType | None] = []

@@ -65,9 +65,6 @@ class Lock:
         if self._holder is not None and not self._holder.alive:
             self.release()
 
-    def __deepcopy__(self, memo: object) -> Lock:
-        return Lock(allocate(), self._get_environment)  # a new, unlocked lock
-
     def locked(self) -> bool:
         return bool(self._lock.locked())
 
@@ -118,9 +115,6 @@ class RLock:
 
     def __exit__(self, *raised: object) -> None:
         self.release()
-
-    def __deepcopy__(self, memo: object) -> RLock:
-        return RLock(allocate(), self._lock._get_environment)
 
     # The standard library expects these methods of a reentrant lock.
 

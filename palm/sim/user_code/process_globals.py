@@ -1,96 +1,190 @@
-"""Gives each simulated process its own copy of module and class variables. As in production, a process loses the values
-of those variables when it crashes.
+"""Gives each simulated process its own state of the user's modules, as if it had been forked after importing them.
 
-All simulated processes run in one interpreter, and would otherwise share the variables of the user's modules. Whenever
-the simulator switches to another process's user code, it first sets each mutable variable to that process's own value.
-Mutable default arguments of functions remain shared between simulated processes.
+All simulated processes run in one interpreter. When the simulator switches to another process's user code, it saves the
+contents of every mutable object that the modules refer to, and writes that process's contents into the same objects.
+Because no object is copied, imported names, closures and sentinels keep their identity. Objects that a process creates
+later are private without further work, because only its own contents refer to them.
 """
 
 from __future__ import annotations
 
-import ast
-import copy
-from collections.abc import Container, Iterator, Mapping, MutableMapping, MutableSequence, MutableSet
-from functools import lru_cache
-from pathlib import Path
+import sys
+from abc import ABCMeta
+from collections.abc import Callable, Collection, Iterable
+from operator import is_
 from types import ModuleType
-from typing import Any
+from typing import Any, NamedTuple
 
-from palm.sim.user_code.locks import Lock, RLock
+from palm.sim.user_code.forking import Copies, engine_class, is_cache, replace_pool
+from palm.sim.user_code.mutable_parts import Contents, Part, is_opaque, library_globals, namespace, parts_of
+from palm.sim.user_code.user_files import has_users_class, package_of
 
-_CAN_CHANGE = (MutableMapping, MutableSequence, MutableSet, Lock, RLock)
-Names = dict[str, Any]  # variables by name
-_UNSET = object()
+MAX_LIBRARY_PARTS = 2_000
+"""The size above which a library's object stays shared. Each part adds about a microsecond to every switch, and a boto3
+client has tens of thousands.
+"""
+
+
+class Sharing(NamedTuple):
+    """The variables of a module or class that all processes share, and those of them that are never reset."""
+
+    shared: Collection[str] = ()
+    kept: Collection[str] = ()
 
 
 class ProcessGlobals:
-    """The per-process copies of module and class variables in one simulation."""
+    """The state of the user's modules in each simulated process. Code outside these processes uses the key None."""
 
-    def __init__(self) -> None:
-        self.variables: list[tuple[ModuleType | type, Mapping[str, Any], str]] = []
-        """The mutable variables that are copied for each simulated process. Each entry is a tuple of the module or
-        class that defines the variable, the namespace that holds it, and its name. In most simulations, the user's
-        modules have no mutable variables and the list is empty.
-        """
-        self._initial: list[Any] = []
-        """The value that each variable had just after its module was imported."""
-        self._saved: dict[object, list[Any]] = {}
-        """The saved variable values of each simulated process, in the same order as `variables`."""
-        self._watched: set[tuple[ModuleType | type, str]] = set()
+    def __init__(self, sharing: Callable[[ModuleType | type], Sharing] = lambda holder: Sharing()) -> None:
+        self.parts: list[Part] = []
+        self._sharing = sharing
+        self._saved: dict[object, list[Contents]] = {None: []}
         self._current: object = None
+        self._initial: list[tuple[Part, Contents]] = []
+        """The contents that `reset` restores."""
+        self._seen: dict[int, object] = {}
+        self._shared: set[int] = set()
+        self._engines: list[Any] = []
+        self._caches: list[Any] = []
 
-    def watch(self, module: ModuleType, only: Container[str] | None = None) -> None:
-        """Give each process its own copy of the module's variables, or of those named in `only`."""
-        for holder, mutable in _mutable_variables(module):
-            names = {name: value for name, value in mutable.items() if only is None or name in only}
-            if all((holder, name) in self._watched for name in names):
-                continue
-            try:
-                initial = copy.deepcopy(names)
-            except Exception:  # values that cannot be copied stay shared
-                continue
-            self.variables += [(holder, vars(holder), name) for name in initial]
-            self._initial += initial.values()
-            self._watched.update((holder, name) for name in initial)
+    def watch(self, modules: Iterable[ModuleType]) -> None:
+        """Give each process its own state of the modules' variables and classes."""
+        new = [module for module in modules if id(module) not in self._seen]
+        if not new:
+            return
+        process = self._current
+        self.switch_to(None)
+        classes = {id(kind): kind for module in new for kind in _classes_of(module)}.values()
+        holders = [*new, *filter(_is_plain_class, classes)]
+        self._seen.update((id(module), module) for module in new)
+        known_engines = len(self._engines)
+        sharings = [(holder, self._sharing(holder)) for holder in holders]
+        # A model class of an ORM is tied to registries in its library, which all processes share.
+        self._share([dict(vars(kind)) for kind in classes if not _is_plain_class(kind)])
+        self._share([vars(holder).get(name) for holder, sharing in sharings for name in sharing.kept])
+        resettable = self._share([vars(holder).get(name) for holder, sharing in sharings for name in sharing.shared])
+        resettable += [namespace(holder, sharing.kept) for holder, sharing in sharings]
+        private = [namespace(holder, sharing.shared) for holder, sharing in sharings]
+        private += self._search([value for part in private for value in part.read()] + self._engines[known_engines:])
+        self.parts += private
+        self._saved[None] += [part.read() for part in private]
+        self._initial += [(part, part.read()) for part in (*resettable, *private)]
+        self._caches += [value for part in resettable for value in part.read() if is_cache(value)]
+        self.switch_to(process)
+
+    def fork(self, process: object) -> None:
+        """Give a new process a copy of the test's current state, and switch to it."""
+        self.switch_to(None)
+        self._save()
+        self._saved[process] = []
+        self.switch_to(process)
+        for engine in self._engines:
+            replace_pool(engine)
 
     def switch_to(self, process: object) -> None:
-        """Save the module and class variables of the process that ran last, and restore those of `process`."""
+        """Save the state of the process that ran last, and restore that of `process`."""
+        if process not in self._saved:
+            process = None
         if process is self._current:
             return
-        if self._current is not None:
-            self._saved[self._current] = [namespace.get(name, _UNSET) for _, namespace, name in self.variables]
-        values = self._saved.get(process, [])
-        if len(values) < len(self._initial):
-            values = values + copy.deepcopy(self._initial[len(values) :])
-        for (holder, _, name), value in zip(self.variables, values, strict=True):
-            if value is not _UNSET:
-                setattr(holder, name, value)
+        before, after = self._save(), self._saved[process]
+        if len(after) < len(self.parts):
+            after += map(Copies(self._shared).replace_in, self._saved[None][len(after) :])
+        for part, old, new in zip(self.parts, before, after, strict=True):
+            if new is not old:
+                part.write(new)
         self._current = process
 
+    def run_for_all(self, load: Callable[[], None]) -> None:
+        """Run an import, which happens only once, and apply its changes to all processes and later runs."""
+        process = self._current
+        self.switch_to(None)
+        before = list(self._save())
+        try:
+            load()
+        finally:
+            self.switch_to(None)
+            for index, (old, new) in enumerate(zip(before, self._save(), strict=False)):
+                if new is not old:
+                    self._initial.append((self.parts[index], new))
+                    for saved in self._saved.values():
+                        saved[index : index + 1] = [new] * (index < len(saved))
+            self.switch_to(process)
 
-@lru_cache(maxsize=64)
-def _rebound_names(source: bytes) -> frozenset[str]:
-    nodes = ast.walk(ast.parse(source))
-    return frozenset(name for node in nodes if isinstance(node, ast.Global) for name in node.names)
+    def reset(self) -> None:
+        """Forget all processes, and restore the state that the modules had when they were first watched."""
+        self.switch_to(None)
+        for part, contents in self._initial:
+            if not _is_same(part.read(), contents):
+                part.write(contents)
+        for cache in self._caches:
+            cache.cache_clear()
+        self._saved = {None: self._saved[None]}
+
+    def _save(self) -> list[Contents]:
+        saved = self._saved[self._current]
+        for index, part in enumerate(self.parts):
+            contents = part.read()
+            if not _is_same(contents, saved[index]):
+                saved[index] = contents
+        return saved
+
+    def _share(self, values: list[Any]) -> list[Part]:
+        """Mark all that the values refer to as shared, except for connection pools. Return the parts found."""
+        found: list[Part] = []
+        skipped, engine = library_globals(), engine_class()
+        for value in values:
+            if id(value) in self._seen or id(value) in skipped:
+                continue
+            if type(value) is engine:
+                self._engines.append(value)
+                continue
+            self._seen[id(value)] = value
+            self._shared.add(id(value))
+            if not is_opaque(value):
+                parts, referents = parts_of(value)
+                found += parts
+                values += referents
+        return found
+
+    def _search(self, values: list[Any], is_in_library: bool = False) -> list[Part]:
+        """Return the parts that the values refer to and that no earlier search has found."""
+        found: list[Part] = []
+        skipped, engine = library_globals(), engine_class()
+        for value in values:
+            if id(value) in self._seen or id(value) in skipped or is_opaque(value):
+                continue
+            if not is_in_library and _is_library_object(value):
+                found += self._search([value], is_in_library=True)
+                continue
+            self._seen[id(value)] = value
+            if type(value) is engine and value not in self._engines:
+                self._engines.append(value)
+            parts, referents = parts_of(value)
+            found += parts
+            values += referents
+            if is_in_library and len(found) > MAX_LIBRARY_PARTS:
+                self._share(values)
+                return []
+        return found
 
 
-def _mutable_variables(module: ModuleType) -> Iterator[tuple[ModuleType | type, Names]]:
-    """Yield a pair for the module and for each of its classes, skipping those without changeable variables. The first
-    item of a pair is the module or class, and the second holds its changeable variables by name. A variable is
-    changeable if its value is mutable, or if it is a module variable that a function assigns to.
-    """
-    try:
-        rebound = _rebound_names(Path(module.__file__ or "").read_bytes())
-    except (OSError, SyntaxError, ValueError):
-        return
-    classes = [cls for cls in vars(module).values() if isinstance(cls, type) and cls.__module__ == module.__name__]
-    holders: list[ModuleType | type] = [module, *classes]
-    for holder in holders:
-        names = {
-            name: value
-            for name, value in vars(holder).items()
-            if (isinstance(value, _CAN_CHANGE) and value is not vars(module)) or (holder is module and name in rebound)
-            if not (name.startswith("_") and name.endswith("_"))
-        }
-        if names:
-            yield holder, names
+def _is_same(contents: Contents, other: Contents) -> bool:
+    return len(contents) == len(other) and all(map(is_, contents, other))
+
+
+def _classes_of(module: ModuleType) -> list[type]:
+    found: list[Any] = [module]
+    for holder in found:
+        for value in vars(holder).values():
+            if issubclass(type(value), type) and value.__module__ == module.__name__ and value not in found:
+                found.append(value)
+    return found[1:]
+
+
+def _is_plain_class(kind: type) -> bool:
+    return type(kind) in (type, ABCMeta) or package_of(type(kind)) in ("palm", "typing") or has_users_class(kind)
+
+
+def _is_library_object(value: object) -> bool:
+    return package_of(type(value)) not in sys.stdlib_module_names and not has_users_class(value)

@@ -154,7 +154,8 @@ def _wrap_test(
 
         session = Session.current or (own_session if examples.example_count() else Session())
         session.before_runs()
-        runner = Runner(body, session.fixtures, ModuleState(sys.modules.get(test.__module__)), sim_options)
+        session.modules = session.modules or ModuleState(sys.modules.get(test.__module__))
+        runner = Runner(body, session.fixtures, session.modules, sim_options)
         _explore(runner, options, session, arguments)
 
     return run

@@ -11,6 +11,7 @@ from typing import Any, ClassVar
 
 from palm.sim.timeline.model import Step
 from palm.testing.explorer.exploration import Exploration, Failure, Options
+from palm.testing.explorer.module_state import ModuleState
 from palm.testing.explorer.plan import Plan
 from palm.testing.simulate import Simulation
 
@@ -34,6 +35,7 @@ class Session:
         self.seed: int | None = None
         self.replay = os.environ.get("PALM_REPLAY", "")
         self.exploration: Exploration | None = None
+        self.modules: ModuleState | None = None
         self.failure: Failure | None = None
         self.replay_token = ""
         self.failed_examples: dict[Hashable, Plan] = {}

@@ -1,0 +1,89 @@
+"""Creates a new process's own locks, caches and connections, whose state is in C and cannot be swapped in place."""
+
+from __future__ import annotations
+
+import ast
+import itertools
+import queue
+import sqlite3
+import sys
+from collections.abc import Container
+from functools import cache, lru_cache
+from operator import is_
+from types import BuiltinMethodType, MethodType
+from typing import Any
+
+from palm.sim.user_code.environment import current_environment
+from palm.sim.user_code.locks import SIMULATED, Lock, RLock, allocate
+from palm.sim.user_code.mutable_parts import Contents, library_globals
+
+_Cache = type(cache(int))
+_NativeQueue = queue.SimpleQueue
+_LOCKS = {**SIMULATED, Lock: Lock, RLock: RLock}
+_COPIED = frozenset({*_LOCKS, _Cache, _NativeQueue, itertools.count, sqlite3.Connection, sqlite3.Cursor})
+
+
+class Copies:
+    """The copies for one process. Objects whose ids are in `shared` are not copied."""
+
+    def __init__(self, shared: Container[int]) -> None:
+        self._shared = shared
+        self._in_libraries = library_globals()
+        self._copies: dict[int, Any] = {}
+
+    def replace_in(self, contents: Contents) -> Contents:
+        replaced = tuple(map(self._own, contents))
+        return contents if all(map(is_, replaced, contents)) else replaced
+
+    def _own(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in (BuiltinMethodType, MethodType) and type(value.__self__) in _COPIED:  # such as `Condition.acquire`
+            return getattr(self._own(value.__self__), value.__name__)
+        if kind not in _COPIED or id(value) in self._shared or id(value) in self._in_libraries:
+            return value
+        if id(value) not in self._copies:
+            self._copies[id(value)] = self._copy(value)
+        return self._copies[id(value)]
+
+    def _copy(self, value: Any) -> Any:
+        kind = type(value)
+        if kind in _LOCKS:
+            return _LOCKS[kind](allocate(), current_environment)
+        if kind is _Cache:
+            return lru_cache(**value.cache_parameters())(value.__wrapped__)
+        if kind is _NativeQueue:
+            return queue.SimpleQueue()
+        if kind is itertools.count:
+            return itertools.count(*ast.literal_eval(f"[{repr(value)[6:-1]}]"))
+        try:
+            return self._own(value.connection).cursor() if kind is sqlite3.Cursor else _reopen(value)
+        except sqlite3.ProgrammingError:  # it is closed
+            return value
+
+
+def _reopen(original: sqlite3.Connection) -> sqlite3.Connection:
+    cursor = original.cursor()
+    cursor.row_factory = None
+    path = cursor.execute("PRAGMA database_list").fetchone()[2]
+    own = sqlite3.connect(path or ":memory:", isolation_level=original.isolation_level, check_same_thread=False)
+    if not path:
+        original.backup(own)
+    for setting in ("foreign_keys", "busy_timeout"):
+        own.execute(f"PRAGMA {setting} = {cursor.execute(f'PRAGMA {setting}').fetchone()[0]}")
+    own.row_factory, own.text_factory = original.row_factory, original.text_factory
+    return own
+
+
+def is_cache(value: object) -> bool:
+    return type(value) is _Cache
+
+
+def engine_class() -> type | None:
+    """Return SQLAlchemy's `Engine`, if it has been imported."""
+    return getattr(sys.modules.get("sqlalchemy.engine.base"), "Engine", None)
+
+
+def replace_pool(engine: Any) -> None:
+    """Make an engine open its own connections, as SQLAlchemy advises after a fork."""
+    if engine.dialect.name != "sqlite" or engine.url.database not in (None, "", ":memory:"):
+        engine.dispose(close=False)

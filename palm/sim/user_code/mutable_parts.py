@@ -1,0 +1,156 @@
+"""Finds the mutable parts of an object graph, and reads and overwrites their contents in place."""
+
+from __future__ import annotations
+
+import _threading_local
+import sys
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Container, Iterable, Iterator
+from contextlib import suppress
+from functools import partial
+from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+from typing import Any, NamedTuple
+
+from palm.sim.user_code.references import ModuleScan
+from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
+
+Contents = tuple[Any, ...]
+
+_OPAQUE_PACKAGES = TOOLS | {"palm", "unittest", "logging", "concurrent", "typing", "enum", "pathlib", "re", "io", "_io"}
+"""The packages whose objects are immutable, belong to the test, or stand for something outside the process."""
+_OPAQUE_CLASSES = (type, ModuleType, threading.Thread, threading.local, _threading_local.local)
+_ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
+
+
+class Part(NamedTuple):
+    """A container, variable or namespace whose contents can be read as a flat tuple and written back."""
+
+    read: Callable[[], Contents]
+    write: Callable[[Contents], None]
+
+
+def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
+    """Return the variables of a module or class, except for the names in `skipped` and imported modules."""
+
+    def variables() -> dict[str, Any]:
+        return {
+            name: value
+            for name, value in vars(holder).items()
+            if name not in skipped and name[:2] != "__" and type(value) is not ModuleType
+        }
+
+    def write(contents: Contents) -> None:
+        before, after = variables(), dict(_pairs(contents))
+        for name in before.keys() - after.keys():
+            delattr(holder, name)
+        for name, value in after.items():
+            if name not in before or before[name] is not value:
+                setattr(holder, name, value)
+
+    return Part(lambda: _read_dict(dict, variables()), write)
+
+
+def is_opaque(value: object) -> bool:
+    """Return whether a search must not look inside a value."""
+    kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
+    return (
+        kind in _ATOMS
+        or issubclass(kind, _OPAQUE_CLASSES)
+        or any(package_of(base) in _OPAQUE_PACKAGES and base.__name__ != "Generic" for base in kind.__mro__)
+    )
+
+
+def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
+    """Return the mutable parts of one object, and the objects that it refers to."""
+    kind = type(value)
+    parts = list(_own_parts(value))
+    referents = [item for part in parts for item in part.read()]
+    if issubclass(kind, tuple | frozenset):
+        referents += value
+    elif kind is FunctionType:
+        referents += [value.__closure__, value.__defaults__, value.__kwdefaults__]
+    elif kind is MethodType:
+        referents += [value.__self__, value.__func__]
+    elif kind in (staticmethod, classmethod):
+        referents.append(value.__func__)
+    elif kind is property:
+        referents.append(value.fget)
+    elif kind is partial:
+        referents += [value.func, value.args, value.keywords]
+    with suppress(AttributeError):
+        attributes = object.__getattribute__(value, "__dict__")
+        if attributes or kind is not FunctionType:
+            referents.append(attributes)
+    return parts, referents
+
+
+def _own_parts(value: Any) -> Iterator[Part]:
+    kind = type(value)
+    if issubclass(kind, dict):
+        base = OrderedDict if issubclass(kind, OrderedDict) else dict
+        yield Part(partial(_read_dict, base, value), partial(_write_dict, base, value))
+    for base, add in ((list, list.extend), (set, set.update), (deque, deque.extend), (bytearray, bytearray.extend)):
+        if issubclass(kind, base):
+            yield Part(partial(_read_items, base, value), partial(_write_items, base, add, value))
+    slots = [vars(CellType)["cell_contents"]] if kind is CellType else []
+    for base in kind.__mro__:
+        if "__slots__" in vars(base):
+            slots += [slot for slot in vars(base).values() if type(slot) is MemberDescriptorType]
+    for slot in slots:
+        yield Part(partial(_read_slot, value, slot), partial(_write_slot, value, slot))
+
+
+# The methods of the base class are called, because a subclass such as a cache may do more than store items.
+
+
+def _pairs(contents: Contents) -> Iterable[tuple[Any, Any]]:
+    return zip(contents, contents[len(contents) // 2 :], strict=False)
+
+
+def _read_dict(base: Any, value: Any) -> Contents:
+    return (*base.keys(value), *base.values(value))
+
+
+def _write_dict(base: Any, value: Any, contents: Contents) -> None:
+    base.clear(value)
+    for key, item in _pairs(contents):
+        base.__setitem__(value, key, item)
+
+
+def _read_items(base: Any, value: Any) -> Contents:
+    return tuple(base.__iter__(value))
+
+
+def _write_items(base: Any, add: Callable[[Any, Any], None], value: Any, contents: Contents) -> None:
+    base.clear(value)
+    add(value, contents)
+
+
+def _read_slot(owner: object, slot: Any) -> Contents:
+    try:
+        return (slot.__get__(owner),)
+    except (AttributeError, ValueError):  # it is empty
+        return ()
+
+
+def _write_slot(owner: object, slot: Any, contents: Contents) -> None:
+    if contents:
+        slot.__set__(owner, contents[0])
+    else:
+        slot.__delete__(owner)
+
+
+_scan = ModuleScan()
+_library_globals: dict[int, object] = {}
+
+
+def library_globals() -> Container[int]:
+    """Return the ids of the objects that are global variables of libraries, such as `django.conf.settings`."""
+    for name in _scan.new_names():
+        _scan.known.add(name)
+        module = sys.modules.get(name)
+        names = vars(module) if issubclass(type(module), ModuleType) else {}
+        if not is_user_file(names.get("__file__") or "<none>"):
+            _library_globals.update((id(value), value) for value in list(names.values()) if type(value) not in _ATOMS)
+    return _library_globals
