@@ -16,7 +16,7 @@ from palm.errors import ResultRejected
 from palm.ports.journal import Row, Transaction
 from palm.wire.declared import StringForm
 
-MAX_OUTPUT_BYTES = 16 << 20
+MAX_OUTPUT_BYTES = 2 << 20
 MAX_OUTPUT_COMMITS = 10_000
 """Two limits on a single write to a sink. One limits the total size of the results in the write. The other limits the
 number of journal commits that the write covers.
