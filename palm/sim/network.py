@@ -384,6 +384,9 @@ class Network:
         self._changed()
         return rule
 
+    def rule_named(self, name: str) -> Rule:
+        return self._rules[name]
+
     def remove_rule(self, rule: Rule) -> None:
         """Remove a fault rule, and send any frames that the rule held back, in their original order. Removing a rule
         twice has no effect.

@@ -161,9 +161,10 @@ class Recording:
         return self.faults[-1]
 
     def record_step(self, step: Step) -> None:
-        [tree] = [item for item in self.steps if unquote(item["id"]) == step.id][-1:]
-        keys = {key: value for key, value in tree.items() if key not in ("id", "do", "at", "after", "when")}
-        self.timeline.note(f"the test injected {step.action_name} {to_flow_style(keys)}", is_fault=True)
+        """Note a step of `Simulation.inject` in the timeline. `record_fault` has already noted the other steps."""
+        for tree in [item for item in self.steps if unquote(item["id"]) == step.id][-1:]:
+            keys = {key: value for key, value in tree.items() if key not in ("id", "do", "at", "after", "when")}
+            self.timeline.note(f"the test injected {step.action_name} {to_flow_style(keys)}", is_fault=True)
 
     def record_upgrade(self, instance: str, server: Callable[[], object]) -> None:
         self.faults.append(RecordedFault(self._now, "upgrade", {"who": instance}, server=server))
@@ -171,8 +172,8 @@ class Recording:
         self.timeline.note(f"`{instance}` was upgraded to `{name}`", instance=instance)
 
     def record_fault_end(self, fault: RecordedFault) -> None:
-        """Record that a fault ends now."""
-        fault.until = self._now
+        """Record that a fault ends now, unless it has already ended."""
+        fault.until = self._now if fault.until is None else min(fault.until, self._now)
 
     def record_call(self, route: RouteText, payload: Any, options: dict[str, Any]) -> None:
         self.jobs.append(RecordedJob(route, options, self._now, _bytes_of(payload)))
