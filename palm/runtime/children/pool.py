@@ -69,6 +69,7 @@ class ChildPool:
         warn: Callable[[str], None],
         on_begin: Callable[[Header, int, int], None] | None,
         create_stream: Callable[[Header, int], ResultStream],
+        on_start_result: Callable[[str], None],
     ) -> None:
         """Create an empty pool.
 
@@ -80,6 +81,7 @@ class ChildPool:
             warn: Logs a warning, for example when a child process dies.
             on_begin: Called for each message that a child process starts to handle.
             create_stream: Creates the object that receives the results that a function streams for one message.
+            on_start_result: Receives the error if no child process can be started, and "" once one has started.
         """
         self._host = host
         self._start = start
@@ -92,10 +94,7 @@ class ChildPool:
         """Called periodically while a call has been running for longer than `LONG_CALL_NS`. The arguments are the user
         function and the start time of its call.
         """
-        self.unable: Callable[[str], None] = lambda error: None
-        """A callback that receives the error text when no child process can be started. It receives "" once a child
-        process has started successfully.
-        """
+        self._on_start_result = on_start_result
         self._has_long_call = self._is_watching = False
         self.marks: MarkCallback = lambda name, header, sequence: None
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
@@ -260,7 +259,7 @@ class ChildPool:
             self._waiting_concurrent.clear()
             for work in waiting:
                 work.on_no_child()
-            self.unable(self.start_error)
+            self._on_start_result(self.start_error)
 
     # -- called by children -------------------------------------------------------------------------------------------
 
@@ -271,7 +270,7 @@ class ChildPool:
         self._start_timeout_ns = max(START_TIMEOUT_NS, START_TIMEOUT_FACTOR * self._slowest_start_ns)
         self.on_idle(member)
         if was_unable:
-            self.unable("")
+            self._on_start_result("")
 
     def on_idle(self, member: _PooledChild) -> None:
         self._idle.append(member)

@@ -30,6 +30,8 @@ class InstanceRecord:
         renew_ns: int,
         log: Callable[[str], None],
         warn: Callable[[str], None],
+        is_awaited: Callable[[], bool],
+        on_reregistered: Callable[[], None],
     ) -> None:
         self._host = host
         self._cluster = cluster
@@ -44,6 +46,8 @@ class InstanceRecord:
             log=log,
             warn=warn,
             claims=(cluster, instance),
+            is_awaited=is_awaited,
+            on_reregistered=on_reregistered,
         )
 
     def publish_role(self, effect: PublishRole) -> None:

@@ -61,6 +61,8 @@ class Registration:
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] | None = None,
         claims: tuple[str, Instance] | None = None,
+        is_awaited: Callable[[], bool] = lambda: False,
+        on_reregistered: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the registration. The `warn` callback receives the log messages about losing the lease and
         registering again, and the `log` callback receives all other log messages.
@@ -87,7 +89,7 @@ class Registration:
         """Called when `lease` or `valid_until` has changed."""
         self.on_silence: Callable[[RegistryError], None] = lambda error: None
         """Called each time the registry does not answer or rejects this process's credentials."""
-        self.is_awaited: Callable[[], bool] = lambda: False
+        self._is_awaited = is_awaited
         """A callback that returns whether other instances are waiting for this instance. If the callback returns true
         when this instance loses its lease, this instance registers again immediately, without the usual random delay.
         """
@@ -99,7 +101,7 @@ class Registration:
         """
         self._frames = 0
         """The total number of network frames that this process had sent and received when it last renewed its lease."""
-        self.on_reregistered: Callable[[], None] = lambda: None
+        self._on_reregistered = on_reregistered
         """Called after the process has registered again with a new lease, so that the process can reload its cached
         registry data. The reload is needed because the old lease may have been lost when etcd lost all its data. An
         etcd watch does not always detect such a data loss. After the loss, etcd restarts its revision numbers, and the
@@ -300,7 +302,7 @@ class Registration:
         """Return the time between the renewal that has just succeeded and the next one."""
         counters = self._host.transport.counters
         previous, self._frames = self._frames, counters.frames_sent + counters.frames_received
-        is_quiet = self._frames == previous and self.may_idle() and not self.is_awaited()
+        is_quiet = self._frames == previous and self.may_idle() and not self._is_awaited()
         self._quiet_renewals = self._quiet_renewals + 1 if is_quiet else 0
         if not self.is_idle:
             return self._renew_ns
@@ -333,7 +335,7 @@ class Registration:
                     pause_ns = max(0, sent_at + self._next_interval_ns(ttl_s) - host.now())
                 else:
                     await self._register()
-                    self.on_reregistered()
+                    self._on_reregistered()
                     unregistered_s = (host.now() - lost_at) / 1e9
                     self._warn(f"the lease of {self.key} was lost; it is registered again after {unregistered_s:.1f} s")
             except LeaseLost:
@@ -341,7 +343,7 @@ class Registration:
                 self.on_renewed()
                 lost_at, has_warned = host.now(), False
                 jitter = host.rng("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
-                pause_ns = 0 if self.is_awaited() else RETRY_DELAY_NS + jitter
+                pause_ns = 0 if self._is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
                 # Another kind took the name while the lease was lost. Existing connections keep working.
                 self._warn(str(error))
