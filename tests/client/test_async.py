@@ -122,9 +122,12 @@ async def test_results_stream_while_an_async_source_still_runs(letters: Cluster)
             await answered.acquire()
             yield b"%d" % number
 
+    results = []
     async with AsyncClient(letters.endpoint, timeout=20) as client:
-        async for _ in client.map(source(), "letters.echo"):
+        async for result in client.map(source(), "letters.echo"):
+            results.append(result)
             answered.release()
+    assert results == [b"%d" % number for number in range(20)]
 
 
 @in_loop

@@ -13,6 +13,7 @@ import pytest
 
 from palm.errors import (
     Indefinite,
+    LeaseLost,
     RegistryError,
     RegistryRefused,
     RegistryTimeout,
@@ -196,6 +197,9 @@ async def test_rule_07_revoke_with_a_lost_response_succeeds(one: Cluster, proxy:
             proxy.hold_answers()
             second.hold_answers()
             await registry.revoke(lease.id)
+    async with opened(one.settings()) as direct:
+        with pytest.raises(LeaseLost):
+            await direct.keep_alive(lease.id)
 
 
 @in_loop
