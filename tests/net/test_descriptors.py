@@ -11,8 +11,8 @@ from subprocess import PIPE, STDOUT
 
 import zmq
 
-from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import ZmqTransport
+from tests.support.peer_id import new_peer
 
 EXHAUSTED_SERVER = """
 import asyncio, logging, resource, socket, sys

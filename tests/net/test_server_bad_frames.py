@@ -20,13 +20,13 @@ from palm.dev_registry.registry import EmbeddedRegistry
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
-from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import ZmqTransport
 from palm.runtime.server_instance import ServerInstance
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import Body, pack
 from tests.support.examples import scaled
+from tests.support.peer_id import new_peer
 
 
 @dataclass

@@ -13,10 +13,10 @@ from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
 from palm.net.zmq import send_backlog
-from palm.net.zmq.peer_id import new_peer
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.real.proxy import Proxy
 from palm.runtime.server_instance import ServerInstance
+from tests.support.peer_id import new_peer
 
 COUNT = 30
 RESULT = bytes(1_000_000)

@@ -9,7 +9,7 @@ import pytest
 from palm.core.event import RegistryReachable
 from palm.errors import AuthRefused
 from palm.ports.registry import LeaseId
-from palm.runtime.registry.missing_leader import WARN_AFTER_NS, MissingLeader
+from palm.runtime.registry.election import WARN_AFTER_NS, MissingLeader
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from tests.runtime.test_directory_and_registration import LossyEtcd
