@@ -8,6 +8,9 @@ import json
 import os
 import sqlite3
 from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import date, datetime
+from decimal import Decimal
 from itertools import count
 from pathlib import Path
 from typing import Any
@@ -296,3 +299,39 @@ def test_json_output_is_read_back_record_by_record(simulated: Client, tmp_path: 
     simulated.run("write", pretty, "letters.echo", into=Files(tmp_path / name), window=1)
     run = simulated.run("read", Files(tmp_path / name), "letters.echo")
     assert [json.loads(outcome.results[0]) for outcome in run.outcomes()] == rows
+
+
+@dataclass
+class Event:
+    at: datetime
+
+
+class Events(RegisteredServer):
+    is_open = False
+
+    def typed(self, event: Event) -> Event:
+        return event
+
+    def untyped(self, row: dict) -> dict:
+        assert row["id"] or self.is_open
+        return row
+
+
+def test_parquet_keeps_unusual_types_across_a_retry(sim: Simulation, tmp_path: Path) -> None:
+    columns = {
+        "id": [0, 1],
+        "at": pyarrow.array([1_700_000_000_000_000_000, 1_700_000_000_123_456_789], pyarrow.timestamp("ns", "UTC")),
+        "big": pyarrow.array([2**64 - 1, 1], pyarrow.uint64()),
+        "price": [Decimal("1.125"), Decimal("99999999999999.5")],
+        "part": [{"data": b"\xff", "day": date(2024, 1, 2)}] * 2,
+        "color": pyarrow.array(["red", None]).dictionary_encode(),
+    }
+    pyarrow.parquet.write_table(table := pyarrow.table(columns), source := tmp_path / "in.parquet")
+    server, client = Events(), sim.client()
+    sim.serve(lambda: server, name="events")
+    for server.is_open in (False, True):
+        client.run("job", Files(source), "events.untyped", into=Files(tmp_path / "out.parquet"))
+        client.named_jobs.retry("job")
+    assert pyarrow.parquet.read_table(tmp_path / "out.parquet").sort_by("id").to_pylist() == table.to_pylist()
+    [failure] = client.run("typed", Files(source), "events.typed").failures()
+    assert "column 'at' has nanoseconds" in str(failure.error)
