@@ -92,8 +92,8 @@ class Kafka(Connector):
             Bytes that only a `Kafka` sink understands.
 
         Example:
-            record = self.message.record
-            return Kafka.record(None if record.is_tombstone else payload, key=record.key, headers=record.headers)
+            def copy(self, value: bytes) -> bytes:
+                return Kafka.record(value, key=self.message.record.key)
         """
         pairs = headers.items() if isinstance(headers, Mapping) else headers
         encoded = [(name, _bytes_of(text)) for name, text in pairs]
