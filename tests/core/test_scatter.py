@@ -154,7 +154,7 @@ def test_failed_part_ends_its_message_at_once() -> None:
     scatter = Scatter(ScatterPolicy())
     first, second, third = scattered(scatter, 0, 3)
     update = over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
-    assert ends(update) == [(0, RAISED._replace(text="part 1 of 3: no"), Status.FAILED)]
+    assert ends(update) == [(0, RAISED._replace(text="part 1 of 3: no", indefinite=True), Status.FAILED)]
     assert update.cancelled_tasks == [(HEADER.with_task(TaskKind.PART, first), [first, second, third])]
     assert over(scatter, TaskKind.PART, first, b"").late_results == 1
     assert len(scatter) == 0
@@ -187,7 +187,7 @@ def test_message_fails_if_all_parts_are_skipped() -> None:
     first, second = scattered(scatter, 0, 2)
     over(scatter, TaskKind.PART, second, RAISED, Status.FAILED)
     update = over(scatter, TaskKind.PART, first, RAISED._replace(text="other"), Status.FAILED)
-    assert ends(update) == [(0, RAISED._replace(text="part 1 of 2: no"), Status.FAILED)]
+    assert ends(update) == [(0, RAISED._replace(text="part 1 of 2: no", indefinite=True), Status.FAILED)]
 
 
 def test_part_times_out_exactly_at_its_deadline() -> None:
