@@ -12,6 +12,7 @@ from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache
+from itertools import pairwise
 from math import isfinite
 from typing import Annotated, Any, get_origin
 
@@ -353,7 +354,9 @@ def describe_error(error: Exception) -> str:
         return str(error)
     problems = []
     for item in error.errors()[:MAX_PROBLEMS]:
-        path = "".join(f"[{step}]" if isinstance(step, int) else f".{step:.80}" for step in item["loc"])
+        # pydantic puts "[key]" after a dict key that is itself the invalid value.
+        steps = [step for step, following in pairwise([*item["loc"], None]) if following != "[key]"]
+        path = "".join(f"[{step}]" if isinstance(step, int) else f".{step:.80}" for step in steps)
         reason = item["msg"]
         if item["type"] == "union_tag_invalid":
             reason = "{discriminator} should be one of {expected_tags}".format_map(item["ctx"])

@@ -51,6 +51,7 @@ class Account:
         (Annotated[int, pydantic.BeforeValidator(int)], SECRET, "invalid literal"),
         (Account, {"role": SECRET}, r"Invalid enum value - at `\$.role`"),
         (dict[str, Literal["a"]], {"key": SECRET}, "Invalid enum value"),
+        (dict[pydantic.PositiveInt, int], {SECRET: 1}, r"valid integer.* at `\$\.\[key\]`"),
         (Tagged, {"type": SECRET}, r"Invalid value - at `\$.type`"),
     ],
 )
