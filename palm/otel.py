@@ -7,6 +7,7 @@ propagator, which by default is W3C `traceparent`, `tracestate` and `baggage`.
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import Context
@@ -19,19 +20,25 @@ from palm.observe.log_ring import RING
 from palm.runtime.user_code.middleware import TRACING, ServerCall
 from palm.runtime.user_code.results.routing import RefusedResult
 
+_STANDARD_PROPAGATOR = re.compile(r"\b(tracecontext|baggage|b3|b3multi|jaeger|xray|ottrace)\b", re.IGNORECASE)
 
-def _unset_empty_variables() -> None:
-    """Remove empty `OTEL_` variables. The specification treats them as unset, but the SDK does not always."""
+
+def _normalize_variables() -> None:
+    """Remove empty `OTEL_` variables and put the standard propagators' names in lower case. The specification treats
+    empty variables as unset and ignores the case of these names, but the SDK does not always.
+    """
     for name in [name for name, value in os.environ.items() if name.startswith("OTEL_") and not value.strip()]:
         del os.environ[name]
+    if propagators := os.environ.get("OTEL_PROPAGATORS"):
+        os.environ["OTEL_PROPAGATORS"] = _STANDARD_PROPAGATOR.sub(lambda match: match[0].lower(), propagators)
 
 
-_unset_empty_variables()  # importing `propagate` reads OTEL_PROPAGATORS
+_normalize_variables()  # importing `propagate` reads OTEL_PROPAGATORS
 
 try:
     from opentelemetry import context, propagate, trace
 except ImportError as error:
-    raise ImportError("palm.otel needs OpenTelemetry: pip install 'palm-cluster[otel]'") from error
+    raise ImportError("palm.otel needs OpenTelemetry: run pip install '.[otel]' in a clone") from error
 
 if TYPE_CHECKING:
     from opentelemetry.sdk.trace import TracerProvider
@@ -86,7 +93,7 @@ def configure(service: str) -> TracerProvider:
     from opentelemetry.sdk.trace import TracerProvider
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
-    _unset_empty_variables()
+    _normalize_variables()
     provider = TracerProvider(
         resource=Resource.create({"service.name": service}).merge(OTELResourceDetector().detect())
     )

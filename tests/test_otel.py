@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import os
+import subprocess
+import sys
 from collections.abc import Iterator
 
 import pytest
@@ -185,3 +187,9 @@ def test_variables_are_read_as_the_specification_says(variables, service, export
     assert provider.resource.attributes["service.name"] == service
     assert [type(one).__name__.removesuffix("SpanExporter") for one in made] == exporters
     assert "OTEL_EXPORTER_OTLP_ENDPOINT" not in os.environ
+
+
+def test_propagator_names_ignore_case(monkeypatch) -> None:
+    monkeypatch.setenv("OTEL_PROPAGATORS", "TraceContext")  # read once, on import
+    program = "import palm.otel; print(*sorted(palm.otel.propagate.get_global_textmap().fields))"
+    assert subprocess.check_output([sys.executable, "-c", program], text=True) == "traceparent tracestate\n"
