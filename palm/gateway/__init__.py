@@ -1,1 +1,1 @@
-"""The HTTP, WebSocket and gRPC gateway, and its dashboard. Requires `pip install 'palm-cluster[gateway]'`."""
+"""The HTTP, WebSocket and gRPC gateway, and its dashboard. Requires the `gateway` extra."""

@@ -132,4 +132,4 @@ def test_missing_aiohttp_names_the_extra_to_install() -> None:
     code = "import sys; sys.modules['aiohttp'] = None; from palm.cli.main import main; sys.exit(main(['gateway']))"
     ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60)
     assert ended.returncode == 2
-    assert ended.stderr == "palm gateway: aiohttp is missing: pip install 'palm-cluster[gateway]'\n"
+    assert ended.stderr == "palm gateway: aiohttp is missing: run pip install '.[gateway]' in a clone\n"
