@@ -58,8 +58,6 @@ class Metadata(NamedTuple):
     """Together with the ID, identifies a task's row or a named job's record, whichever client sends it."""
     stored_stages: int = 0
     """How many of the route's first stages leave their retries to a task's dispatcher."""
-    start_by: float | None = None
-    """The Unix time after which a task must not start."""
 
     def id_of(self, sequence: int) -> str:
         """Return the ID that the sender assigned to the message with this sequence number, or "" if the sender assigned
@@ -99,7 +97,7 @@ def encode_metadata(
 def encode_task_metadata(
     *, id: str = "", origin: str = "", stored_stages: int = 0, start_by: float | None = None
 ) -> bytes:
-    """Encode the metadata that a dispatcher adds to a task or to its job. See `Metadata` for the arguments."""
+    """Encode the metadata that a dispatcher adds to a task or to its job. See `Metadata` and `start_by_in`."""
     return MetadataMessage(id=id, origin=origin, stored_stages=stored_stages, start_by=start_by).SerializeToString()
 
 
@@ -168,8 +166,15 @@ def decode_metadata(raw: bytes) -> Metadata:
         message.record,
         message.origin,
         message.stored_stages,
-        message.start_by if message.HasField("start_by") else None,
     )
+
+
+def start_by_in(raw: bytes) -> float | None:
+    """Return the Unix time after which a task must not start, if its metadata has one."""
+    try:
+        return MetadataMessage.FromString(raw).start_by or None
+    except DecodeError:
+        return None
 
 
 def trace_in(headers: Mapping[str, str]) -> bytes:

@@ -40,6 +40,17 @@ def test_task_that_has_not_started_in_time_fails(sim: Simulation) -> None:
     assert started() == ["timely", late[2].id]
 
 
+def test_task_that_expires_while_the_journal_stalls_does_not_start(sim: Simulation) -> None:
+    client = sim.client()
+    client.enqueue("steps.note", 0, id="first").result()
+    late = client.enqueue("steps.note", 0, delay=0.5, expires=1)
+    with sim.journal.transaction():
+        sim.run(2)
+    with pytest.raises(palm.DeadlineExpired):
+        late.result()
+    assert started() == ["first"]
+
+
 def test_retry_of_a_task_that_started_in_time_does_not_expire(sim: Simulation) -> None:
     BROKEN.add("a")
     task = sim.client().enqueue("steps.retry", 0, id="a", expires=1)
@@ -160,7 +171,7 @@ def test_tasks_are_filtered_grouped_and_cancelled_in_bulk(sim: Simulation) -> No
         ("steps.note", "DeadlineExpired: the task expired before it could start", 2),
     ]
     assert on_table(client, TaskTable.cancel_all, "waiting", None, "steps.run") == 3
-    assert [info.id for info in on_table(client, TaskTable.latest, "waiting", None, 9, "steps.note")] == ["kept"]
+    assert [info.id for info in on_table(client, TaskTable.latest, "waiting", None, 9, "note")] == ["kept"]
     assert len(client.tasks("running")) == 1 and on_table(client, TaskTable.cancel_all) == 2
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
 from itertools import pairwise
 
@@ -53,6 +54,44 @@ def test_function_chooses_the_delay_and_uses_up_a_retry(steps_sim: Simulation, i
     with pytest.raises(palm.HandlerFailed, match=r"Retry: .*\(2 tries\)"):
         client.enqueue("steps.ask", 9).result() if is_task else client.call("steps.ask", 9)
     assert gaps() == [pytest.approx(9, abs=0.05)]
+
+
+class Kinds(palm.RegisteredServer):
+    @palm.function(retries=2, backoff=5, process=True)
+    def child(self, number: int) -> int:
+        if self.message.tries < 3:
+            raise palm.Retry(delay=4)
+        return self.message.tries
+
+    @palm.function(retries=2, backoff=5, batch=8)
+    def batched(self, numbers: list[int]) -> list[int | Exception]:
+        return [one.tries if one.tries == 3 else ValueError() for one in self.messages]
+
+    @palm.function(retries=2, backoff=5, timeout=1, retry_on=TimeoutError)
+    async def slow(self, number: int) -> int:
+        await asyncio.sleep(0 if self.message.tries == 3 else 9)
+        return self.message.tries
+
+
+class ParallelKinds(Kinds, palm.ButterflyServer):
+    pass
+
+
+@pytest.mark.parametrize("server", [Kinds, ParallelKinds])
+def test_retries_are_stored_however_the_function_runs(server: type) -> None:
+    with simulate(server, name="kinds", instances=2, seed=1) as sim:
+        client = sim.client()
+        tasks = [client.enqueue(f"kinds.{function}", 0) for function in ("child", "batched", "slow")]
+        assert [(task.result(returns=int), len(task.info().tries)) for task in tasks] == [(3, 3)] * 3
+
+
+def test_stored_retry_is_not_counted_as_a_failure(steps_sim: Simulation) -> None:
+    BROKEN.add("a")
+    steps_sim.at(1, BROKEN.clear)
+    client = steps_sim.client()
+    client.enqueue("steps.retry", 0, id="a").result()
+    serving = steps_sim.instance("steps[0]").serving
+    assert len(SPANS) == 2 and serving.node.counters.failed == 0
 
 
 def test_invalid_delays_are_refused() -> None:

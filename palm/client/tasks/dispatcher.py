@@ -136,7 +136,7 @@ class Dispatcher:
             try:
                 if senders is None:
                     engine = self._run_steps(core.connect)
-                    rates = {name: limits.rate for name, limits in self._functions.items()}
+                    rates = {name: limits.rate * (limits.batch or 1) for name, limits in self._functions.items()}
                     senders = self._call_on_io_thread(
                         partial(Senders, engine, self._server, self._instance, rates, self._signal.set)
                     )

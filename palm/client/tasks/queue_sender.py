@@ -61,7 +61,7 @@ class QueueSender:
     argument.
 
     If `stage` is not 0, the job's route starts at that stage of the queue's route. Such a job carries the retries of
-    tasks whose earlier stages have succeeded. `rate` is the limit on the first function's calls per second, or 0.
+    tasks whose earlier stages have succeeded. `rate` is the limit on the first function's messages per second, or 0.
     """
 
     def __init__(
@@ -171,6 +171,10 @@ class QueueSender:
         if engine.forbids_repeats(self._number) and any(claim.crashes for claim in claims):
             self._on_ended([failed_outcome(claim, fate_unknown_error(claim)) for claim in claims if claim.crashes])
             claims = [claim for claim in claims if not claim.crashes]
+        now = engine.host.wall() / 1e9  # the claim may have waited for the database
+        if late := {claim.number: claim for claim in claims if claim.start_by is not None and claim.start_by <= now}:
+            self._on_ended([failed_outcome(claim, expired_error(claim.id)) for claim in late.values()])
+            claims = [claim for claim in claims if claim.number not in late]
         self.used_at = engine.host.now()
         if not self._unfinished:
             self._measured_at = self.used_at

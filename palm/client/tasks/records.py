@@ -156,6 +156,11 @@ def route_pattern(target: str) -> str:
     return json.dumps(f"{check_name('server', target)}." if target else "")[:-1]
 
 
+def function_pattern(function: str) -> str:
+    """Return the `route_pattern` of a `server.function`, or of a function of that name on any server."""
+    return f'.{check_name("function", function)}"' if function and "." not in function else route_pattern(function)
+
+
 def decode_error(text: str) -> PalmError:
     """Rebuild a stored exception. An unknown exception class, written by a later release, becomes `MessageFailed`."""
     return _error_from(json.loads(text))

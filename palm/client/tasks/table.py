@@ -18,6 +18,7 @@ from palm.client.tasks.records import (
     TaskTry,
     decode_error,
     decode_tries,
+    function_pattern,
     parse_queue,
     route_pattern,
 )
@@ -227,7 +228,7 @@ class TaskTable:
         Args:
             state: "waiting", "running", "done" or "failed".
             server: The server at which the route starts.
-            function: A `server.function` anywhere on the route.
+            function: A `server.function`, or only a function's name, anywhere on the route.
         """
         states = _stored_states(state)
         with self.journal.transaction(read_only=True) as tx:
@@ -235,7 +236,7 @@ class TaskTable:
                 # The concatenation disables the index, so that the database scans the table backwards instead of
                 # sorting.
                 where = f"namespace || '' = ? AND {_ON_ROUTE} AND {_NOT_EXPIRED}"
-                values = [self.namespace, route_pattern(function), time.time()]
+                values = [self.namespace, function_pattern(function), time.time()]
             else:
                 where, values = self._filter(tx, states, server, function)
             rows = tx.execute(
@@ -271,7 +272,7 @@ class TaskTable:
     ) -> tuple[str, list[Any]]:
         servers = [server] if server else self._servers(tx) or [""]
         where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
-        values = [self.namespace, *servers, *states, route_pattern(function), time.time()]
+        values = [self.namespace, *servers, *states, function_pattern(function), time.time()]
         return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", values
 
     def backlogs(self) -> list[Backlog]:

@@ -11,6 +11,7 @@ from palm.core.event import (
 )
 from palm.core.message import (
     Batch,
+    Failure,
     Header,
     Payload,
     Peer,
@@ -64,7 +65,8 @@ class Completion:
         else:
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
-            self._state.counters.failed += failed
+            stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in payloads)
+            self._state.counters.failed += failed - stored  # a task whose retry is stored has not failed yet
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             accepted = self.free_capacity(event.invoke_id, len(statuses), now, count - failed, failed + retried)
             if Status.CANCELLED in statuses or Status.BUSY in statuses:
