@@ -6,11 +6,16 @@ import sys
 from types import FrameType
 
 from palm.sim.services.service import Directory
-from palm.sim.user_code.refusals import DATABASE, NO_NETWORK
+from palm.sim.user_code.refusals import DATABASE, NO_NETWORK, POSTGRES
 
-_HTTP_CLIENTS = frozenset({"aiohttp", "http", "httpcore", "httpx", "requests", "urllib", "urllib3"})
-_DATABASE_CLIENTS = frozenset({"aiomysql", "asyncmy", "asyncpg", "mysql", "pg8000", "pymysql"})
-_KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "redis", 3306: "sql", 5432: "sql"}
+_KINDS_BY_CLIENT = {
+    **dict.fromkeys(("aiohttp", "http", "httpcore", "httpx", "requests", "urllib", "urllib3"), "http"),
+    **dict.fromkeys(("aiomysql", "asyncmy", "mysql", "pymysql"), "sql"),
+    **dict.fromkeys(("asyncpg", "pg8000", "psycopg"), "postgres"),
+    **dict.fromkeys(("aiosmtplib", "smtplib"), "smtp"),
+    "redis": "redis",
+}
+_KINDS_BY_PORT = {80: "http", 443: "http", 8000: "http", 8080: "http", 6379: "redis", 3306: "sql", 5432: "postgres"}
 
 
 def no_service_at(host: str, port: int, directory: Directory | None) -> str:
@@ -18,14 +23,18 @@ def no_service_at(host: str, port: int, directory: Directory | None) -> str:
     depends on the client library in use.
     """
     kind = _calling_client() or _KINDS_BY_PORT.get(port)
-    if kind == "sql":
-        return DATABASE
+    if kind in ("sql", "postgres"):
+        return DATABASE if kind == "sql" else POSTGRES
     known = [] if directory is None else [service.name for service in directory.services.values()]
     problem = f"a socket cannot be opened in the simulator: no simulated service listens on {host}:{port}"
     if known:
         problem += f" (only on {', '.join(known)})"
     if kind is None:
-        return f"{problem}, and only HTTP and Redis can be simulated; {NO_NETWORK}"
+        return f"{problem}, and only HTTP, Redis, PostgreSQL, S3 and SMTP can be simulated; {NO_NETWORK}"
+    if kind == "smtp":
+        return f'{problem}; add `sim.smtp("{host}:{port}")` to the test'
+    if host.endswith(".amazonaws.com") and "s3" in host:
+        return f"{problem}; pass the URL that `sim.s3()` returns as `endpoint_url`, or set AWS_ENDPOINT_URL_S3 to it"
     if kind == "redis":
         call = f'sim.redis("redis://{host}:{port}")'
     else:
@@ -41,11 +50,7 @@ def _calling_client() -> str | None:
     frame: FrameType | None = sys._getframe()
     while frame is not None:
         package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package == "redis":
-            return "redis"
-        if package in _HTTP_CLIENTS:
-            return "http"
-        if package in _DATABASE_CLIENTS:
-            return "sql"
+        if package in _KINDS_BY_CLIENT:
+            return _KINDS_BY_CLIENT[package]
         frame = frame.f_back
     return None

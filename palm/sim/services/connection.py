@@ -14,6 +14,7 @@ from palm.sim.draws import DrawKey, Uniform
 from palm.sim.services.service import Request, Service
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
+from palm.sim.user_code.environment import current_environment, outside_user_code
 
 LATENCY = Uniform(100_000, 1_000_000)
 """The distribution of the one-way latency (ns) between user code and a simulated service."""
@@ -21,6 +22,8 @@ LATENCY = Uniform(100_000, 1_000_000)
 
 class Connection:
     """A simulated TCP connection from user code to a service, with random but reproducible latency.
+
+    A connection that the test itself opens has no latency, and faults do not affect it.
 
     Attributes:
         received: The data that has reached the client and has not been read yet.
@@ -31,10 +34,15 @@ class Connection:
 
     def __init__(self, service: Service) -> None:
         """Open the connection, or raise ConnectionRefusedError if the service is down."""
-        if service.outages:
-            service.requests += 1
-            raise _error(errno.ECONNREFUSED)
-        service.connections += 1
+        process = current_process()
+        self.owner = "the test" if process is None else process.name.partition("/")[0]
+        self._is_direct = current_environment() is None
+        if not self._is_direct:
+            if service.outages:
+                service.requests += 1
+                raise _error(errno.ECONNREFUSED)
+            service.connections += 1
+            service.resets[self._reset] = None
         self.received = bytearray()
         self.is_at_end = self.is_reset = False
         self.on_readable: Callable[[], None] | None = None
@@ -47,8 +55,7 @@ class Connection:
         self._unanswered: deque[Effect | None] = deque()
         self._answered: deque[tuple[Effect | None, str]] = deque()
         self._session = service.accept(self)
-        service.resets[self._reset] = None
-        if (process := current_process()) is not None:
+        if process is not None:
             process.at_end(self._on_process_end)
 
     @property
@@ -70,7 +77,8 @@ class Connection:
         if request is None:
             return
         service, effect = self._service, None
-        if request.description:
+        is_step = request.description and not self._is_direct
+        if is_step:
             effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
             service.requests += 1
         fault = None if effect is None else effect.fault
@@ -80,7 +88,7 @@ class Connection:
             raise _refusal()
         self._unanswered.append(effect)
         delay_ns = 0
-        if request.description:
+        if is_step:
             delay_ns = sum(service.delays_ns) + (fault.duration_ns if isinstance(fault, Delay) else 0)
             if service.reply_losses and not isinstance(fault, LoseReply):
                 fault = LoseReply()
@@ -106,6 +114,11 @@ class Connection:
         while self._unanswered:
             effects.end_nowait(self._unanswered.popleft(), "no reply: the client gave up waiting")
 
+    def drop(self) -> None:
+        """Close a connection that the client has closed at some earlier time. The service notices without delay."""
+        self._is_direct |= self._at_service_ns < self.kernel.now
+        self._disconnect()
+
     def _disconnect(self) -> None:
         if not self._is_closed:
             self._is_closed = True
@@ -126,17 +139,26 @@ class Connection:
         """
         self._to_client(partial(self._deliver, data, outcome))
 
+    def report_wait(self, holder: str) -> None:
+        if self._unanswered and (effect := self._unanswered[0]) is not None:
+            effect.waited_for.append(holder)
+
     def hang_up(self) -> None:
         self._to_client(partial(self._end, is_reset=False))
 
     # -- transmission -------------------------------------------------------------------------------------------------
 
     def _to_service(self, arrive: Callable[[], None], delay_ns: int) -> None:
+        if self._is_direct:
+            with outside_user_code():
+                return arrive()
         self._at_service_ns = max(self._at_service_ns, self.kernel.now + self._latency_ns() + delay_ns)
         self.kernel.call_at(self._at_service_ns, arrive)
 
     def _to_client(self, arrive: Callable[[], None]) -> None:
-        if not self._loses_replies:
+        if self._is_direct:
+            arrive()
+        elif not self._loses_replies:
             self._at_client_ns = max(self._at_client_ns, self.kernel.now + self._latency_ns())
             self.kernel.call_at(self._at_client_ns, arrive)
 
@@ -145,7 +167,7 @@ class Connection:
         return self._key.sample(LATENCY, self._draws)
 
     def _arrive(self, request: Request, loss: LoseReply | None) -> None:
-        if self._service.outages:
+        if self._service.outages and not self._is_direct:
             return
         if loss is not None:
             self._loses_replies = True

@@ -1,9 +1,10 @@
-"""The code shared by the simulated HTTP and Redis services: addresses, connection interfaces and fault injection."""
+"""The code shared by the simulated services: addresses, connection interfaces and fault injection."""
 
 from __future__ import annotations
 
 import ipaddress
 import os
+import threading
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -14,7 +15,7 @@ from palm.errors import BadRequest
 from palm.sim.kernel import Kernel
 
 LOOPBACK = "127.0.0.1"
-DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379}
+DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379, "postgresql": 5432, "smtp": 25}
 
 
 class Request(NamedTuple):
@@ -34,6 +35,13 @@ class Request(NamedTuple):
 
 class Client(Protocol):
     """The interface through which a simulated service replies to the client of one connection."""
+
+    owner: str
+    """The name of the instance that opened the connection."""
+
+    def report_wait(self, holder: str) -> None:
+        """Record in the timeline that the oldest pending request waits for a lock. `holder` describes who has it."""
+        ...
 
     def reply(self, data: bytes, outcome: str | None = None) -> None:
         """Send data to the client.
@@ -66,7 +74,7 @@ class Service:
 
     Attributes:
         name: The service's address, as `host:port`.
-        kind: The category under which requests are recorded as side effects: `http` or `redis`.
+        kind: The category under which requests are recorded as side effects, such as `http`.
         accept: A function that creates the protocol handler for a new connection.
         aliases: The names by which faults can refer to the service.
         outages: The number of active faults that make the service refuse connections.
@@ -116,6 +124,7 @@ class Directory:
 
     def __init__(self, kernel: Kernel) -> None:
         self.kernel = kernel
+        self.thread = threading.current_thread()
         self.services: dict[tuple[str, int], Service] = {}
         """The services, by IP address and port."""
         self._addresses = {"localhost": LOOPBACK, "::1": LOOPBACK}

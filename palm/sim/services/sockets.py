@@ -12,14 +12,15 @@ import io
 import os
 import select
 import socket
+import threading
 import weakref
 from collections.abc import Callable, Iterable, Sequence
 from itertools import count
 from math import ceil
-from typing import Any, Self
+from typing import Any, Protocol, Self
 
 from palm.errors import HarnessError
-from palm.sim.kernel import FOREVER, NANOSECONDS
+from palm.sim.kernel import FOREVER, NANOSECONDS, Kernel
 from palm.sim.services.advice import no_service_at
 from palm.sim.services.connection import Connection
 from palm.sim.services.service import LOOPBACK, Directory, directory_of
@@ -31,8 +32,34 @@ from palm.sim.user_code.refusals import SOCKET
 from palm.sim.user_code.refused_calls import refusal
 from palm.sim.user_code.system_calls import per_process
 
+real_poll = select.poll
 _numbers = count(1 << 24)  # far above any real descriptor
-_by_number: weakref.WeakValueDictionary[int, SimSocket] = weakref.WeakValueDictionary()
+_by_number: weakref.WeakValueDictionary[int, Selectable] = weakref.WeakValueDictionary()
+
+_SIMULATED_TCP = 253
+"""The protocol number, reserved for experiments, with which `getaddrinfo` marks a simulated service for the test's own
+code. The test may also use real sockets, and `socket()` has no other way to tell them apart.
+"""
+
+
+class Readable(Protocol):
+    """The receiving end of a connection. It calls `on_readable` when data arrives or the connection ends."""
+
+    kernel: Kernel
+    on_readable: Callable[[], None] | None
+
+    @property
+    def is_readable(self) -> bool: ...
+
+
+class Selectable(Protocol):
+    @property
+    def connection(self) -> Readable: ...
+
+
+def register(descriptor: int, selectable: Selectable) -> None:
+    """Let user code wait for a descriptor with `select` and `poll`, in simulated time."""
+    _by_number[descriptor] = selectable
 
 
 def install(patches: Patches) -> None:
@@ -76,7 +103,7 @@ class SimSocket:
         self._number = next(_numbers)
         self._is_closed = False
         self._files = 0
-        _by_number[self._number] = self
+        register(self._number, self)
 
     @property
     def connection(self) -> Connection:
@@ -86,7 +113,7 @@ class SimSocket:
         return self._connection
 
     def connect(self, address: tuple[Any, ...]) -> None:
-        directory = _directory()
+        directory = _directory() or _directory_of_test()
         host, port = os.fsdecode(address[0]), int(address[1])
         service = None if directory is None else directory.find(host, port)
         if directory is None or service is None:
@@ -110,7 +137,7 @@ class SimSocket:
 
     def recv(self, size: int, flags: int = 0) -> bytes:
         connection = self.connection
-        if not _wait([connection], self._timeout_s):
+        if not wait_readable([connection], self._timeout_s):
             if self._timeout_s == 0:
                 raise BlockingIOError(errno.EAGAIN, os.strerror(errno.EAGAIN))
             raise TimeoutError("timed out")
@@ -192,7 +219,7 @@ class SimSocket:
         self.close()
 
 
-def _wait(connections: Sequence[Connection], timeout_s: float | None) -> bool:
+def wait_readable(connections: Sequence[Readable], timeout_s: float | None) -> bool:
     """Wait in simulated time until one of the connections is readable, and return False if the wait times out."""
 
     def is_ready() -> bool:
@@ -225,6 +252,22 @@ def _directory() -> Directory | None:
     return None if environment is None else directory_of(environment.world)
 
 
+def _directory_of_test() -> Directory | None:
+    """Return the simulated services if the caller is the test itself, and not a server or another real thread."""
+    directory = directory_of(None) if current_environment() is None else None
+    return directory if directory is not None and directory.thread is threading.current_thread() else None
+
+
+def _is_simulated_wait(files: Iterable[Any]) -> bool:
+    if _is_sandboxed() or _directory():
+        return True
+    return any(isinstance(_by_number.get(_number_of(file)), SimSocket) for file in files)
+
+
+def _number_of(file: Any) -> int:
+    return file if isinstance(file, int) else int(file.fileno())
+
+
 def _refused(reason: str) -> HarnessError:
     environment = current_environment()
     return refusal(reason, None if environment is None else environment.world)
@@ -245,7 +288,7 @@ def _new(real: Callable[..., Any]) -> Callable[..., Any]:
         cls: type, family: int = -1, type: int = -1, proto: int = -1, fileno: int | None = None, **more: Any
     ) -> Any:
         is_tcp = family in (-1, socket.AF_INET, socket.AF_INET6) and type in (-1, socket.SOCK_STREAM) and fileno is None
-        if is_tcp and _directory() is not None:
+        if proto == _SIMULATED_TCP or is_tcp and _directory() is not None:
             return SimSocket()
         if _is_sandboxed():
             raise _refused(SOCKET)
@@ -256,7 +299,17 @@ def _new(real: Callable[..., Any]) -> Callable[..., Any]:
 
 def _getaddrinfo(real: Callable[..., Any]) -> Callable[..., Any]:
     def getaddrinfo(host: Any, port: Any, *args: Any, **kwargs: Any) -> Any:
-        return resolve(host, port) if _is_sandboxed() or _directory() else real(host, port, *args, **kwargs)
+        if _is_sandboxed() or _directory():
+            return resolve(host, port)
+        directory = _directory_of_test()
+        if (
+            directory is not None
+            and isinstance(host, str)
+            and str(port).isdecimal()
+            and directory.find(host, int(port))
+        ):
+            return [(socket.AF_INET, socket.SOCK_STREAM, _SIMULATED_TCP, "", (directory.address_of(host), int(port)))]
+        return real(host, port, *args, **kwargs)
 
     return getaddrinfo
 
@@ -268,11 +321,11 @@ def _gethostbyname(real: Callable[[str], str]) -> Callable[[str], Any]:
     return gethostbyname
 
 
-def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
+def _simulated(files: Iterable[Any]) -> list[tuple[Any, Readable]]:
     """Look up the connection of each simulated socket or file descriptor, and return the pairs. Raises an error if one
     of the given files is a real one.
     """
-    found = [(file, _by_number.get(file if isinstance(file, int) else file.fileno())) for file in files]
+    found = [(file, _by_number.get(_number_of(file))) for file in files]
     if not found or any(sock is None for _, sock in found):
         raise _refused(SOCKET)
     return [(file, sock.connection) for file, sock in found if sock is not None]
@@ -280,18 +333,19 @@ def _simulated(files: Iterable[Any]) -> list[tuple[Any, Connection]]:
 
 def _select(real: Callable[..., Any]) -> Callable[..., Any]:
     def select(readers: Any, writers: Any, errors: Any, timeout: float | None = None, /) -> Any:
-        if not (_is_sandboxed() or _directory()):
+        readers, writers = list(readers), list(writers)
+        if not _is_simulated_wait([*readers, *writers]):
             return real(readers, writers, errors, timeout)
         watched = _simulated([*readers, *writers])[: len(readers)]
         if not writers:
-            _wait([connection for _, connection in watched], timeout)
+            wait_readable([connection for _, connection in watched], timeout)
         return [file for file, connection in watched if connection.is_readable], list(writers), []
 
     return select
 
 
 def _poll(real: Callable[[], Any]) -> Callable[[], Any]:
-    return lambda: _Poll() if _is_sandboxed() or _directory() else real()
+    return lambda: _Poll() if _is_sandboxed() or _directory() or _directory_of_test() else real()
 
 
 class _Poll:
@@ -301,16 +355,23 @@ class _Poll:
         self._events: dict[int, int] = {}
 
     def register(self, file: Any, events: int = select.POLLIN | select.POLLOUT) -> None:
-        self._events[file if isinstance(file, int) else file.fileno()] = events
+        self._events[_number_of(file)] = events
+
+    modify = register
 
     def unregister(self, file: Any) -> None:
-        del self._events[file if isinstance(file, int) else file.fileno()]
+        del self._events[_number_of(file)]
 
     def poll(self, timeout_ms: float | None = None) -> list[tuple[int, int]]:
+        if not _is_simulated_wait(self._events):
+            real = real_poll()
+            for number, events in self._events.items():
+                real.register(number, events)
+            return list(real.poll(timeout_ms))
         watched = _simulated(self._events) if self._events else []
         if watched and not any(events & select.POLLOUT for events in self._events.values()):
             timeout_s = None if timeout_ms is None or timeout_ms < 0 else timeout_ms / 1000
-            _wait([connection for _, connection in watched], timeout_s)
+            wait_readable([connection for _, connection in watched], timeout_s)
         ready = [
             (number, self._events[number] & (select.POLLOUT | select.POLLIN * connection.is_readable))
             for number, connection in watched

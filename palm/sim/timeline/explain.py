@@ -18,6 +18,7 @@ from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Executi
 from palm.sim.user_code.origin import SourceLine
 
 MAX_LISTED_FAULTS = 6
+MAX_LISTED_WAITS = 3
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
@@ -69,6 +70,7 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
         _failures(executions),
     ):
         facts += islice(found, 1)
+    facts += _lock_waits(timeline.steps, faults)
     # Messages overtake each other in most runs. Report it only if one overwrote the other, or if nothing else happened.
     overtaken = _overtaken(executions[:MAX_COMPARED_EXECUTIONS])
     facts += islice((fact for fact in overtaken if not facts or _overwrites(*fact[1])), 1)
@@ -171,6 +173,19 @@ def _races(executions: list[Execution]) -> Iterator[Fact]:
                         f"`{other.payload}` started while {_describe_call(call)} was waiting at {cite(resumed)}.",
                         (call, other),
                     )
+
+
+def _lock_waits(steps: list[Step], faults: list[Step]) -> Iterator[Fact]:
+    """Describe the waits for database locks that are nearest to the first fault, or else the last ones."""
+    centre = faults[0].index if faults else len(steps)
+    nearest = sorted((step for step in steps if step.waited_for), key=lambda step: abs(step.index - centre))
+    for step in sorted(nearest[:MAX_LISTED_WAITS], key=lambda step: step.index):
+        waiter = f"`{step.instance}`" if step.execution is None else _describe_call(step.execution)
+        place = f" at {location(step.source)}" if step.source else ""
+        text = f"{waiter} waited in `{step.description}`{place} for {', and for '.join(step.waited_for[:3])}."
+        if step.outcome.startswith("error: "):
+            text += f" The wait ended with `{step.outcome.removeprefix('error: ')}`."
+        yield text, [step.execution] if step.execution else []
 
 
 def _overtaken(executions: list[Execution]) -> Iterator[Fact]:
@@ -328,7 +343,10 @@ def _row(step: Step, times: int = 1) -> tuple[str, ...]:
     if step.kind == EVENT:
         return time, step.instance, "", "", f"*** {step.outcome or step.description.replace('`', '')}"
     payload = "" if step.execution is None else step.execution.payload[:24]
-    text = " ".join(describe(step).split())[:100] + (f" ({times} times)" if times > 1 else "")
+    text = " ".join(describe(step).split())
+    if len(text) > 100:  # the end has a statement's conditions and its outcome
+        text = f"{text[:35]} ... {text[-60:]}"
+    text += f" ({times} times)" if times > 1 else ""
     return time, step.instance, payload, location(step.source), text
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Protocol, cast
 
 from palm.ports.host import Timer
@@ -101,7 +101,7 @@ MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
 blocking side effect is further delayed by a fraction of the function's configured processing time.
 """
 
-REQUEST_KINDS = frozenset({"http", "redis", "journal"})
+REQUEST_KINDS = frozenset({"http", "redis", "postgres", "smtp", "journal"})
 """The kinds of side effect that are requests to a server. For these kinds, the simulator can refuse the connection or
 drop the reply.
 """
@@ -122,6 +122,7 @@ class Effect:
         source: The innermost line of the user's own code, or None if only library code is running.
         outcome: A short summary of the result, which is set when the operation has finished.
         fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request.
+        waited_for: A description of each holder of a database lock for which the operation had to wait.
     """
 
     process: Process
@@ -132,6 +133,7 @@ class Effect:
     source: SourceLine | None
     outcome: str = ""
     fault: Delay | Refuse | LoseReply | None = None
+    waited_for: list[str] = field(default_factory=list)
 
 
 Observer = Callable[[Effect, Phase], Fault | None]

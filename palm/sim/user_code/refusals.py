@@ -13,10 +13,14 @@ NO_NETWORK = (
     "reach other servers with `self.call`, and put the outside world behind a server of its own that the scenario "
     "replaces, or in a function that your test patches"
 )
-SOCKET = f"a socket cannot be opened in the simulator, except to a simulated HTTP or Redis service: {NO_NETWORK}"
+SOCKET = f"a socket cannot be opened in the simulator, except to a simulated service: {NO_NETWORK}"
 DATABASE = (
     "a socket cannot be opened in the simulator, so this database is unreachable: use an SQLite file in `sim.folder`, "
     "or put the queries in a function that your test patches"
+)
+POSTGRES = (
+    "a socket cannot be opened in the simulator, so this PostgreSQL server is unreachable: connect to the URL that "
+    "`sim.postgres()` returns"
 )
 KAFKA = (
     "Kafka is not simulated: in the test, give the job a list of payloads as its source, and read its results from "
@@ -37,6 +41,9 @@ WAIT = (
 )
 INPUT = "there is no keyboard input in the simulator: take what you need from the message"
 OTHER_PROCESS = "a simulated process can signal only itself: stop others with `crash` in the scenario"
+
+lifted: set[str] = set()
+"""The refusals that do not apply at present, because the simulation has a service for those calls."""
 
 REFUSED: tuple[tuple[str, str, str], ...] = (
     ("_thread", "start_new_thread", THREAD),
@@ -75,8 +82,8 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("grpc.aio", "insecure_channel", SOCKET),
     ("grpc.aio", "secure_channel", SOCKET),
     # These open their sockets in C, where the sandbox cannot see them.
-    ("psycopg", "connect", DATABASE),
-    ("psycopg2", "connect", DATABASE),
+    ("psycopg", "connect", POSTGRES),
+    ("psycopg2", "connect", POSTGRES),
     ("MySQLdb", "connect", DATABASE),
     ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
     ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),

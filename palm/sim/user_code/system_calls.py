@@ -14,7 +14,7 @@ from typing import Any
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.origin import is_importing
-from palm.sim.user_code.refusals import OTHER_PROCESS
+from palm.sim.user_code.refusals import OTHER_PROCESS, lifted
 from palm.sim.user_code.refused_calls import refusal
 
 # -- randomness--------------------------------------------------------------------------------------------------------
@@ -80,7 +80,7 @@ def uuid4(real: Callable[[], uuid.UUID]) -> Callable[[], uuid.UUID]:
 def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
     def refused(*args: Any, **kwargs: Any) -> Any:
         environment = current_environment()
-        if environment is not None and environment.refuses and not is_importing():
+        if environment is not None and environment.refuses and reason not in lifted and not is_importing():
             raise refusal(reason, environment.world)
         return real(*args, **kwargs)
 

@@ -1,0 +1,125 @@
+"""Replaces the functions in which psycopg 3 and psycopg2 wait for their sockets.
+
+Drivers that use Python's sockets, such as asyncpg and pg8000, need nothing here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Generator
+from contextlib import closing, suppress
+from functools import partial
+from importlib import import_module
+from select import POLLIN, POLLOUT
+from typing import Any
+
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.services.postgres.bridge import Bridge, Bridges, poll_descriptor
+from palm.sim.services.service import Service
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.environment import current_environment
+from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.refusals import POSTGRES, lifted
+from palm.sim.user_code.refused_calls import refusal
+
+MAX_TEST_WAIT_S = 600.0
+"""How long a statement of the test itself may wait, in simulated time. Nothing else would end such a wait."""
+
+Steps = Generator[Any, Any, Any]
+"""One of psycopg's I/O generators. It yields the events that it needs, with the descriptor while it is connecting."""
+
+_READ, _WRITE = 1, 2  # psycopg's flags
+
+
+class Drivers:
+    """Routes the libpq connections to one simulated service through the simulator, until `patches` are restored."""
+
+    def __init__(self, bridges: Bridges, service: Service, patches: Patches) -> None:
+        self._bridges = bridges
+        self._service = service
+        lifted.add(POSTGRES)
+        patches.undo.append(partial(lifted.discard, POSTGRES))
+        with suppress(ImportError):
+            from psycopg import errors, waiting
+
+            self._timeout_error = getattr(errors, "_WaitTimeout", TimeoutError)
+            patches.set(waiting, "wait", self._run)
+            patches.set(waiting, "wait_async", self._run_async)
+            patches.set(waiting, "wait_conn", self._connect)
+            patches.set(waiting, "wait_conn_async", self._connect_async)
+            if hasattr(waiting, "wait_connect_gen"):  # later versions connect in C, unless told otherwise
+                patches.set(waiting, "wait_connect", waiting.wait_connect_gen)
+        with suppress(ImportError):
+            extensions = import_module("psycopg2.extensions")
+            patches.undo.append(partial(extensions.set_wait_callback, extensions.get_wait_callback()))
+            extensions.set_wait_callback(self._run_psycopg2)
+
+    def _connect(self, steps: Steps, interval: float = 0.0, timeout: float | None = None) -> Any:
+        with closing(steps):
+            return self._run(steps, None, interval, timeout)
+
+    async def _connect_async(self, steps: Steps, interval: float = 0.0, timeout: float | None = None) -> Any:
+        with closing(steps):
+            return await self._run_async(steps, None, interval, timeout)
+
+    def _run(self, steps: Steps, fileno: int | None, interval: float = 0.0, timeout: float | None = None) -> Any:
+        waits, ready = self._waits(steps, fileno, interval, timeout), None
+        while True:
+            try:
+                descriptor, bridge, events, timeout_s = waits.send(ready)
+            except StopIteration as stop:
+                return stop.value
+            ready = bridge.wait(events, timeout_s) if bridge else poll_descriptor(descriptor, events, timeout_s)
+
+    async def _run_async(
+        self, steps: Steps, fileno: int | None, interval: float = 0.0, timeout: float | None = None
+    ) -> Any:
+        if current_process() is None:  # the test's own event loop is a real one
+            return self._run(steps, fileno, interval, timeout)
+        waits, ready = self._waits(steps, fileno, interval, timeout), None
+        while True:
+            try:
+                _, bridge, events, timeout_s = waits.send(ready)
+            except StopIteration as stop:
+                return stop.value
+            ready = await bridge.wait_async(events, timeout_s)
+
+    def _waits(self, steps: Steps, fileno: int | None, interval: float, timeout: float | None) -> Steps:
+        """Drive a generator of psycopg. Yields what to wait for, and receives the `poll` events that occurred."""
+        kernel = self._service.kernel
+        began_ns = kernel.now
+        try:
+            wanted = next(steps)
+            while True:
+                descriptor, flags = wanted if fileno is None else (fileno, wanted)
+                bridge = self._bridge_of(descriptor, is_connecting=fileno is None)
+                events = POLLIN * bool(flags & _READ) | POLLOUT * bool(flags & _WRITE)
+                remaining_s = interval if timeout is None else timeout - (kernel.now - began_ns) / NANOSECONDS
+                ready = yield descriptor, bridge, events, max(0.0, min(interval, remaining_s))
+                began_ns -= round(interval * NANOSECONDS) if bridge is None and not ready else 0  # real time passed
+                wanted = steps.send(_READ * bool(ready & ~POLLOUT) | _WRITE * bool(ready & POLLOUT))
+                waited_s = (kernel.now - began_ns) / NANOSECONDS
+                if timeout is not None and waited_s >= timeout:
+                    raise self._timeout_error("wait timeout expired")
+                if waited_s > MAX_TEST_WAIT_S and current_environment() is None:
+                    raise AssertionError(
+                        f"the test's own statement has waited for {MAX_TEST_WAIT_S:g} simulated seconds"
+                    )
+        except StopIteration as stop:
+            return stop.value
+
+    def _run_psycopg2(self, connection: Any) -> None:
+        def steps() -> Steps:
+            while flags := connection.poll():  # POLL_READ and POLL_WRITE equal psycopg 3's flags
+                while not (yield (connection.fileno(), flags) if is_connecting else flags):
+                    pass
+
+        is_connecting = connection.status == 0  # STATUS_SETUP
+        self._run(steps(), None if is_connecting else connection.fileno(), interval=1.0)
+
+    def _bridge_of(self, descriptor: int, *, is_connecting: bool) -> Bridge | None:
+        """Return a socket's bridge. Only the test may use a socket without one, which leads to another server."""
+        bridges, environment = self._bridges, current_environment()
+        bridge = bridges.take_over(descriptor, self._service) if is_connecting else bridges.find(descriptor)
+        if bridge is None and environment is not None:
+            raise refusal(POSTGRES, environment.world)
+        return bridge
