@@ -184,7 +184,7 @@ class SimWorld:
         return current_process() is not None and self._cluster.world.stacks.is_in_thread
 
     def journal(self, url: str) -> Journal:
-        return self._cluster.world.journal
+        return self._cluster.world.journal.at(url)
 
     def end(self) -> None:
         host, engine = self._host, self._engine

@@ -250,7 +250,9 @@ def test_another_protocol_is_refused_without_advice_about_http() -> None:
 
     with Simulation() as sim:
         sim.serve(Mailer, name="mailer")
-        with pytest.raises(HandlerFailed, match="mail.test:25, and only HTTP and Redis can be simulated"):
+        with pytest.raises(
+            HandlerFailed, match="mail.test:25, and only HTTP, Redis, PostgreSQL, S3 and SMTP can be simulated"
+        ):
             sim.client().call("mailer.send", b"")
 
 

@@ -51,6 +51,8 @@ class Session:
             opening = pop_message(self._unparsed, has_kind=False)
             return None if opening is None else Request("", False, partial(self._open, opening))
         self._messages += iter(partial(pop_message, self._unparsed), None)
+        if self._messages and self._messages[-1].kind == b"X":  # Terminate
+            return Request("", False, self._terminate)
         ends = [index for index, message in enumerate(self._messages, 1) if message.kind in _AWAITS_REPLY]
         if not ends:
             return None
@@ -68,6 +70,10 @@ class Session:
 
     def close(self) -> None:
         self._backend.close()
+
+    def _terminate(self) -> None:
+        self._backend.close()
+        self._client.hang_up()
 
     def _open(self, opening: Message) -> None:
         if opening.body.startswith(_CANCEL_REQUEST):

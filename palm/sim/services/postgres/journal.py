@@ -1,0 +1,87 @@
+"""Runs PALM's production journal on the simulation's PostgreSQL database."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from functools import partial
+
+from palm.journal.pool import PooledJournal
+from palm.journal.subscriptions import channel_id
+from palm.journal.urls import database_at
+from palm.ports.journal import Transaction
+from palm.sim.journal import SimJournal
+from palm.sim.services.postgres.backend import Backend, Batch
+from palm.sim.services.postgres.database import Database
+from palm.sim.services.postgres.server import NAME
+from palm.sim.services.postgres.wire import Message, pop_message, startup_message
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.environment import outside_user_code
+
+
+class Journals:
+    """Opens the journals of one simulation's clients, and relays their notifications.
+
+    In production each client listens in a thread that waits for real pipes. Here one connection listens for all of
+    them. This class implements `palm.sim.services.service.Client` for that connection.
+    """
+
+    owner = "the journal's listener"
+
+    def __init__(self, database: Database, simulated: SimJournal) -> None:
+        self.simulated = simulated
+        self._database = database
+        self._backend = Backend(database, self)
+        self._channels: dict[bytes, str] = {}
+        self._is_migrated = False
+
+    def open(self, url: str) -> PooledJournal | None:
+        """Return a new handle on the journal, or None if the URL refers to another database."""
+        if not re.search(rf"\b{self._database.server.port}\b", url):
+            return None
+        with outside_user_code():
+            journal = _Journal(self, url)
+            if not self._is_migrated:  # as a deployment does, so that the migrations are not steps of every run
+                self._is_migrated = True
+                self._backend.submit(Batch([startup_message(NAME, NAME)], ""))
+                with closing(journal), journal.transaction(read_only=True):
+                    pass
+        return journal
+
+    def listen(self, channel: str) -> None:
+        if (name := channel_id(channel).encode()) not in self._channels:
+            self._channels[name] = channel
+            with outside_user_code():
+                self._backend.submit(Batch([Message(b"Q", b"LISTEN %s\0" % name)], ""))
+
+    def reply(self, data: bytes, outcome: str | None = None) -> None:
+        for message in iter(partial(pop_message, bytearray(data)), None):
+            if message.kind == b"A":
+                name, text, _ = message.body[4:].split(b"\0")
+                self.simulated.publish(self._channels[name], text.decode())
+
+    def report_wait(self, holder: str) -> None:
+        """Do nothing, because LISTEN does not wait."""
+
+    def hang_up(self) -> None:
+        """Do nothing, because subscribers also poll the journal."""
+
+
+class _Journal(PooledJournal):
+    """The production journal, which the faults `journal.down` and `journal.full` also affect."""
+
+    def __init__(self, journals: Journals, url: str) -> None:
+        super().__init__(database_at(url))
+        self._journals = journals
+
+    @contextmanager
+    def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
+        with super().transaction(read_only=read_only) as tx:
+            yield tx
+            if current_process() is not None:
+                self._journals.simulated.check_commit(writes=not read_only)
+
+    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
+        self._journals.listen(channel)
+        return self._journals.simulated.subscribe(channel, callback)
