@@ -38,6 +38,7 @@ class TaskTransaction:
         self.namespace = namespace
         self.now = time.time()
         self.notices: list[tuple[str, str]] = []
+        self._unsent: list[tuple[str, str]] = []
         self._prefers_indexes = False
         self.skip_locked = "" if dialect == "sqlite" else "FOR UPDATE SKIP LOCKED"
 
@@ -106,16 +107,23 @@ class TaskTransaction:
 
     def notify(self, server: str, text: str = "") -> None:
         self.notices.append((server, text))
-        self.raw.notify(work_channel(self.namespace, server), text)
+        self._unsent.append((work_channel(self.namespace, server), text))
 
     def notify_finished(self, numbers: Collection[int]) -> None:
-        self.raw.notify(FINISHED_CHANNEL, f"{min(numbers)} {max(numbers)}")
+        self._unsent.append((FINISHED_CHANNEL, f"{min(numbers)} {max(numbers)}"))
+
+    def send_notifications(self) -> None:
+        """Pass the notifications to the database. Doing so last lets them share the commit's round trip."""
+        for channel, text in self._unsent:
+            self.raw.notify(channel, text)
 
 
 @contextmanager
 def task_transaction(journal: Journal, namespace: str) -> Iterator[TaskTransaction]:
     with journal.transaction() as tx:
-        yield TaskTransaction(tx, journal.dialect, namespace)
+        tasks = TaskTransaction(tx, journal.dialect, namespace)
+        yield tasks
+        tasks.send_notifications()
 
 
 def final_state(error: PalmError) -> str:
