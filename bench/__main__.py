@@ -1,42 +1,73 @@
-"""`python -m bench [NAME] [--json]`: run one benchmark or all of them, and compare PALM with a baseline."""
+"""`python -m bench [NAME ...]`: run benchmarks, and compare PALM with a baseline or with other systems."""
 
 from __future__ import annotations
 
 import argparse
 import json
 import sys
+import traceback
+from collections.abc import Iterable
 from importlib import import_module
+from time import monotonic
+
+from bench import table
+from bench.figures import Figure
 
 NAMES = (
+    *("shapes", "other_shapes", "word_count", "keyed_totals", "keyed_memory", "csv_job"),
     *("shared_server", "scale_out", "overload", "sick_worker"),
     *("echo", "call", "call_traced", "call_threads", "call_nested", "call_store", "call_peers", "callers"),
     *("stream", "chain", "butterfly", "dispatch", "apart", "loss", "calls", "store", "secure", "neighbours"),
     *("large", "idle", "startup", "memory", "butterfly_memory", "java_server", "java_client"),
     *("durable", "durable_restart"),
-    *("tasks_bulk", "tasks_single", "task_start", "task_idle"),
-    *("keyed_stream", "keyed_memory"),
+    *("postgres_tasks", "tasks_bulk", "tasks_single", "task_start", "task_idle"),
     *("gateway_call", "http_calls", "gateway_memory", "page"),
     *("sim", "sim_nodes", "sim_links", "sim_rate", "sim_seeds", "sim_tests", "sim_memory", "predict"),
 )
-"""The benchmarks. Each is a module of that name with a `measure` function."""
+"""The benchmarks. Each is a module whose function `measure` returns a `Figure` or yields several."""
+
+ROUNDS = 5
+SLOW = ("shared_server", "scale_out", "overload", "sick_worker")
+"""The benchmarks that have one round by default, because it takes most of a minute."""
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__)
-    parser.add_argument("name", nargs="?", choices=(*NAMES, "all"), default="all")
-    parser.add_argument("--json", action="store_true", help="print a JSON object, or a list of them for all")
-    parser.add_argument("--rounds", type=int, default=5, help="alternating rounds per side (default: %(default)s)")
+    parser = argparse.ArgumentParser(prog="python -m bench", description=__doc__, epilog=f"names: {', '.join(NAMES)}")
+    parser.add_argument("names", nargs="*", metavar="NAME", help="default: all, or with --record those of the table")
+    parser.add_argument("--json", action="store_true", help="print a JSON object, or a list for several figures")
+    parser.add_argument("--rounds", type=int, help=f"alternating rounds per side (default: {ROUNDS}, or 1 if slow)")
     parser.add_argument("--smoke", action="store_true", help="run one tiny round, only to check that it works")
+    parser.add_argument("--record", action="store_true", help="write the figures to docs/performance.md and the README")
     args = parser.parse_args()
-    figures = []
-    rounds = 1 if args.smoke else max(1, args.rounds)
-    for name in NAMES if args.name == "all" else (args.name,):
-        figure = import_module(f"bench.{name}").measure(smoke=args.smoke, rounds=rounds)
-        figures.append(figure.as_json())
-        print(figure.as_line(), file=sys.stderr if args.json else sys.stdout, flush=True)
+    if unknown := set(args.names) - {*NAMES, "all"}:
+        parser.error(f"no benchmark is called {', '.join(sorted(unknown))}; --help lists the names")
+    names = NAMES if "all" in args.names else args.names or (table.BENCHMARKS if args.record else NAMES)
+    figures, failed, began = [], [], monotonic()
+    for name in names:
+        rounds = 1 if args.smoke else max(1, args.rounds or (1 if name in SLOW else ROUNDS))
+        try:
+            for figure in _figures_of(name, args.smoke, rounds):
+                figures.append(figure.as_json())
+                line = f"[{monotonic() - began:3.0f} s] {figure.as_line()}"
+                print(line, file=sys.stderr if args.json else sys.stdout, flush=True)
+                if args.record and not args.smoke:
+                    table.record(figure.as_json())
+        except Exception:
+            traceback.print_exc()
+            failed.append(name)
     if args.json:
-        print(json.dumps(figures if args.name == "all" else figures[0], indent=2))
-    return 0
+        print(json.dumps(figures[0] if len(figures) == 1 else figures, indent=2))
+    elif args.record and args.smoke:
+        print(*table.rendered({figure["bench"]: figure for figure in figures}).values(), sep="\n\n")
+        print("\nNothing was recorded, because this was a smoke test.")
+    if failed:
+        print(f"failed: {' '.join(failed)}", file=sys.stderr)
+    return 1 if failed else 0
+
+
+def _figures_of(name: str, smoke: bool, rounds: int) -> Iterable[Figure]:
+    measured: Figure | Iterable[Figure] = import_module(f"bench.{name}").measure(smoke=smoke, rounds=rounds)
+    return [measured] if isinstance(measured, Figure) else measured
 
 
 if __name__ == "__main__":

@@ -18,7 +18,7 @@ from typing import Any
 
 import grpc
 
-from bench.figures import Figure, alternate
+from bench.figures import Figure, by_system
 from bench.processes import Fleet, ask, free_port
 from bench.timing import timed_calls
 
@@ -43,11 +43,11 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         def p50_us(system: str) -> float:
             return float(median(clients[system](**common))) / 1e3
 
-        results = dict(zip(clients, alternate(rounds, *(partial(p50_us, member) for member in clients)), strict=True))
+        results = by_system(rounds, {system: partial(p50_us, system) for system in clients})
     medians = {system: median(figures) for system, figures in results.items()}
     return Figure(
         bench="call_peers",
-        unit="us p50",
+        unit="µs (median)",
         palm=medians["RegisteredServer"],
         raw=None,
         ratio=None,

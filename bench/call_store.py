@@ -32,7 +32,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
             lambda: p50_us("time_calls") + median(ask("bench.call_store:commits", **common)) / 1e3,
         )
     target = "at most 1.5 of a call and a commit"
-    return compared("call_store", "us p50", palm, baseline, target, lambda _, ratio: ratio <= 1.5, **common)
+    return compared("call_store", "µs (median)", palm, baseline, target, lambda _, ratio: ratio <= 1.5, **common)
 
 
 def commits(calls: int, payload_bytes: int, warm_up: int) -> list[int]:

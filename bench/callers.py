@@ -1,6 +1,6 @@
 """The calls per second of 64 coroutines that share an `AsyncClient`, as the request handlers of a web server do.
 
-The baseline is release 0.2.0, so the programs use only the public API.
+The baseline is the previous release, so the programs use only the public API.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from pathlib import Path
 
 from bench.figures import Figure, alternate, compared
 from bench.processes import REPOSITORY, Fleet, answer_of
-from bench.release import ECHO_SERVER, released_tree
+from bench.release import ECHO_SERVER, NO_SLOWER, is_no_slower, released_tree
 
 CLIENT = """
 import asyncio, sys, time, palm
@@ -39,8 +39,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         server.write_text(ECHO_SERVER)
         run = partial(calls_per_s, server=server, calls_per_caller=10 if smoke else 1_000)
         current, released = alternate(rounds, partial(run, REPOSITORY), partial(run, release))
-    target = "at least 2.5 of release 0.2.0"
-    return compared("callers", "calls/s", current, released, target, lambda _, ratio: ratio >= 2.5)
+    return compared("callers", "calls/s", current, released, NO_SLOWER, is_no_slower)
 
 
 def calls_per_s(source: Path, server: Path, calls_per_caller: int) -> float:

@@ -8,7 +8,7 @@ from os import urandom
 from time import monotonic, perf_counter, perf_counter_ns, process_time, sleep
 from typing import Iterator
 
-from bench.timing import in_threads, timed_calls
+from bench.timing import timed_calls
 from palm import AsyncClient, Client
 from palm.core.client.window import WINDOW
 
@@ -59,13 +59,11 @@ def timed(
     return rate, sorted(times)[-(-99 * len(times) // 100) - 1] / 1e6
 
 
-def echo(
-    etcd: str, calls: int, payload_bytes: int, warm_up: int, route: str = "echo.echo", threads: int = 1
-) -> list[int]:
-    """Return the round-trip times (ns) of the sequential calls that each thread makes on one client."""
+def echo(etcd: str, calls: int, payload_bytes: int, warm_up: int, route: str = "echo.echo") -> list[int]:
+    """Return the round-trip times (ns) of sequential calls."""
     payload = b"x" * payload_bytes
     with Client(etcd) as client:
-        return in_threads(threads, lambda: timed_calls(lambda: client.call(route, payload), calls, warm_up))
+        return timed_calls(lambda: client.call(route, payload), calls, warm_up)
 
 
 def echo_traced(etcd: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:

@@ -15,7 +15,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     return latency("echo", "bench.client:echo", smoke=smoke, rounds=rounds)
 
 
-def latency(name: str, client: str, *, smoke: bool, rounds: int, threads: int = 1, **more: Any) -> Figure:
+def latency(name: str, client: str, *, smoke: bool, rounds: int, **more: Any) -> Figure:
     """Compare raw pyzmq with the function `client`, which gets `more` and returns the times of its calls."""
     calls, warm_up = (50, 20) if smoke else (3_000, 500)
     tails: dict[str, list[float]] = {"palm": [], "raw": []}
@@ -31,8 +31,6 @@ def latency(name: str, client: str, *, smoke: bool, rounds: int, threads: int = 
             fleet.server("front", etcd)
         (address,) = fleet.announcing("bench.raw:serve_echo", copy=True)
         common = {"calls": calls, "payload_bytes": PAYLOAD_BYTES, "warm_up": warm_up}
-        if threads > 1:
-            common["threads"] = threads
         palm, raw = alternate(
             rounds,
             lambda: p50_us(ask(client, etcd=etcd, **common, **more), "palm"),
@@ -40,7 +38,7 @@ def latency(name: str, client: str, *, smoke: bool, rounds: int, threads: int = 
         )
     return compared(
         name,
-        "us p50",
+        "µs (median)",
         palm,
         raw,
         "at most 2.0 of raw's p50",

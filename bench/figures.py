@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from dataclasses import dataclass, field
+from importlib.util import find_spec
 from statistics import median
-from typing import Any, Callable, Sequence
+from typing import Any, Callable, Mapping, Sequence
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -18,7 +20,8 @@ class Figure:
     ratio: float | None
     target: str
     """A description of the target."""
-    met: bool
+    met: bool | None
+    """None if the target refers to a peer that is not installed."""
     series: Sequence[float] = ()
     """The median at each size, if the benchmark has several. `palm` is the last of them."""
     palm_rounds: Sequence[float] = ()
@@ -26,7 +29,7 @@ class Figure:
     ratio_spread: Sequence[float] = ()
     """The lowest and highest ratio of any single round."""
     systems: dict[str, float] = field(default_factory=dict)
-    """For a comparison of several systems: the median of each, by name."""
+    """For a comparison of several systems: the median of each, by name. PALM comes first."""
     more: dict[str, Any] = field(default_factory=dict)
 
     def as_json(self) -> dict[str, Any]:
@@ -54,7 +57,7 @@ class Figure:
         if self.systems:
             baseline = f" ({', '.join(f'{name} {_short(value):g}' for name, value in self.systems.items())})"
         values = ", ".join(f"{_short(value):g}" for value in self.series or (self.palm,))
-        verdict = "met" if self.met else "MISSED"
+        verdict = {True: "met", False: "MISSED", None: "not compared"}[self.met]
         return f"{self.bench}: {values} {self.unit}{baseline}{ratio}; target {self.target}: {verdict}"
 
 
@@ -89,6 +92,41 @@ def compared(
         ratio_spread=(min(pairs), max(pairs)),
         more=more,
     )
+
+
+def among(bench: str, unit: str, results: dict[str, list[float]], peer: str, bound: str, factor: float = 1) -> Figure:
+    """Summarize the rounds of several systems, of which PALM is the first.
+
+    The target is that PALM's median is `bound` ("at least" or "at most") `factor` times that of the system `peer`.
+    """
+    medians = {system: median(rounds) for system, rounds in results.items()}
+    palm = medians["PALM"]
+    ratio = palm / medians[peer] if peer in medians else None
+    return Figure(
+        bench=bench,
+        unit=unit,
+        palm=palm,
+        raw=medians.get(peer),
+        ratio=ratio,
+        target=f"{bound} {factor:g} times {peer}",
+        met=None if ratio is None else ratio >= factor if bound == "at least" else ratio <= factor,
+        palm_rounds=results["PALM"],
+        raw_rounds=results.get(peer, ()),
+        systems=medians,
+    )
+
+
+def by_system(rounds: int, systems: Mapping[str, Callable[[], float]]) -> dict[str, list[float]]:
+    """Like `alternate`, for sides that have names."""
+    return dict(zip(systems, alternate(rounds, *systems.values()), strict=True))
+
+
+def is_installed(peer: str, *modules: str) -> bool:
+    """Return whether an optional peer's modules are installed, and print a note if they are not."""
+    if all(map(find_spec, modules)):
+        return True
+    print(f"{peer} is left out: it needs the extra `bench`", file=sys.stderr)
+    return False
 
 
 def _short(value: float) -> float:

@@ -25,7 +25,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
             lambda: median(ask("bench.client:echo", etcd=etcd, **common)) / 1e3,
         )
     target = "at most 2.0 of a call by Python's client"
-    return compared("gateway_call", "us p50", palm, baseline, target, lambda _, ratio: ratio <= 2.0, **common)
+    return compared("gateway_call", "µs (median)", palm, baseline, target, lambda _, ratio: ratio <= 2.0, **common)
 
 
 def echo(url: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:

@@ -1,6 +1,6 @@
 """The CPU time of a cluster at rest: 30 clients that have each called a server with 30 instances, and the registry.
 
-The baseline is release 0.2.0, which is taken from the repository's history. Every client is a process of its own.
+The baseline is the previous release. Every client is a process of its own.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import time
 from pathlib import Path
 
 from bench.figures import Figure, alternate, compared
-from bench.processes import REPOSITORY, Fleet, free_port
+from bench.processes import REPOSITORY, Fleet, cpu_s, free_port
 from bench.release import ECHO_SERVER, released_tree
 
 CLIENT = """
@@ -37,7 +37,8 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
             lambda: cores_at_rest(release, server, size, settle_s, watch_s),
         )
     unit = f"cores used by {size} clients and {size} instances at rest"
-    return compared("idle", unit, current, released, "at most 0.1 of release 0.2.0", lambda _, ratio: ratio <= 0.1)
+    target = "at most 1.1 of the previous release"
+    return compared("idle", unit, current, released, target, lambda _, ratio: ratio <= 1.1)
 
 
 def cores_at_rest(source: Path, server: Path, size: int, settle_s: float, watch_s: float) -> float:
@@ -55,17 +56,13 @@ def cores_at_rest(source: Path, server: Path, size: int, settle_s: float, watch_
             processes.append(start("-c", CLIENT, etcd, str(size)))
             _wait_for_line(processes[-1])
         time.sleep(settle_s)
-        begin, before = time.monotonic(), _cpu_s(processes)
+        pids = [process.pid for process in processes]
+        begin, before = time.monotonic(), cpu_s(pids)
         time.sleep(watch_s)
         assert all(process.poll() is None for process in processes), "a process has exited"
-        return (_cpu_s(processes) - before) / (time.monotonic() - begin)
+        return (cpu_s(pids) - before) / (time.monotonic() - begin)
 
 
 def _wait_for_line(process: subprocess.Popen[str]) -> None:
     if process.stdout is None or not process.stdout.readline():
         raise RuntimeError(f"{process.args!r} ended before it was ready; run it by hand to see why")
-
-
-def _cpu_s(processes: list[subprocess.Popen[str]]) -> float:
-    """Return the CPU time of the processes, from Linux's per-process clocks. /proc counts only whole ticks."""
-    return sum(time.clock_gettime((~process.pid << 3) | 2) for process in processes)

@@ -1,19 +1,17 @@
-"""The client's peak memory for the stream of `bench.keyed_stream`. It must not grow with the number of keys."""
+"""The client's peak memory for the job of `keyed_totals`. It must not grow when there are ten times as many keys."""
 
 from __future__ import annotations
 
 from bench.figures import Figure
-from bench.keyed_stream import start_servers
+from bench.keyed_totals import start_server
 from bench.processes import Fleet, ask
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    many, few = (1_000, 200) if smoke else (1_000_000, 200_000)
+    many, few = (2_000, 200) if smoke else (2_000_000, 200_000)
     with Fleet() as fleet:
-        etcd = start_servers(fleet, "Users", "Minutes")
-        at_many, at_few = (
-            ask("bench.keyed_stream:named_job", etcd=etcd, events=keys, users=keys)["peak_mib"] for keys in (many, few)
-        )
+        etcd = start_server(fleet)
+        at_many, at_few = (ask("bench.keyed_totals:peak_mib", etcd=etcd, users=keys) for keys in (many, few))
     return Figure(
         bench="keyed_memory",
         unit=f"MiB peak of the client at {many} keys",

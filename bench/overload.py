@@ -11,9 +11,7 @@ from bench.load.system import System, Workers
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    return compare(
-        "overload", "answers in time per s, of 50, at twice the load", at_least=45, smoke=smoke, rounds=rounds
-    )
+    return compare("overload", "answers in time per s", at_least=45, smoke=smoke, rounds=rounds)
 
 
 def workload(system: System, workers: Workers, scale: float) -> float:

@@ -10,9 +10,11 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from pathlib import Path
+from threading import Timer
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Callable, Self
 
 from palm.real.etcd import Ports
 
@@ -37,7 +39,9 @@ class Fleet:
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, tb: TracebackType | None) -> None:
         # Stop the registry last, because servers deregister when they exit.
         for process in reversed(self._processes):
-            if process.poll() is None:
+            if process.stdin is not None:
+                process.stdin.close()
+            elif process.poll() is None:
                 process.send_signal(signal.SIGTERM)
             try:
                 process.wait(END_S)
@@ -86,6 +90,31 @@ class Fleet:
         """Start `module:function`, and return the line of JSON that it prints once it is serving."""
         return json.loads(_first_line(self.child(target, **arguments)))
 
+    def rounds(self, target: str, package: Path = REPOSITORY, **arguments: Any) -> Callable[[], Any]:
+        """Start the generator `module:function`, and return a function that gets its next value.
+
+        The process stays warm from round to round. It imports `palm` from the folder `package`.
+        """
+        process = subprocess.Popen(
+            [sys.executable, "-P", "-m", "bench.child", target, json.dumps(arguments)],
+            env=_environment() | {"PYTHONPATH": python_path(package)},
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        self._processes.append(process)
+
+        def next_value() -> Any:
+            print(file=process.stdin, flush=True)
+            return json.loads(_first_line(process))
+
+        return next_value
+
+
+def python_path(package: Path) -> str:
+    """Return the PYTHONPATH with which `python -P` finds `palm` in `package`, and the benchmarks in the repository."""
+    return os.pathsep.join([str(package), str(REPOSITORY)])
+
 
 def answer_of(process: subprocess.Popen[str]) -> Any:
     """Wait for a child's function and return its result. Raises RuntimeError if the child failed."""
@@ -110,6 +139,11 @@ def free_port() -> int:
 _held: list[Ports] = []
 
 
+def cpu_s(pids: list[int]) -> float:
+    """Return the CPU time of live processes, from Linux's per-process clocks. /proc counts only whole ticks."""
+    return sum(time.clock_gettime((~pid << 3) | 2) for pid in pids)
+
+
 def peak_rss_kib(pid: int) -> int:
     """Return a live process's peak memory. Uses VmHWM, because `getrusage` includes the peak before `exec`."""
     for line in Path(f"/proc/{pid}/status").read_text().splitlines():
@@ -125,7 +159,12 @@ def _environment() -> dict[str, str]:
 
 def _first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
-    line = process.stdout.readline()
+    watchdog = Timer(ROUND_S, process.kill)
+    watchdog.start()
+    try:
+        line = process.stdout.readline()
+    finally:
+        watchdog.cancel()
     if not line:
-        raise RuntimeError(f"{process.args!r} ended before it was ready; run it by hand to see why")
+        raise RuntimeError(f"{process.args!r} ended without an answer; run it by hand to see why")
     return line

@@ -12,8 +12,6 @@ from typing import Any
 
 import zmq
 
-from bench.timing import in_threads
-
 DRAIN = 256
 
 
@@ -117,13 +115,9 @@ def chain(first: str, last: str, messages: int, payload_bytes: int, window: int,
     return _pumped(push, pull, messages, payload_bytes, window, warm_up, True)
 
 
-def echo(address: str, calls: int, payload_bytes: int, warm_up: int, threads: int = 1) -> list[int]:
-    """Return the round-trip times (ns) of the sequential messages that each thread sends on a socket of its own."""
+def echo(address: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
+    """Return the round-trip times (ns) of sequential messages."""
     context = zmq.Context()
-    return in_threads(threads, lambda: _echo(context, address, calls, payload_bytes, warm_up))
-
-
-def _echo(context: Any, address: str, calls: int, payload_bytes: int, warm_up: int) -> list[int]:
     dealer = _socket(context, zmq.DEALER)
     dealer.connect(address)
     payload = b"x" * payload_bytes

@@ -1,4 +1,4 @@
-"""Release 0.2.0 as a baseline, taken from the repository's history."""
+"""The previous release as a baseline, taken from the repository's history."""
 
 from __future__ import annotations
 
@@ -13,7 +13,10 @@ from pathlib import Path
 
 from bench.processes import REPOSITORY
 
-COMMIT = "111f6cd"
+COMMIT = "334e9b3d"
+
+NO_SLOWER = "at least 0.9 of the previous release"
+"""The target for a rate. It allows for noise."""
 
 ECHO_SERVER = """
 import palm
@@ -26,12 +29,16 @@ class Work(palm.RegisteredServer):
 
 
 @contextmanager
-def released_tree() -> Iterator[Path]:
-    """Yield a temporary folder with the files of the release."""
-    archive = subprocess.run(["git", "archive", COMMIT], cwd=REPOSITORY, capture_output=True, check=True)
+def released_tree(*paths: str) -> Iterator[Path]:
+    """Yield a temporary folder with all files of the release, or with those under `paths`."""
+    archive = subprocess.run(["git", "archive", COMMIT, *paths], cwd=REPOSITORY, capture_output=True, check=True)
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
         yield Path(folder)
+
+
+def is_no_slower(rate: float, ratio: float) -> bool:
+    return ratio >= 0.9
 
 
 def measure_in(tree: Path, target: str, **arguments: object) -> float:

@@ -14,7 +14,7 @@ LATE_WORKERS = ("b", "c", "d")
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    return compare("scale_out", "times the ideal when three workers join", at_most=1.1, smoke=smoke, rounds=rounds)
+    return compare("scale_out", "times the ideal time", at_most=1.1, smoke=smoke, rounds=rounds)
 
 
 def workload(system: System, workers: Workers, scale: float) -> float:

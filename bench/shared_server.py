@@ -13,7 +13,7 @@ from bench.load.system import System, Workers
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    return compare("shared_server", "s for a 20 ms call beside a batch", at_most=0.06, smoke=smoke, rounds=rounds)
+    return compare("shared_server", "s", at_most=0.06, smoke=smoke, rounds=rounds)
 
 
 def workload(system: System, workers: Workers, scale: float) -> float:

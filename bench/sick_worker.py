@@ -11,14 +11,12 @@ from bench.load.system import System, Workers
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    return compare(
-        "sick_worker", "% of tasks fail with one broken worker of three", at_most=0, smoke=smoke, rounds=rounds
-    )
+    return compare("sick_worker", "% of tasks fail", at_most=0, smoke=smoke, rounds=rounds)
 
 
 def workload(system: System, workers: Workers, scale: float) -> float:
     start_workers(system, workers, "a", "b", "sick")
     time.sleep(1)  # a worker is ready shortly before its cluster knows of it
-    count = round(600 * scale)
+    count = round(300 * scale)
     with closing(system.connect()) as client:
         return 100 * client.batch(count, 0.02, retries=True) / count

@@ -1,6 +1,7 @@
 """Seeds per second of `palm simulate scenarios/partition.yaml --seeds ... --jobs 2`.
 
-The whole command is timed, including interpreter startup, imports, checks and coverage. The baseline is release 0.2.0.
+The whole command is timed, including interpreter startup, imports, checks and coverage. The baseline is the previous
+release.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from time import perf_counter
 
 from bench.figures import Figure, alternate, compared
 from bench.processes import REPOSITORY
-from bench.release import measure_in, released_tree
+from bench.release import NO_SLOWER, is_no_slower, measure_in, released_tree
 
 FILE = "scenarios/partition.yaml"
 SMOKE_FILE = "scenarios/registered/late-start.yaml"
@@ -26,7 +27,7 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
     with released_tree() as release:
         current, released = alternate(rounds, partial(run, REPOSITORY), partial(run, release))
     unit = f"seeds/s of {Path(file).name} on two cores"
-    return compared("sim_seeds", unit, current, released, "at least 2.0 of release 0.2.0", lambda _, ratio: ratio >= 2)
+    return compared("sim_seeds", unit, current, released, NO_SLOWER, is_no_slower)
 
 
 def seeds_per_s(file: str, seeds: int) -> float:

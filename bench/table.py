@@ -1,56 +1,114 @@
-"""`python -m bench.table [RESULTS.json]`: render the figures of a run into the table of docs/performance.md."""
+"""Keeps the recorded figures in `bench/results.json`, and writes them to docs/performance.md and the README.
+
+`python -m bench.table` writes both tables again without measuring anything.
+"""
 
 from __future__ import annotations
 
 import json
-import sys
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
-HERE = Path(__file__).resolve().parent
-PAGE = HERE.parent / "docs/performance.md"
-BEGIN = "<!-- figures: made by `python -m bench.table`, not by hand -->"
+ROOT = Path(__file__).resolve().parent.parent
+RESULTS, PAGE, README = "bench/results.json", "docs/performance.md", "README.md"
+BEGIN = "<!-- figures: written by `python -m bench --record` -->"
 END = "<!-- end of figures -->"
 
-
-def main() -> None:
-    results = Path(sys.argv[1]) if len(sys.argv) > 1 else HERE / "results.json"
-    before, _, rest = PAGE.read_text().partition(BEGIN)
-    after = rest.partition(END)[2]
-    table = rendered(json.loads(results.read_text()))
-    PAGE.write_text(f"{before}{BEGIN}\n{table}\n{END}{after}")
+Results = dict[str, dict[str, Any]]
+"""The JSON form of each figure, by its name."""
 
 
-def rendered(figures: list[dict[str, Any]]) -> str:
-    compared = [figure for figure in figures if "systems" in figure]
-    lines = [*_by_system(compared), ""] if compared else []
-    lines += ["| Benchmark | PALM | Baseline | Ratio (range) | Target | Result |", "|---|---|---|---|---|---|"]
-    for figure in (figure for figure in figures if "systems" not in figure):
-        baseline = "-" if figure["raw"] is None else f"{figure['raw']:,g}"
-        palm = ", ".join(f"{value:,g}" for value in figure.get("series") or [figure["palm"]])
-        name = figure["bench"] + (f" ({figure['release']})" if "release" in figure else "")
-        lines.append(
-            f"| {name} | {palm} {figure['unit']} | {baseline} | {_ratio(figure)} "
-            f"| {figure['target']} | {'met' if figure['met'] else 'missed'} |"
-        )
-    return "\n".join(lines)
+class Row(NamedTuple):
+    benchmark: str
+    workload: str
+    in_readme: bool = False
+    baseline: str = ""
+    """The name under which to show the baseline. The previous release has none, because it is not shown."""
 
 
-def _by_system(figures: list[dict[str, Any]]) -> list[str]:
-    systems = list(dict.fromkeys(system for figure in figures for system in figure["systems"]))
-    rows = [["Benchmark", "Unit", *systems, "Target", "Result"], ["---"] * (len(systems) + 4)]
-    for figure in figures:
-        values = [f"{figure['systems'][system]:.3g}" if system in figure["systems"] else "-" for system in systems]
-        rows.append([figure["bench"], figure["unit"], *values, figure["target"], "met" if figure["met"] else "missed"])
-    return [f"| {' | '.join(row)} |" for row in rows]
+ROWS = {
+    "stream": Row("stream", "100-byte messages through one server", True, "raw pyzmq"),
+    "chain": Row("chain", "The same through three servers", False, "raw pyzmq"),
+    "plain": Row("shapes", "Small JSON messages as bytes"),
+    "typed": Row("shapes", "Messages with `dict` hints"),
+    "dataclass": Row("shapes", "Messages with dataclass hints", True),
+    "pydantic": Row("shapes", "Messages with pydantic hints", True),
+    "async": Row("shapes", "`async def`"),
+    "generator": Row("shapes", "Generator to the client"),
+    "generator-plain": Row("shapes", "Generator to a server"),
+    "generator-butterfly": Row("shapes", "Generator to a parallel server"),
+    "generator-reduce": Row("shapes", "Generator to a reduction"),
+    "reduce": Row("shapes", "Reduction"),
+    "scatter": Row("shapes", "Scatter and gather"),
+    "branches-zip": Row("shapes", "Two branches and a zip"),
+    "word_count": Row("word_count", "Word count of the standard library", True),
+    "keyed_totals": Row("keyed_totals", "Totals by key, file to file"),
+    "csv_job": Row("csv_job", "CSV to CSV through dataclasses"),
+    "postgres_enqueue": Row("postgres_tasks", "Single enqueues"),
+    "postgres_backlog": Row("postgres_tasks", "A backlog of 10,000 tasks"),
+    "call": Row("call", "One call at a time", True, "raw pyzmq"),
+    "call_threads": Row("call_threads", "Calls from four threads"),
+    "shared_server": Row("shared_server", "A 20 ms call beside another client's batch", True),
+    "scale_out": Row("scale_out", "Three workers join a running batch", True),
+    "overload": Row("overload", "100 calls/s to a worker that can answer 50", True),
+    "sick_worker": Row("sick_worker", "One broken worker of three, with two retries", True),
+}
+
+BENCHMARKS = tuple(dict.fromkeys(row.benchmark for row in ROWS.values()))
 
 
-def _ratio(figure: dict[str, Any]) -> str:
-    if figure["ratio"] is None:
-        return "-"
-    spread = figure["ratio_spread"]
-    return f"{figure['ratio']:.2f}" + (f" ({spread[0]:.2f} to {spread[1]:.2f})" if spread else "")
+def record(figure: dict[str, Any], root: Path = ROOT) -> None:
+    """Save a figure and update both tables, unless the figure has no row."""
+    if figure["bench"] in ROWS:
+        results = load(root) | {figure["bench"]: figure}
+        lines = [f"{json.dumps(name)}: {json.dumps(results[name])}" for name in ROWS if name in results]
+        (root / RESULTS).write_text("{\n" + ",\n".join(lines) + "\n}\n")
+        write(root)
+
+
+def load(root: Path = ROOT) -> Results:
+    results: Results = json.loads((root / RESULTS).read_text())
+    return results
+
+
+def write(root: Path = ROOT) -> None:
+    for page, table in rendered(load(root)).items():
+        before, rest = (root / page).read_text(encoding="utf-8").split(BEGIN)
+        (root / page).write_text(f"{before}{BEGIN}\n{table}\n{END}{rest.split(END)[1]}", encoding="utf-8")
+
+
+def rendered(results: Results) -> dict[str, str]:
+    """Return the table of each page."""
+    full, short = [["Benchmark", "Workload", "PALM", "Others", "Rounds"]], [["Workload", "PALM", "Others"]]
+    for name, row in ROWS.items():
+        if (figure := results.get(name)) is None:
+            palm, others, rounds = "not measured", {}, 0
+        else:
+            systems = list(figure.get("systems", {"PALM": figure["palm"]}).items())
+            palm, others = f"{_number(systems[0][1])} {figure['unit']}", dict(systems[1:])
+            others |= {row.baseline: figure["raw"]} if row.baseline else {}
+            rounds = len(figure["palm_rounds"])
+        full.append([f"`{row.benchmark}`", row.workload, palm, _listed(others), str(rounds)])
+        if row.in_readme:
+            others.pop("ButterflyServer", None)
+            short.append([row.workload, palm, _listed(others)])
+    return {PAGE: _markdown(full), README: _markdown(short)}
+
+
+def _listed(systems: dict[str, float]) -> str:
+    return ", ".join(f"{system} {_number(value)}" for system, value in systems.items())
+
+
+def _number(value: float) -> str:
+    """Format a figure with three significant digits and no exponent."""
+    rounded = float(f"{value:.3g}")
+    return f"{rounded:,.0f}" if rounded >= 100 else f"{rounded:g}"
+
+
+def _markdown(rows: list[list[str]]) -> str:
+    heading, *body = rows
+    return "\n".join(f"| {' | '.join(row)} |" for row in [heading, ["---"] * len(heading), *body])
 
 
 if __name__ == "__main__":
-    main()
+    write()

@@ -1,8 +1,7 @@
-"""Times sequential calls, on one thread or several."""
+"""Times sequential calls."""
 
 from __future__ import annotations
 
-from concurrent.futures import ThreadPoolExecutor
 from time import perf_counter_ns
 from typing import Callable
 
@@ -15,11 +14,3 @@ def timed_calls(call: Callable[[], object], calls: int, warm_up: int) -> list[in
         call()
         times.append(perf_counter_ns() - begin)
     return times[warm_up:]
-
-
-def in_threads(count: int, measure: Callable[[], list[int]]) -> list[int]:
-    """Run `measure` on `count` threads at once, or on this thread if `count` is 1. Returns all their times."""
-    if count == 1:
-        return measure()
-    with ThreadPoolExecutor(count) as pool:
-        return [time for future in [pool.submit(measure) for _ in range(count)] for time in future.result()]

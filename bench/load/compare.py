@@ -12,7 +12,7 @@ from statistics import median
 from tempfile import TemporaryDirectory
 from typing import Callable
 
-from bench.figures import Figure, alternate
+from bench.figures import Figure, by_system, is_installed
 from bench.load.system import System, Workers
 from bench.processes import Fleet, ask
 
@@ -29,10 +29,8 @@ def installed_peers() -> dict[str, str]:
         peers["Celery"] = "on_celery:CeleryCluster"
     else:
         print("Celery is left out: it needs the extra `bench` and redis-server", file=sys.stderr)
-    if find_spec("distributed"):
+    if is_installed("Dask", "distributed"):
         peers["Dask"] = "on_dask:DaskCluster"
-    else:
-        print("Dask is left out: it needs the extra `bench`", file=sys.stderr)
     return peers
 
 
@@ -42,9 +40,7 @@ def compare(
     """Measure `bench.NAME.workload`. PALM's figure is that of the kind of server that does worse."""
     systems = {**PALM, **installed_peers()}
     run = partial(ask, f"{__name__}:run_once", name=name, scale=SMOKE_SCALE if smoke else 1.0)
-    results = dict(
-        zip(systems, alternate(rounds, *(partial(run, system=system) for system in systems.values())), strict=True)
-    )
+    results = by_system(rounds, {label: partial(run, system=system) for label, system in systems.items()})
     medians = {system: median(figures) for system, figures in results.items()}
     worst = (min if at_most is None else max)(medians[kind] for kind in PALM)
     return Figure(
@@ -55,6 +51,7 @@ def compare(
         ratio=None,
         target=f"at least {at_least:g}" if at_most is None else f"at most {at_most:g}",
         met=worst >= at_least if at_most is None else worst <= at_most,
+        palm_rounds=results["RegisteredServer"],
         systems=medians,
         more={"system_rounds": results},
     )

@@ -1,0 +1,80 @@
+"""The CPU time of a named job from one CSV file to another through a function with dataclass hints.
+
+It counts the client and the server. The baseline is a loop with the `csv` module that calls the same function.
+"""
+
+from __future__ import annotations
+
+import csv
+import os
+from collections.abc import Iterator
+from dataclasses import dataclass, fields
+from functools import partial
+from pathlib import Path
+
+import palm
+from bench.durable import journal_folder
+from bench.figures import Figure, among, by_system
+from bench.processes import Fleet, ask, cpu_s
+
+
+@dataclass
+class Order:
+    id: int
+    customer: str
+    quantity: int
+    price: float
+
+
+@dataclass
+class Invoice:
+    id: int
+    customer: str
+    total: float
+
+
+class Billing(palm.RegisteredServer):
+    def bill(self, order: Order) -> Invoice:
+        return Invoice(order.id, order.customer, order.quantity * order.price)
+
+
+def measure(*, smoke: bool, rounds: int) -> Figure:
+    with Fleet() as fleet:
+        etcd = fleet.registry()
+        server = fleet.server("billing", etcd, f"{__name__}:Billing")
+        ask("bench.client:instances", etcd=etcd, server="billing", count=1)
+        start = partial(fleet.rounds, f"{__name__}:costs", rows=2_000 if smoke else 100_000)
+        systems = {"PALM": start(etcd=etcd, servers=[server.pid]), "plain loop": start(etcd=None, servers=[])}
+        return among("csv_job", "µs of CPU per row", by_system(rounds, systems), "plain loop", "at most", 2)
+
+
+def costs(etcd: str | None, servers: list[int], rows: int) -> Iterator[float]:
+    """Yield the CPU time per row (µs) of one job after another, on PALM or, if `etcd` is None, in a loop."""
+    run, pids = _in_loop if etcd is None else partial(_on_palm, etcd), [os.getpid(), *servers]
+    with journal_folder() as folder:
+        source, expected = Path(folder, "in.csv"), Path(folder, "expected.csv")
+        lines = (f"{n},customer {n % 1000},{n % 9 + 1},{n % 400 / 4}\n" for n in range(rows))
+        source.write_text("id,customer,quantity,price\n" + "".join(lines))
+        _in_loop(source, expected)
+        while True:
+            with journal_folder() as state:
+                sink, begin_s = Path(state, "out.csv"), cpu_s(pids)
+                run(source, sink)
+                used_s = cpu_s(pids) - begin_s
+                assert sorted(sink.read_text().splitlines()) == sorted(expected.read_text().splitlines()), "wrong rows"
+            yield used_s / rows * 1e6
+
+
+def _on_palm(etcd: str, source: Path, sink: Path) -> None:
+    with palm.Client(etcd, journal=f"{sink.parent}/journal.db") as client:
+        client.run("invoices", palm.Files(source), "billing.bill", into=palm.Files(sink))
+
+
+def _in_loop(source: Path, sink: Path) -> None:
+    bill = Billing().bill
+    with source.open(newline="") as orders, sink.open("w", newline="") as invoices:
+        writer = csv.DictWriter(invoices, [field.name for field in fields(Invoice)])
+        writer.writeheader()
+        for row in csv.DictReader(orders):
+            order = Order(int(row["id"]), row["customer"], int(row["quantity"]), float(row["price"]))
+            writer.writerow(vars(bill(order)))

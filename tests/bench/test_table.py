@@ -1,0 +1,48 @@
+"""The tables of figures in docs/performance.md and the README."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from bench import table
+from bench.figures import among, compared
+
+
+@pytest.fixture
+def root(tmp_path):
+    for name in (table.PAGE, table.README, table.RESULTS):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(table.ROOT / name, tmp_path / name)
+    (tmp_path / table.RESULTS).write_text("{}")
+    return tmp_path
+
+
+def test_pages_show_the_recorded_figures() -> None:
+    for page, text in table.rendered(table.load()).items():
+        assert f"{table.BEGIN}\n{text}\n{table.END}" in (table.ROOT / page).read_text(encoding="utf-8")
+
+
+def test_recording_a_figure_keeps_the_others(root) -> None:
+    table.record(
+        among("word_count", "s", {"PALM": [0.3, 0.4, 0.9], "Spark": [0.5] * 3}, "Spark", "at most").as_json(), root
+    )
+    table.record(compared("stream", "messages/s", [512_345], [300_000], "", lambda *_: True).as_json(), root)
+    for page in (table.PAGE, table.README):
+        text = (root / page).read_text(encoding="utf-8")
+        assert "| 0.4 s | Spark 0.5 |" in text
+        assert "| 512,000 messages/s | raw pyzmq 300,000 |" in text
+
+
+def test_previous_release_is_not_shown(root) -> None:
+    table.record(compared("dataclass", "messages/s", [200_000], [43_200], "", lambda *_: True).as_json(), root)
+    assert "| 200,000 messages/s |  | 1 |" in (root / table.PAGE).read_text(encoding="utf-8")
+
+
+@pytest.mark.parametrize(
+    ("peers", "bound", "met"),
+    [({"Spark": [2.0]}, "at most", True), ({"Spark": [2.0]}, "at least", False), ({}, "at most", None)],
+)
+def test_target_is_judged_only_against_an_installed_peer(peers, bound, met) -> None:
+    assert among("word_count", "s", {"PALM": [1.0], **peers}, "Spark", bound).met is met
