@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import pytest
 
-from palm.core.message import Failure, Retry
+from palm.core.effect import Invoke
+from palm.core.message import Batch, Failure, Header, JobId, Peer, Retry
+from palm.core.route import parse_route
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.function_stats import FunctionStats
-from palm.runtime.user_code.queues.retries import MAX_BACKOFF_NS, Retries
+from palm.runtime.user_code.queues.retries import Retries
+from palm.runtime.user_code.runner import Raised
 from palm.sim.world import World
 
 S = 1_000_000_000
 FAILURE = Failure("HANDLER_RAISED", "KeyError", "'x'", "", "one", "f")
+HEADER = Header(JobId(Peer("client"), 1, 1), parse_route("one.f"), 0)
 
 
 def retry_delay(backoff_ns: int, tries: int, *, expires: int | None = None) -> int | str:
@@ -19,12 +23,15 @@ def retry_delay(backoff_ns: int, tries: int, *, expires: int | None = None) -> i
     world, stats = World(7), FunctionStats()
     host = world.host("one")
     world.kernel.complete(world.kernel.sleep(S))
-    outcome = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns), stats).decide(tries, FAILURE, expires)
+    invoke = Invoke(1, Batch(HEADER, 0, [0], [b""]), expires)
+    outcome = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns), stats).decide(
+        tries, Raised(FAILURE), invoke, 0
+    )
     assert stats.retried == isinstance(outcome, Retry)
     return outcome.delay if isinstance(outcome, Retry) else outcome.text
 
 
-@pytest.mark.parametrize(("tries", "max_ns"), [(1, S), (2, 2 * S), (3, 4 * S), (9, MAX_BACKOFF_NS)])
+@pytest.mark.parametrize(("tries", "max_ns"), [(1, S), (2, 2 * S), (3, 4 * S), (9, 60 * S)])
 def test_backoff_doubles_up_to_a_minute(tries: int, max_ns: int) -> None:
     """Jitter shortens it by up to a quarter, so that retries do not coincide."""
     waited = retry_delay(S, tries)
