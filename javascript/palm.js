@@ -1,4 +1,4 @@
-/** A client that calls a PALM cluster's functions through its gateways (`palm gateway`). See docs/languages.md. */
+/** A client that calls a PALM cluster's functions through its gateways (`palm gateway`). See javascript/README.md. */
 
 import { Call } from "./call.js";
 import { PalmError } from "./error.js";

@@ -1,4 +1,4 @@
-/** Serves JavaScript functions in a PALM cluster, as in `palm run words.js`. See docs/languages.md. */
+/** Serves JavaScript functions in a PALM cluster, as in `palm run words.js`. See javascript/README.md. */
 
 import { decoderFor } from "./payloads.js";
 import { Writer } from "./wire.js";

@@ -31,7 +31,7 @@ from tools import api
 ROOT = Path(__file__).parents[1]
 PAGES = [
     *sorted(ROOT.glob("*.md")),
-    ROOT / "examples/README.md",
+    *(ROOT / folder / "README.md" for folder in ("examples", "java", "javascript", "protos")),
     *sorted((ROOT / "docs").rglob("*.md")),
 ]
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -151,10 +151,12 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
     for text in blocks(ROOT / "README.md", "python"):
         (tmp_path / text.split("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
     with cluster() as made:
-        made.serve(script=str(tmp_path / "server.py"))
+        journal = f"sqlite:///{tmp_path}/journal.db"
+        made.serve("--journal", journal, script=str(tmp_path / "server.py"))
         client = [sys.executable, str(tmp_path / "client.py")]
-        done = subprocess.run(client, env={**environment(), "PALM_ETCD": made.endpoint}, capture_output=True, text=True)
-    assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\n", "")
+        variables = {**environment(), "PALM_ETCD": made.endpoint, "PALM_JOURNAL": journal}
+        done = subprocess.run(client, env=variables, capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\nLATER\n", "")
 
 
 def test_examples_of_the_testing_page_pass() -> None:

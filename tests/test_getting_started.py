@@ -28,6 +28,7 @@ OUTPUTS = {
 """The output that the page shows below each command. `...` stands for any text."""
 
 BATCH = "python batch.py"
+SERVER = "palm run shop.py --workers 3 --journal sqlite:///shop.db"
 
 
 @pytest.fixture
@@ -46,7 +47,7 @@ def running() -> Iterator[Cluster]:
 
 def serve(running: Cluster, folder: Path, command: str, instances: int) -> Running:
     assert command in COMMANDS
-    _, subcommand, script, *options = command.split()
+    _, subcommand, script, *options = command.replace("sqlite:///", f"sqlite:///{folder}/").split()
     server = running.start(subcommand, str(folder / script), *options)
     server.wait_for("serves at", times=instances)
     return server
@@ -75,17 +76,17 @@ def pids(running: Cluster) -> set[int]:
 
 
 def test_commands_print_what_the_page_shows(folder: Path, running: Cluster) -> None:
-    """This covers the calls, the Python client and the simulator test."""
-    serve(running, folder, "palm run shop.py", instances=1)
+    """This covers the calls, the Python client, the task and the simulator test."""
+    serve(running, folder, SERVER, instances=3)
     commands = [command for command in OUTPUTS if command != BATCH]
-    assert len(commands) == 4
+    assert len(commands) == 5
     for command in commands:
         assert_shown(command, start(command, folder, running).communicate(timeout=120)[0])
 
 
 def test_batch_has_the_same_output_when_a_worker_is_killed(folder: Path, running: Cluster) -> None:
     """The worker is killed after the first quarter of the job, and the supervisor replaces it."""
-    server = serve(running, folder, "palm run shop.py --workers 3", instances=3)
+    server = serve(running, folder, SERVER, instances=3)
     victim = min(pids(running))
     with start(BATCH, folder, running) as batch:
         assert batch.stdout is not None

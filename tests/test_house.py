@@ -28,6 +28,9 @@ PAGE = re.compile(r"(?<![\w*{<>-])\w[\w./-]*\.md\b")
 CODE = re.compile(r"`((?:palm|tests|tools|bench)/[\w./-]+)`")
 NAMES_AFTER_FILE = re.compile(r"`([\w/]+\.py)` (`[\w.]+`(?:, `[\w.]+`)*)")
 NAME_BEFORE_FILE = re.compile(r"(`[\w.]+`) in `([\w/]+\.py)`")
+INSTALL_BY_NAME = re.compile(
+    r"(?:pip3?|pipx|uv|poetry|npm) (?:install|add)\b[^`\n]*?[ '\"]palm(?:[-_]cluster|-client)?(?![\w./-])"
+)
 BROAD_EXCEPT = re.compile(r"except(?:\s+\(?(?:.*\W)?(?:Base)?Exception\b[^#]*)?:\s*$")
 SUPPRESSION_WITHOUT_REASON = re.compile(r"#\s*(?:type:\s*ignore(?:\[[\w, -]+\])?|noqa(?::\s*[A-Z0-9, ]+)?)\s*$")
 
@@ -133,6 +136,13 @@ def test_modules_begin_with_a_docstring() -> None:
 def test_files_hold_no_machine_path_and_no_package_host() -> None:
     paths = [path for path in own_files() if path.name != "LICENSE"]
     assert matching_lines(MACHINE_PATH, paths) + matching_lines(PACKAGE_HOST, paths) == []
+
+
+def test_nothing_advises_installing_palm_by_name() -> None:
+    """PALM is not in a package registry, where its name would install something else, or nothing."""
+    for name in ("palm", "-U palm-cluster", "'palm-cluster[gateway]'"):
+        assert INSTALL_BY_NAME.search(f"pip install {name}")
+    assert matching_lines(INSTALL_BY_NAME, own_files()) == []
 
 
 def test_every_referenced_page_exists() -> None:

@@ -36,6 +36,9 @@ NOT_CONSTRUCTED = (
 )
 """Classes whose instances come from a method, so that their constructor is not part of the API."""
 
+FIRST_MEMBERS = ("call", "map", "run", "enqueue")
+"""The recommended ways to send work, which come before a client's other members."""
+
 LISTS = ("Args", "Attributes", "Raises")
 SECTION = re.compile(r"^(Args|Attributes|Raises|Returns|Yields|Examples?):\n((?:(?: .*)?\n)+)", re.MULTILINE)
 ITEM = re.compile(r"^([\w.*]+(?:, [\w.*]+)*): (.*(?:\n .*)*)", re.MULTILINE)
@@ -94,7 +97,8 @@ def _entry(name: str, value: Any) -> Iterator[str]:
     elif name not in NOT_CONSTRUCTED:
         yield _signature(name, value)
     yield _markdown(value)
-    for member, method in members(value):
+    first = FIRST_MEMBERS if name.endswith("Client") else ()
+    for member, method in sorted(members(value), key=lambda pair: (*first, pair[0]).index(pair[0])):
         if method.__doc__:
             yield f"#### {name}.{member}\n"
             if not isinstance(method, property):
@@ -116,7 +120,7 @@ def _signature(name: str, value: Any) -> str:
     bare = signature.replace(parameters=parameters, return_annotation=inspect.Signature.empty)
     prefix = "class " if inspect.isclass(value) else "async " if inspect.iscoroutinefunction(value) else ""
     line = prefix + name + re.sub(r"<[^>]*>", "...", str(bare))
-    return f"```text\n{textwrap.fill(line, 100, subsequent_indent='    ', break_on_hyphens=False)}\n```\n"
+    return f"```text\n{textwrap.fill(line, 80, subsequent_indent='    ', break_on_hyphens=False)}\n```\n"
 
 
 def _markdown(value: object) -> str:

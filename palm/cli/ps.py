@@ -15,7 +15,7 @@ from palm.core.text.printable import one_line
 from palm.errors import PalmError
 from palm.runtime.client.leaders import find_leaderless
 from palm.runtime.client.observer import registry_usage
-from palm.runtime.client.survey import BROKEN_STATES, InstanceStatus
+from palm.runtime.client.survey import BROKEN_STATES, InstanceStatus, role_name
 from palm.runtime.registry.quota import quota_warning
 
 if TYPE_CHECKING:
@@ -75,8 +75,7 @@ def _print_table(entries: list[dict[str, Any]], notes: list[str]) -> None:
 def table(entries: list[dict[str, Any]], width: int) -> Table:
     """Return a table with one line per instance.
 
-    If the terminal is too narrow, each instance takes two lines, and a leader's role is shown without its election
-    term.
+    If the terminal is too narrow, each instance takes two lines.
     """
     from rich.console import Console
     from rich.markup import escape
@@ -89,7 +88,7 @@ def table(entries: list[dict[str, Any]], width: int) -> Table:
         "in flight": [_number(entry["in_flight"]) for entry in entries],
         "rate/s": [_number(entry["rate_per_s"]) for entry in entries],
         "state": [_colour(entry["state"]) for entry in entries],
-        "role": [_role(entry) for entry in entries],
+        "role": [role_name(entry["role"]) for entry in entries],
         "functions": [escape(one_line(", ".join(entry["functions"]))) for entry in entries],
     }
     if not any(columns["role"]):
@@ -111,8 +110,6 @@ def table(entries: list[dict[str, Any]], width: int) -> Table:
     wide = build([(name,) for name in columns], ("functions",))
     if Console(width=_UNLIMITED_WIDTH).measure(wide).minimum <= width:
         return wide
-    if "role" in columns:
-        columns["role"] = [entry["role"] for entry in entries]
     pairs = [
         (name, _SECOND_LINE_COLUMNS[name]) if _SECOND_LINE_COLUMNS.get(name) in columns else (name,) for name in columns
     ]
@@ -121,11 +118,6 @@ def table(entries: list[dict[str, Any]], width: int) -> Table:
 
 def leader_notes(statuses: list[InstanceStatus]) -> list[str]:
     return [f"{subject} has no leader: {reason}" for subject, reason in find_leaderless(statuses)]
-
-
-def _role(entry: dict[str, Any]) -> str:
-    """Format an instance's role, as in `leader (term 17)`. Returns "" for servers without roles."""
-    return f"{entry['role']} (term {entry['term']})" if entry["term"] else str(entry["role"])
 
 
 def _number(value: float | None) -> str:

@@ -17,7 +17,7 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
     process exits when the server stops, with status 0 after a clean drain.
 
     Args:
-        server: The server class.
+        server: The server class, or a function without arguments that returns a server. A function needs `name`.
         name: The name that clients use. By default, `SomeServer` is named `some_server`.
         functions: The names of the methods to serve. Defaults to all public methods that the class defines and
             that take one payload.

@@ -7,7 +7,7 @@ from html import escape
 from typing import TYPE_CHECKING
 
 from palm.core.text.printable import one_line
-from palm.runtime.client.survey import InstanceStatus
+from palm.runtime.client.survey import InstanceStatus, role_name
 
 if TYPE_CHECKING:
     from palm.client.jobs.runner import JobRunner
@@ -50,7 +50,7 @@ class Cluster(list[InstanceStatus]):
                     "instance": status.instance.peer,
                     "host": status.instance.host,
                     "state": status.state,
-                    "role": status.instance.role,
+                    "role": role_name(status.instance.role),
                     "in flight": None if status.pong is None else status.pong.in_flight,
                     "messages/s": None if status.rate is None else round(status.rate, 1),
                     "detail": status.detail,

@@ -57,8 +57,9 @@ def test_ps_can_be_read_on_a_terminal_of_any_usual_width(width: int, lines: int)
     with console.capture() as capture:
         console.print(table([entry], width))
     output = capture.get()
-    words = {"letters", "4c5d4279575865828b7a-j", "vm-17", "16404", "1h23m", "1,022", "112", "unreachable", "keeper"}
+    words = {"letters", "4c5d4279575865828b7a-j", "vm-17", "16404", "1h23m", "1,022", "112", "unreachable", "leader"}
     assert output.count("\n") == lines
+    assert "keeper" not in output and "1798031927317" not in output
     assert words | {"up,", "down", "server", "instance", "functions"} <= {*output.split()}
 
 
@@ -147,7 +148,7 @@ def test_ps_shows_the_leader() -> None:
 
         wait_until(settled, 20, lambda: f"roles are {roles}")
         assert [entry["term"] > 0 for entry in sorted(roles, key=lambda entry: str(entry["role"]))] == [True, False]
-        assert "leader (term " in real_cluster.palm("ps").stdout.decode()
+        assert {"leader", "worker"} <= set(real_cluster.palm("ps").stdout.decode().split())
 
 
 def test_ps_explains_why_a_server_has_no_leader() -> None:

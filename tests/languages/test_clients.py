@@ -234,7 +234,7 @@ def test_closing_a_stream_cancels_its_function(callers: CallerProcess, one: Serv
 
 @pytest.mark.parametrize("language", LANGUAGES)
 def test_example_calls_a_python_server(language: str, request: pytest.FixtureRequest, one: Served) -> None:
-    """The example is the one in docs/languages.md."""
+    """The example is the one that the library's README names."""
     request.getfixturevalue(language)  # skips the test if the language is not installed
     example = ["node", str(ROOT / "javascript/examples/shout.js")]
     if language == "java":

@@ -47,6 +47,22 @@ def middleware(method: F, /) -> F:
     definition, base classes first. A middleware method may be `async def` only if all functions of the server are async
     too.
 
+    A `def` middleware works for all functions, but must not block around an `async def` one. Middleware runs under any
+    other decorators, and depends on the kind of function as follows:
+
+    - Around a generator, it lasts until the last result. If the message is cancelled, the `yield` raises
+      `GeneratorExit`.
+    - With `retries`, it runs once for each try.
+    - After a `timeout`, the `yield` raises `CancelledError` in a coroutine, or `TimeoutError` after a late return.
+    - With `process`, it runs in the child process, which a timeout kills without finishing the middleware.
+    - With `batch`, it runs once for each message, with context variables that the function does not see. A rejected
+      message is left out of the batch.
+    - In a `ScatterGatherServer`, it runs around `scatter`, each part and `gather`.
+
+    A `ReduceServer`, `KeyedServer` or `WindowedServer` cannot have middleware, because each of its calls handles the
+    values of many messages. Middleware does not run for hooks, built-in functions or store operations, or when a unit
+    test calls a method directly.
+
     Args:
         method: The method to use as middleware. Clients cannot call this method.
 

@@ -126,6 +126,16 @@ def function(
 ) -> F | Callable[[F], F]:
     """Set the options of a server function. Without options, the decorator has no effect.
 
+    A function cannot have both `at_most_once` and `retries`, a generator cannot have `batch`, and an `async def`
+    function cannot have `process`. `retries` is limited to 100. With `codec="pickle"`, callers send
+    `pickle.dumps(value)` and receive pickled results. The hints of a function with `batch` are lists, and it may return
+    a numpy array with one row per message.
+
+    With `process`, a child is killed if it exceeds `timeout`, or if its job is cancelled and the call does not end
+    within a second. A generator whose results are being streamed gets five seconds to clean up. The first child may
+    take any time to start. A later one is replaced after three times the slowest startup so far, but at least 30
+    seconds.
+
     Args:
         given: The method, when the decorator is used without parentheses.
         retries: How many times to run the function again after it raises, within the message's deadline. If all

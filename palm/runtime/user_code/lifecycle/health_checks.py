@@ -44,6 +44,10 @@ def health_check(method: F | None = None, /, *, interval: float = 2.0, timeout: 
     False, or by returning a string with the reason. `palm ps`, `palm health --ready` and the dashboard show the reason
     for the failure. A server may have several health checks. Clients cannot call a health check.
 
+    Checks first run when the instance starts, and never in child processes. A `def` check runs on the main thread
+    between two messages, so it can share a connection with `def` functions. Those wait for it, so keep it quick and
+    give its I/O a timeout. An `async def` check runs on the event loop of the server's coroutines.
+
     Args:
         method: The method, if the decorator is used without parentheses.
         interval: Seconds between the end of one run of the check and the start of the next.
