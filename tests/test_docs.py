@@ -100,7 +100,6 @@ RUN = [
     "tasks",
     "clients",
     "store",
-    "models",
     "how-to",
     "from-pylm",
     "from-celery-dask-ray",
