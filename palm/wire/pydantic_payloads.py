@@ -135,7 +135,7 @@ class _Codec:
             value = self._checked(value)
         traits, raw = self._traits, self._to_json(value)
         if self._has_floats and raw.find(b"null") >= 0 and not self._has_only_finite_fields(value):
-            check_finite(self._adapter.dump_python(value, mode="json", by_alias=True, warnings=False))
+            check_finite(self._nan_serializer.to_python(value, mode="json", by_alias=True, warnings=False))
         if traits.may_be_unreadable and self._read(raw) is None:
             # Without computed fields, and with `Json` fields as text. If neither form is readable, a receiver with
             # this hint gives the reason, and one in another language may accept the first.
@@ -150,6 +150,13 @@ class _Codec:
         if self._needs_marks or self._to_json(value, exclude_unset=True) != raw:
             return self._marked(value, raw)
         return raw
+
+    @cached_property
+    def _nan_serializer(self) -> Any:
+        """A serializer that keeps NaN and infinity in untyped fields, where the adapter's own has None instead."""
+        from pydantic_core import SchemaSerializer
+
+        return SchemaSerializer(self._adapter.core_schema, {"ser_json_inf_nan": "constants"})
 
     def _has_only_finite_fields(self, value: Any) -> bool:
         if type(value) is not self._hint or self._flat is None or "computed-field" in self._traits.kinds:

@@ -43,7 +43,7 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
     kinds = frozenset(part["type"] for part, _ in parts)
     options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
     return Traits(
-        kinds=kinds,
+        kinds=kinds | {"any"} if ("extra_fields_behavior", "allow") in options else kinds,
         unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
         secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
         has_validators=any(_is_user_validator(part) for part, _ in parts),

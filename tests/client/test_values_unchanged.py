@@ -322,3 +322,15 @@ def test_bytes_reach_every_kind_of_pydantic_field():
         model = pydantic.create_model("Upload", __config__=config, content=(hint, ...))
         received = codec_of(model).decode(encode_value({"content": b"abcd"}))
         assert received.content == codec_of(model).decode(encode_value(received)).content == b"abcd"
+
+
+@pytest.mark.parametrize("fields", [{"anything": float("nan")}, {"items": {"a": [float("inf")]}}, {"x": float("nan")}])
+def test_nan_in_an_untyped_field_of_a_model_is_refused(fields):
+    declared = {"anything": (object, 0), "items": (dict, {})}
+    options = pydantic.ConfigDict(extra="allow")
+    model = pydantic.create_model(
+        "Open", __config__=options, **{key: declared[key] for key in declared.keys() & fields}
+    )
+    for hint, value in (model, model(**fields)), (list[model], [model(**fields)]):
+        with pytest.raises((TypeError, ValueError), match="JSON cannot represent"):
+            codec_of(hint).encode(value)
