@@ -7,6 +7,7 @@ import re
 import time
 import uuid
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -290,6 +291,19 @@ def test_a_topic_that_was_created_again_stops_its_job(broker, client) -> None:
     with pytest.raises(JobChanged, match="was deleted and created again"):
         client.run("job", Kafka(broker.servers, topic), "letters.echo", into=sink)
     assert client.named_jobs.info("job").ledger.sent == 3
+
+
+def test_a_topic_that_is_created_again_under_a_running_job_is_reported_as_that(broker, client, monkeypatch) -> None:
+    monkeypatch.setattr(kafka_source, "TOPIC_CHECK_S", 600)
+    topic = broker.topic(numbers(0, 3))
+
+    def create_again():
+        broker.admin.delete_topics([topic])[topic].result()
+        wait_until(lambda: topic not in broker.admin.list_topics(timeout=30).topics, 30, lambda: topic)
+        broker.topic([], name=topic)
+
+    with pytest.raises(JobChanged, match="was deleted and created again"):
+        client.run("job", Kafka(broker.servers, topic), "letters.echo", into=StopAfter(4, cache(create_again)))
 
 
 def test_a_partition_that_is_added_gets_a_job(broker, client, monkeypatch) -> None:

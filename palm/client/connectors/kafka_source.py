@@ -7,7 +7,7 @@ from typing import Any, Iterator, Mapping
 
 from palm.client.connectors.kafka_topic import Topic, library, log
 from palm.client.durable.connector import RecordBatch, Unreadable
-from palm.errors import ConnectorError
+from palm.errors import ConnectorError, JobChanged
 from palm.wire.source_record import Record
 
 BATCH_RECORDS = 4096
@@ -124,6 +124,12 @@ class KafkaSource:
         if error.code() == error._PARTITION_EOF:
             self._ends[number] = message.offset()
         elif error.code() == error._AUTO_OFFSET_RESET:
+            known_id = self._topic_id
+            self._fetch_topic_id()
+            if self._topic_id != known_id:
+                raise JobChanged(
+                    f"its topic {self._topic.name!r} was deleted and created again, so its offsets are void"
+                )
             raise ConnectorError(
                 f"partition {number} of the topic {self._topic.name!r} no longer has offset "
                 f"{self._offsets[str(number)]}, so records were deleted before the job read them: to continue with the "
