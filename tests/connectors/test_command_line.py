@@ -5,14 +5,28 @@ from __future__ import annotations
 import json
 import sqlite3
 from contextlib import closing
+from dataclasses import dataclass
+from datetime import date
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from palm import RegisteredServer
 from palm.cli.main import main
 from tests.support.cluster import Cluster
 from tests.support.etcd import free_ports
+
+
+@dataclass
+class Sale:
+    amount: float
+    day: date
+
+
+class Sales(RegisteredServer):
+    def describe(self, sale: Sale) -> str:
+        return f"{sale.amount} {sale.day}"
 
 
 class Shell:
@@ -74,6 +88,14 @@ def test_files_tables_queries_and_standard_input_are_connected(shell: Shell, tmp
     assert (tmp_path / "out.csv").read_text(encoding="utf-8") == "N,WORD\n1,CAFé\n"
     assert shell.job("letters.shout", "--name", "piped", stdin=b"a\nb\n")[:2] == (0, "A\nB\n")
     assert "items of the iterator differ" in shell.job("letters.shout", "--name", "piped", stdin=b"c\n")[2]
+
+
+def test_flags_settle_ambiguous_numbers_and_dates(shell: Shell, letters: Cluster, tmp_path: Path) -> None:
+    letters.serve(script=f"{__file__}:Sales")
+    (tmp_path / "in.csv").write_text("amount;day\n1,250;01/02/2024\n")
+    for decimal, date_format, expected in (",", "%d/%m/%Y", "1.25 2024-02-01"), (".", "%m/%d/%Y", "1250.0 2024-01-02"):
+        flags = ("--in", tmp_path / "in.csv", "--decimal", decimal, "--date-format", date_format)
+        assert shell.job("sales.describe", "--name", expected, *flags)[:2] == (0, f"{expected}\n")
 
 
 @pytest.mark.parametrize(
