@@ -252,6 +252,24 @@ def test_a_row_that_a_trigger_rejects_fails_alone(db: Database, writer: Client) 
     assert sorted(db("SELECT n FROM t")) == [(0,), (1,), (3,), (5,)]
 
 
+def test_a_row_that_violates_a_deferred_foreign_key_fails_alone(db: Database, writer: Client) -> None:
+    db("CREATE TABLE parents (n INTEGER PRIMARY KEY)")
+    db("INSERT INTO parents VALUES (0), (2)")
+    db("CREATE TABLE t (n INTEGER PRIMARY KEY REFERENCES parents DEFERRABLE INITIALLY DEFERRED)")
+    run = writer.run("job", [{"n": n} for n in range(4)], "letters.echo", into=Table("t", url=db.url))
+    assert [one.sequence for one in run.failures() if "foreign key" in str(one.error).lower()] == [1, 3]
+    assert sorted(db("SELECT n FROM t")) == [(0,), (2,)]
+
+
+def test_times_that_python_lacks_keep_their_type_in_a_new_table(postgres_url: str, client: Client) -> None:
+    db, columns = Database(postgres_url), "SELECT id, until, day, clock, term"
+    db("CREATE TABLE t (id INT, until TIMESTAMPTZ, day DATE, clock TIME, term INTERVAL)")
+    db("INSERT INTO t VALUES (1, 'infinity', '0044-03-15 BC', '24:00', '1 year 2 months 3 days')")
+    db("INSERT INTO t VALUES (2, now(), '2024-01-02', '03:04', '2 days')")
+    client.run("job", Query("SELECT * FROM t", url=db.url), "letters.echo", into=Table("copy", url=db.url))
+    assert db(f"SELECT count(*) FROM ({columns} FROM t INTERSECT {columns} FROM copy) AS same") == [(2,)]
+
+
 def test_an_inferred_column_is_widened_for_later_results(postgres_url: str) -> None:
     table = Table("t", url=postgres_url)
     write(table, *[{"a": 10, "b": 2**60 + 1, "c": None}] * 9, token="first")
@@ -266,6 +284,10 @@ def test_a_value_that_its_column_would_change_is_rejected_with_the_name(db: Data
     db("CREATE TABLE t (id INT PRIMARY KEY, n BIGINT, x DOUBLE PRECISION, price NUMERIC(9, 2), day DATE, at TIMESTAMP)")
     bad = [("n", 2**70), ("x", 2**60 + 1)]
     if db.is_postgres:
+        db("ALTER TABLE t ADD COLUMN r REAL")
+        for exact in 0.1, 0.1 + 0.2, 0.10000000149011612, 99999.99, 2**24, 2**40, 1.2345679e8, 3e38, 0, "NaN":
+            write(Table("t", url=db.url), {"id": 1, "r": exact})
+        bad += [("r", 2**24 + 1), ("r", 140000.01), ("r", 1 / 3), ("r", "0.123456789"), ("r", 1e39)]
         bad += [("n", "one"), ("price", 1.234), ("price", 1e9), ("day", "2024-01-02T03:04:05")]
         bad += [("at", "2024-01-02T03:04:05+02:00"), ("at", "2024-01-02T03:04:05.123456789")]
     for column, value in bad:
@@ -308,9 +330,20 @@ class Pictures(palm.RegisteredServer):
     def draw(self, row: dict) -> dict:
         return {"id": row["id"], "total": row["amount"], "image": b"\x89PNG"}
 
+    def redact(self, row: dict) -> dict:
+        return row | {"secret": "REDACTED", "preview": b"new"}
+
 
 def test_a_dict_keeps_new_bytes_and_the_digits_of_a_renamed_number(sim: Simulation) -> None:
     sim.serve(Pictures, name="pictures")
     db = Database(f"sqlite:///{sim.folder}/shop.db")
     sim.client().run("job", [b'{"id": 1, "amount": 99999999999999.99}'], "pictures.draw", into=Table("t", url=db.url))
     assert db("SELECT total, image FROM t") == [("99999999999999.99", b"\x89PNG")]
+
+
+def test_text_that_replaces_bytes_in_a_dict_is_reported_once(letters: Cluster, client: Client, caplog: Any) -> None:
+    letters.serve(script=f"{__file__}:Pictures")
+    rows = [{"id": n, "image": b"old", "preview": b"old", "secret": b"old"} for n in range(3)]
+    client.run("job", rows, "pictures.redact", into=Table("t"))
+    [warning] = [message for message in caplog.messages if "base64" in message]
+    assert "'secret'" in warning

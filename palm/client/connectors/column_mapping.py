@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import re
+import struct
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -40,6 +41,9 @@ _KINDS: dict[type, str] = {
 _NUMBERS = ("int64", "double", "decimal")
 _JSON_KINDS = ("bool", "int64", "double", "string", "json")
 _TIME = re.compile(r"(\d\d:\d\d(?::\d\d)?)(?:\.(\d+))? ?([-+][\d:]+)?")
+_NUMBER = re.compile(r"[-+]?\d*\.?\d+(?:[eE][-+]?\d{1,3})?")
+_POSTGRES_ONLY_TIME = re.compile(r"-?infinity|\d{4}-.* BC|24:00:00|-?\d+ (?:year|mon)s?(?: [-+\d].*)?")
+"""Matches PostgreSQL's text for the times and intervals that Python cannot hold."""
 _SIZE = re.compile(r"\((\d+)(?:,(-?\d+))?\)")
 
 
@@ -57,6 +61,8 @@ def postgres_type_for(values: Sequence[Any], column_type: ColumnType) -> str:
     if isinstance(column_type, list) and all(isinstance(value, list) for value in values):
         item_type = postgres_type_for([item for value in values for item in value], column_type[0])
         return "jsonb" if _POSTGRES_TYPES.get(item_type, "json") in _JSON_KINDS else f"{item_type}[]"
+    if kind_of(column_type) in ("date32", "time64", "timestamp", "duration"):
+        values = [value for value in values if not (isinstance(value, str) and _POSTGRES_ONLY_TIME.fullmatch(value))]
     kind = _kind_for(values, column_type)
     if kind == "timestamp":
         is_aware = any(value.tzinfo for value in values) if values else "tz=" in str(column_type) or column_type == kind
@@ -121,9 +127,12 @@ def _is_rounded(text: str, value: Any, sql_type: str) -> bool:
         return bool(has_lost_zone) or len((moment[2] or "").rstrip("0")) > (int(size[1]) if size else 6)
     if sql_type == "double precision":
         return isinstance(value, int | Decimal) and value == value and not _is_double(value)
-    if sql_type.startswith("numeric") and size and re.fullmatch(r"[-+]?\d*\.?\d+(?:[eE][-+]?\d{1,3})?", text):
+    if (sql_type == "real" or sql_type.startswith("numeric(")) and _NUMBER.fullmatch(text):
         # The last two digits of a computed float are noise, as in 0.1 + 0.2.
-        number = Fraction(f"{value:.15g}" if isinstance(value, float) else text) * Fraction(10) ** int(size[2])
+        digits = f"{value:.15g}" if isinstance(value, float) else text
+        if size is None:
+            return not _is_single(Decimal(digits))
+        number = Fraction(digits) * Fraction(10) ** int(size[2])
         return number.denominator != 1 or abs(number) >= 10 ** int(size[1])
     return sql_type.startswith("character") and size is not None and len(text) > int(size[1])
 
@@ -160,6 +169,12 @@ def for_sqlite(raw: Any, value: Any, sql_type: str) -> Any:
 def _is_double(number: Decimal | int) -> bool:
     """Whether the number is a float as Python writes it, or a fraction as C writes it, with 17 digits."""
     return fits_float(number) or -(10**13) < number < 10**13 and Decimal(f"{float(number):.17g}") == number
+
+
+def _is_single(number: Decimal) -> bool:
+    """Whether the nearest 32-bit float has all the significant digits of the number."""
+    [stored] = struct.unpack("<f", struct.pack("<f", float(number)))
+    return Decimal(stored).quantize(number.normalize()) == number
 
 
 def _fits_64_bits(value: Any) -> bool:

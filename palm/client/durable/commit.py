@@ -31,6 +31,9 @@ CHUNK_BYTES = 1 << 20
 job must read a whole chunk even if only one message in the chunk is unfinished.
 """
 
+_COUNT_VIOLATIONS = """SELECT count(*) FROM sqlite_master AS t, pragma_foreign_key_check(t.name)
+    WHERE t.type = 'table' AND t.name NOT GLOB 'palm_*'"""
+
 
 @dataclass(slots=True)
 class Claim:
@@ -99,6 +102,8 @@ class Commit:
         self._types = shared.types.dump()
         self._fatal_outputs: dict[str, ResultRejected] = {}
         """The errors of the outputs that have ended an earlier attempt at this transaction, by output id."""
+        self.checks_foreign_keys = False
+        """Whether to scan a SQLite database for violations of deferred foreign keys after each output. It is slow."""
 
     def write(self, tx: Transaction) -> None:
         if not self._fence(tx):
@@ -290,12 +295,15 @@ class Commit:
         """Write the output to the sinks in the journal's database. If one of them rejects it, undo all the writes."""
         if output.id in self._fatal_outputs:
             raise self._fatal_outputs[output.id]
+        violations = tx.execute(_COUNT_VIOLATIONS) if self.checks_foreign_keys else None
         tx.execute("SAVEPOINT palm_output")
         try:
             for sink in self._claim.journal_sinks:
                 sink.write_in(tx, output)
             if self._shared.core.journal.dialect == "postgresql":  # check now, or the whole commit would fail
                 tx.execute("SET CONSTRAINTS ALL IMMEDIATE; SET CONSTRAINTS ALL DEFERRED")
+            elif violations is not None and tx.execute(_COUNT_VIOLATIONS) > violations:
+                raise ResultRejected("FOREIGN KEY constraint failed")
         except (ResultRejected, JournalError) as error:
             if isinstance(error, JournalError) and error.reason != "data":
                 raise

@@ -28,6 +28,7 @@ from palm.wire.column_types import (
     Field,
     FunctionColumns,
     common_type,
+    kind_of,
     override_type,
     scalars_in,
     type_of_values,
@@ -47,6 +48,7 @@ _UNIFORM_TYPES = {
 }  # fmt: skip
 """The types of source columns whose JSON encoding suits every function."""
 _MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
+_UNMARKED_BASE64 = re.compile(rb'"([^"]*)": ?("(?:[\w+/-]{4})*[\w+/-]{2}[\w+/=-]{2}")(?!\t)')
 _JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
 
 # pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
@@ -73,6 +75,7 @@ class JobTypes:
         self._declared: ColumnType = None
         self._has_sinks = False
         self._marked_names: set[bytes] = set()
+        self._replaced_names: set[bytes] = set()
 
     def add_source(self, columns: ColumnType) -> None:
         """Report the column types of rows that the source is about to return."""
@@ -114,6 +117,21 @@ class JobTypes:
             for result in results:
                 with suppress(ValueError, RecursionError):  # not JSON
                     self.marked = _merge(self.marked, _marked_types(marks.parse_marked(result)))
+
+    def inherited_bytes(self) -> set[bytes]:
+        """Return the names of the columns that sinks take for bytes, although the last function does not say so."""
+        result, declared = self.result(), self._declared if isinstance(self._declared, dict) else {}
+        columns = result.items() if isinstance(result, dict) else ()
+        return {name.encode() for name, found in columns if kind_of(found) == "binary" and not declared.get(name)}
+
+    def find_replaced_bytes(self, names: set[bytes], result: bytes, payload: bytes) -> list[str]:
+        """Return those of the columns `names` in which a result has new text that is also valid base64. Each column is
+        returned only once.
+        """
+        found = {name for name, text in _UNMARKED_BASE64.findall(result) if name in names and text not in payload}
+        found -= self._replaced_names
+        self._replaced_names |= found
+        return [name.decode() for name in sorted(found)]
 
     def encode_row(self, row: dict[str, Any]) -> bytes | Unreadable:
         """Encode a source's row as JSON. A row with NaN or infinity in a column that the function reads is

@@ -341,9 +341,15 @@ def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
 def _commit(shared: SharedState, claim: Claim) -> None:
     commit = Commit(shared, claim)
     while True:  # each repetition knows of one more rejected output
-        with suppress(TransactionLost):
+        try:
             shared.transact(commit.write)
             break
+        except TransactionLost:
+            continue
+        except JournalError as error:  # SQLite checks deferred foreign keys only when it commits
+            if error.reason != "data" or shared.core.journal.dialect != "sqlite" or commit.checks_foreign_keys:
+                raise
+            commit.checks_foreign_keys = True
     commit.publish()
 
 
