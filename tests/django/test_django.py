@@ -29,6 +29,10 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
+def test_explore_finds_the_race_in_the_bank_example(postgres_server: str) -> None:
+    run_pytest(EXAMPLE.parent / "testing/django_bank", "-p", "palm.pytest_plugin")
+
+
 @pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])
 @pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
 def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:

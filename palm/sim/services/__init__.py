@@ -1,1 +1,1 @@
-"""Simulated HTTP and Redis services, which unchanged client libraries reach through simulated sockets."""
+"""Simulated services, which unchanged client libraries reach through simulated sockets."""

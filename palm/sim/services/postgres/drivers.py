@@ -49,6 +49,9 @@ class Drivers:
             if hasattr(waiting, "wait_connect_gen"):  # later versions connect in C, unless told otherwise
                 patches.set(waiting, "wait_connect", waiting.wait_connect_gen)
         with suppress(ImportError):
+            from palm.sim.services.postgres import psycopg2_locks
+
+            patches.set(import_module("psycopg2"), "_connect", psycopg2_locks.connect)
             extensions = import_module("psycopg2.extensions")
             patches.undo.append(partial(extensions.set_wait_callback, extensions.get_wait_callback()))
             extensions.set_wait_callback(self._run_psycopg2)

@@ -1,0 +1,1 @@
+"""A Django app with two payment servers, one of which can overdraw an account."""
