@@ -458,6 +458,11 @@ class Cluster:
         registered = self.registered.get(instance.server, {})
         return instance.is_up and instance.host is not None and instance.host.transport.peer in registered
 
+    def failed_starts(self) -> list[SimInstance]:
+        """Return the instances that are down because they failed to start."""
+        instances = (instance for group in self.instances.values() for instance in group)
+        return [instance for instance in instances if instance.refused is not None and not instance.is_up]
+
     def leader(self, server: str) -> list[SimInstance]:
         """Return a one-element list with the server's most recently elected leader, or an empty list if no leader has
         been elected.

@@ -19,6 +19,7 @@ from palm.sim.user_code.origin import SourceLine
 
 MAX_LISTED_FAULTS = 6
 MAX_LISTED_WAITS = 3
+MAX_LISTED_REPEATS = 3
 MAX_TEXT_ROWS = 40
 MAX_CODE_CHARACTERS = 70
 MAX_COMPARED_EXECUTIONS = 200
@@ -47,7 +48,12 @@ class Explanation:
     def as_text(self) -> str:
         steps = self.steps()
         if len(steps) > MAX_TEXT_ROWS // 2 and self.involved:
-            steps = [step for step in steps if step.kind == EVENT or step.execution in self.involved]
+            has_own_fault = any(step.is_fault and step.execution is None for step in steps)
+            steps = [
+                step
+                for step in steps
+                if step.kind == EVENT or step.execution in self.involved or (has_own_fault and step.execution is None)
+            ]
         return "\n".join([*self.summary, *([""] if self.summary else []), *_table(steps)])
 
 
@@ -60,8 +66,9 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
     executions = _nearest_first(timeline.executions, faulted)
     facts: list[Fact] = []
     reference_calls = reference.executions if reference is not None and faults else []
+    facts += islice(_repeats(executions, reference_calls), MAX_LISTED_REPEATS)
     for found in (
-        _repeats(executions, reference_calls),
+        _background_repeats(timeline, reference),
         _races(executions[:MAX_COMPARED_EXECUTIONS]),
         _mixed_versions(timeline.steps),
         _changed_results(faulted, reference_calls),
@@ -121,11 +128,10 @@ def reference_execution(execution: Execution, reference_calls: Iterable[Executio
 
 def _repeats(executions: list[Execution], reference_calls: list[Execution]) -> Iterator[Fact]:
     repeated = [runs for runs in _groups(executions, lambda call: call.message) if len(runs) > 1]
-    for runs in repeated:
+    for number, runs in enumerate(repeated, 1):
         runs.sort(key=lambda call: call.began_ns)
         first, last = runs[0], runs[-1]
-        times = "twice" if len(runs) == 2 else f"{len(runs)} times"
-        text = f"`{first.payload}` ran {times}: on {', then on '.join(f'`{call.instance}`' for call in runs[:4])}."
+        text = f"`{first.payload}` ran {_times_and_places(runs)}."
         done = {(step.source, step.kind) for step in _writes(first)}
         again = [step for step in _writes(last) if (step.source, step.kind) in done]
         done |= {(step.source, step.kind) for call in runs for step in _writes(call)}
@@ -135,9 +141,31 @@ def _repeats(executions: list[Execution], reference_calls: list[Execution]) -> I
             text += f" `{last.instance}` then returned early, so `{skipped[0].description}` never happened."
         elif again:
             text += f" It executed {cite(again[0])} more than once."
-        if len(repeated) > 1:
-            text += f" {len(repeated) - 1} other message{'s' * (len(repeated) > 2)} also ran again."
+        if number == MAX_LISTED_REPEATS and (others := len(repeated) - number):
+            text += f" {others} other message{'s' * (others > 1)} also ran again."
         yield text, runs
+
+
+def _background_repeats(timeline: Timeline, reference: Timeline | None) -> Iterator[Fact]:
+    """Find a write that background threads or tasks performed more often than they do without faults."""
+    expected = {} if reference is None else _background_writes(reference)
+    for write, steps in _background_writes(timeline).items():
+        if len(expected.get(write, ())) == 1 < len(steps):
+            text = f"The background work at {cite(steps[0])} ran {_times_and_places(steps)}."
+            yield f"{text} It repeated `{steps[0].description}`.", [step.execution for step in steps if step.execution]
+
+
+def _background_writes(timeline: Timeline) -> dict[Hashable, list[Step]]:
+    writes: dict[Hashable, list[Step]] = defaultdict(list)
+    for step in timeline.steps:
+        if step.is_in_background and step.writes and step.is_done and step.source is not None:
+            writes[step.source, step.description].append(step)
+    return writes
+
+
+def _times_and_places(runs: Sequence[Execution | Step]) -> str:
+    times = "twice" if len(runs) == 2 else f"{len(runs)} times"
+    return f"{times}: on {', then on '.join(f'`{run.instance}`' for run in runs[:4])}"
 
 
 def _races(executions: list[Execution]) -> Iterator[Fact]:
@@ -193,7 +221,8 @@ def _overtaken(executions: list[Execution]) -> Iterator[Fact]:
     for call in finished:
         for other in finished:
             is_sent_later = (other.job, other.function) == (call.job, call.function) and other.sequence > call.sequence
-            if is_sent_later and call.payload != other.payload and _took_effect(other) < _took_effect(call):
+            is_comparable = call.payload != other.payload and bool(_writes(call)) == bool(_writes(other))
+            if is_sent_later and is_comparable and _took_effect(other) < _took_effect(call):
                 yield f"`{call.payload}` was sent before `{other.payload}`, but took effect after it.", (call, other)
 
 
@@ -290,7 +319,7 @@ def _overwrites(call: Execution, other: Execution) -> bool:
 
 
 def _took_effect(execution: Execution) -> float:
-    return (_writes(execution) or execution.steps)[-1].done_index
+    return max(step.done_index for step in _writes(execution) or execution.steps)
 
 
 def _is_between(rival: Step, read: Step, write: Step) -> bool:

@@ -64,7 +64,7 @@ class FunctionTracer:
         message = current_origin().message
         payload = ", ".join(map(show, payloads))
         job, stage, sequence = (message.header.job, message.header.stage, message.sequence) if message else (None, 0, 0)
-        identity = (job, stage, sequence, function, payload)
+        identity = ((message and message.id) or (job, sequence), stage, function, payload)
         execution = Execution(
             identity,
             job,

@@ -21,6 +21,7 @@ from palm.sim.user_code import clocks
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.locks import SIMULATED, allocate
 from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.real_io import watch_open_sqlite
 from palm.sim.user_code.references import ModuleScan, Reference, references_in
 from palm.sim.user_code.thread_locals import separate_thread_locals
 from palm.sim.user_code.user_files import TOOLS, is_library
@@ -67,6 +68,7 @@ class Adoption:
         names = self._scan.new_names()
         if names:
             separate_thread_locals()
+            watch_open_sqlite()
         for name in names:
             self._scan.known.add(name)
             module, package = sys.modules.get(name), name.partition(".")[0]

@@ -26,6 +26,7 @@ from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.locks import RLock, allocate
 from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.real_io import RealIO
 from palm.sim.user_code.run_folder import name_in_run_folder
 
 LOCK_POLL_INTERVAL_NS = 5_000_000
@@ -84,6 +85,8 @@ def prepare_change(path: Any, *, follows_links: bool = True) -> str:
     """
     name = os.fsdecode(path)
     absolute = os.path.abspath(name)
+    if RealIO.active is not None:
+        RealIO.active.simulated_paths.add(os.path.realpath(absolute))
     if (relative := name_in_run_folder(absolute)) is not None:
         return relative
     is_device = absolute.startswith("/dev/")  # /dev/stdout may be a link to a regular file

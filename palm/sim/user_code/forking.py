@@ -11,11 +11,13 @@ from collections.abc import Container
 from functools import cache, lru_cache
 from operator import is_
 from types import BuiltinMethodType, MethodType
-from typing import Any
+from typing import Any, NoReturn
 
-from palm.sim.user_code.environment import current_environment
+from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.locks import SIMULATED, Lock, RLock, allocate
 from palm.sim.user_code.mutable_parts import Contents, library_globals
+from palm.sim.user_code.refusals import KAFKA_CLIENT
+from palm.sim.user_code.refused_calls import refusal
 
 _Cache = type(cache(int))
 _NativeQueue = queue.SimpleQueue
@@ -39,7 +41,11 @@ class Copies:
         kind = type(value)
         if kind in (BuiltinMethodType, MethodType) and type(value.__self__) in _COPIED:  # such as `Condition.acquire`
             return getattr(self._own(value.__self__), value.__name__)
-        if kind not in _COPIED or id(value) in self._shared or id(value) in self._in_libraries:
+        if (
+            (kind not in _COPIED and kind.__module__ != "cimpl")
+            or id(value) in self._shared
+            or id(value) in self._in_libraries
+        ):
             return value
         if id(value) not in self._copies:
             self._copies[id(value)] = self._copy(value)
@@ -49,6 +55,8 @@ class Copies:
         kind = type(value)
         if kind in _LOCKS:
             return _LOCKS[kind](allocate(), current_environment)
+        if kind.__module__ == "cimpl":  # confluent-kafka
+            return _KafkaClient() if hasattr(kind, "poll") else value
         if kind is _Cache:
             return lru_cache(**value.cache_parameters())(value.__wrapped__)
         if kind is _NativeQueue:
@@ -61,15 +69,27 @@ class Copies:
             return value
 
 
+class _KafkaClient:
+    """Replaces a Kafka client that was created during an import, and is connected to a real broker."""
+
+    def __getattr__(self, name: str) -> NoReturn:
+        environment = current_environment()
+        raise refusal(KAFKA_CLIENT, environment and environment.world)
+
+
 def _reopen(original: sqlite3.Connection) -> sqlite3.Connection:
     cursor = original.cursor()
     cursor.row_factory = None
-    path = cursor.execute("PRAGMA database_list").fetchone()[2]
+    with outside_user_code():
+        path = cursor.execute("PRAGMA database_list").fetchall()[0][2]
+        settings = {
+            name: cursor.execute(f"PRAGMA {name}").fetchall()[0][0] for name in ("foreign_keys", "busy_timeout")
+        }
     own = sqlite3.connect(path or ":memory:", isolation_level=original.isolation_level, check_same_thread=False)
     if not path:
         original.backup(own)
-    for setting in ("foreign_keys", "busy_timeout"):
-        own.execute(f"PRAGMA {setting} = {cursor.execute(f'PRAGMA {setting}').fetchone()[0]}")
+    for name, value in settings.items():
+        own.execute(f"PRAGMA {name} = {value}")
     own.row_factory, own.text_factory = original.row_factory, original.text_factory
     return own
 

@@ -23,6 +23,8 @@ class Message(NamedTuple):
     sequence: int
     attempt: int
     payload: Any
+    id: str
+    """The id that the sender assigned, which stays the same when a task is dispatched again, or an empty string."""
 
 
 class SourceLine(NamedTuple):
@@ -55,7 +57,9 @@ def current_origin() -> Origin:
     message = inherited.message
     if work is not None:
         batch, index = work.batch, work.index
-        message = Message(batch.header, batch.sequences[index], Envelope(work, index).attempt, batch.payloads[index])
+        envelope = Envelope(work, index)
+        assigned_id = envelope.id if batch.header.metadata else ""
+        message = Message(batch.header, batch.sequences[index], envelope.attempt, batch.payloads[index], assigned_id)
     return Origin(message, _users_line() or inherited.source)
 
 

@@ -47,8 +47,8 @@ class ProcessGlobals:
         self._engines: list[Any] = []
         self._caches: list[Any] = []
 
-    def watch(self, modules: Iterable[ModuleType]) -> None:
-        """Give each process its own state of the modules' variables and classes."""
+    def watch(self, modules: Iterable[ModuleType], objects: Iterable[Any] = ()) -> None:
+        """Give each process its own state of the modules' variables and classes, and of further `objects`."""
         new = [module for module in modules if id(module) not in self._seen]
         if not new:
             return
@@ -65,7 +65,8 @@ class ProcessGlobals:
         resettable = self._share([vars(holder).get(name) for holder, sharing in sharings for name in sharing.shared])
         resettable += [namespace(holder, sharing.kept) for holder, sharing in sharings]
         private = [namespace(holder, sharing.shared) for holder, sharing in sharings]
-        private += self._search([value for part in private for value in part.read()] + self._engines[known_engines:])
+        values = [value for part in private for value in part.read()]
+        private += self._search([*values, *objects, *self._engines[known_engines:]])
         self.parts += private
         self._saved[None] += [part.read() for part in private]
         self._initial += [(part, part.read()) for part in (*resettable, *private)]
@@ -95,20 +96,23 @@ class ProcessGlobals:
                 part.write(new)
         self._current = process
 
-    def run_for_all(self, load: Callable[[], None]) -> None:
+    def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
         """Run an import, which happens only once, and apply its changes to all processes and later runs."""
         process = self._current
         self.switch_to(None)
-        before = list(self._save())
+        before, added = list(self._save()), list[Any]()
         try:
             load()
-        finally:
             self.switch_to(None)
             for index, (old, new) in enumerate(zip(before, self._save(), strict=False)):
                 if new is not old:
+                    added += new
                     self._initial.append((self.parts[index], new))
                     for saved in self._saved.values():
-                        saved[index : index + 1] = [new] * (index < len(saved))
+                        if index < len(saved):
+                            saved[index] = new
+            self.watch([module], added)
+        finally:
             self.switch_to(process)
 
     def reset(self) -> None:

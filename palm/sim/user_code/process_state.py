@@ -12,6 +12,7 @@ class ProcessState:
     """The threads, files and exit status of a simulated process.
 
     Attributes:
+        is_server: Whether the process runs a server, and not the test, a client or a service.
         exits_cleanly: Whether the process exits normally instead of being killed, so that its open files are flushed.
         threads: The number of running threads, not counting the main thread.
         main_thread: The object that `threading.current_thread()` returns in the main thread, created on first use.
@@ -20,6 +21,7 @@ class ProcessState:
         serial: The last number returned by `next_serial`.
     """
 
+    is_server: bool = False
     exits_cleanly: bool = False
     threads: int = 0
     main_thread: threading.Thread | None = None

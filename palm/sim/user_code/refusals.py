@@ -26,6 +26,10 @@ KAFKA = (
     "Kafka is not simulated: in the test, give the job a list of payloads as its source, and read its results from "
     "`run.outcomes()` or write them to a `Table`"
 )
+KAFKA_CLIENT = (
+    "Kafka is not simulated, so a server cannot use a Kafka client: patch the client in your test, or return the "
+    "records from the function and let a named job write them to Kafka"
+)
 PROCESS = f"a process cannot be started in the simulator: do the work in the function; {_SERVICE}"
 LOOP = (
     "another event loop cannot run in the simulator: make the function `async def` and use await; the simulator "
@@ -87,6 +91,16 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("MySQLdb", "connect", DATABASE),
     ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
     ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),
+    ("confluent_kafka", "Producer", KAFKA_CLIENT),
+    ("confluent_kafka", "Consumer", KAFKA_CLIENT),
+    ("confluent_kafka", "SerializingProducer.__init__", KAFKA_CLIENT),
+    ("confluent_kafka", "DeserializingConsumer.__init__", KAFKA_CLIENT),
+    ("confluent_kafka.admin", "AdminClient.__init__", KAFKA_CLIENT),
+    ("kafka", "KafkaProducer.__init__", KAFKA_CLIENT),
+    ("kafka", "KafkaConsumer.__init__", KAFKA_CLIENT),
+    ("kafka", "KafkaAdminClient.__init__", KAFKA_CLIENT),
+    ("aiokafka", "AIOKafkaProducer.__init__", KAFKA_CLIENT),
+    ("aiokafka", "AIOKafkaConsumer.__init__", KAFKA_CLIENT),
 )
 """The functions of optional packages that user code may not call. A function of an optional package is only patched
 once that package has been imported.

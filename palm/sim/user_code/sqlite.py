@@ -11,6 +11,7 @@ import os
 import re
 import reprlib
 import sqlite3
+import sys
 import weakref
 from collections.abc import Callable, Iterable
 from functools import cache, partial
@@ -23,7 +24,9 @@ from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.files import prepare_change
 from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.real_io import watch_sqlite
 from palm.sim.user_code.run_folder import name_in_run_folder
+from palm.sim.user_code.user_files import is_palm_file
 
 T = TypeVar("T")
 
@@ -45,7 +48,10 @@ def install(patches: Patches) -> None:
 def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
     def connect(database: Any, *args: Any, **kwargs: Any) -> Any:
         if current_environment() is None:
-            return real(database, *args, **kwargs)
+            connection = real(database, *args, **kwargs)
+            if not is_palm_file(sys._getframe(1).f_code.co_filename):
+                watch_sqlite(connection)
+            return connection
         names = (
             "timeout",
             "detect_types",

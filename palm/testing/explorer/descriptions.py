@@ -27,6 +27,8 @@ def describe_faults(faults: list[InjectedFault], reference: Timeline) -> None:
     for fault in faults:
         fault.event.outcome = _LABELS[fault.point.fault].format(fault.point.duration_ms / 1000)
         fault.event.description = _describe_fault(fault, reference)
+        if fault.point.overlaps:
+            fault.event.description += "; meanwhile the test made its next call"
 
 
 def _describe_fault(fault: InjectedFault, reference: Timeline) -> str:
@@ -42,7 +44,12 @@ def _describe_fault(fault: InjectedFault, reference: Timeline) -> str:
         return f"the request `{step.description}` at {cite(step)} {outcome}"
     if name == "lose-reply":
         return f"the call at {cite(step)} was executed, but its reply was lost"
-    handling = "" if step.execution is None else f" while it handled `{step.execution.payload}`"
+    if step.execution is None:
+        handling = " while it started" * fault.is_in_start + " in the background" * fault.is_in_background
+    elif step.is_in_background:
+        handling = f" in a background thread or task that `{step.execution.payload}` had started"
+    else:
+        handling = f" while it handled `{step.execution.payload}`"
     action = {"pause": f"was paused for {seconds}", "delay": f"was delayed by {seconds}"}.get(name, "was killed")
     return f"`{step.instance}` {action}{handling}: {_describe_position(fault, reference)}"
 

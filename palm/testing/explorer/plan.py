@@ -17,12 +17,12 @@ FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "l
 LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
 """The kinds of fault that delay a process or a request for several seconds."""
 
-_POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?")
+_POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?(:overlap)?")
 
 
 class Point(NamedTuple):
     """An injection point: one kind of fault at one operation of a test, such as killing the process after its 12th
-    SQLite statement.
+    SQLite statement. If `overlaps` is true, the test makes its next call without waiting for the fault to end.
     """
 
     fault: str
@@ -30,10 +30,11 @@ class Point(NamedTuple):
     kind: str
     number: int
     duration_ms: int = 0
+    overlaps: bool = False
 
     def __str__(self) -> str:
         duration = f":{self.duration_ms}ms" if self.duration_ms else ""
-        return f"{self.fault}-{self.phase}:{self.kind}:{self.number}{duration}"
+        return f"{self.fault}-{self.phase}:{self.kind}:{self.number}{duration}{':overlap' * self.overlaps}"
 
 
 class Plan(NamedTuple):
@@ -56,7 +57,8 @@ class Plan(NamedTuple):
                 f"{text!r:.200} is not a valid replay token; a failed test prints one, such as 0/kill-after:http:2"
             )
         points = (
-            Point(match[1], cast(Phase, match[2]), match[3], int(match[4]), int(match[5] or 0)) for match in matches
+            Point(match[1], cast(Phase, match[2]), match[3], int(match[4]), int(match[5] or 0), bool(match[6]))
+            for match in matches
         )
         return cls(int(seed), tuple(points))
 

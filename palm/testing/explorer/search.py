@@ -56,6 +56,8 @@ class Coverage:
     expected_errors: Counter[str] = field(default_factory=Counter)
     """The number of runs that ended with an acceptable error, by the name of that error."""
     messages_affected: int = 0
+    unseen: str = ""
+    """An effect of a server at which `explore` cannot inject faults, if there is one."""
     cpu_s: float = 0.0
     tried: Counter[Hashable] = field(default_factory=Counter)
     """The number of runs for each combination of fault kind and source line. All Hypothesis examples share this
@@ -65,8 +67,11 @@ class Coverage:
     def __str__(self) -> str:
         if self.runs == 1:
             return f"failed in the first run, without faults ({self.cpu_s:.1f} s of CPU time)"
+        points = (
+            f"an unknown share ({self.points_tried}) of the" if self.unseen else f"{self.points_tried} of {self.points}"
+        )
         text = (
-            f"covered {self.points_tried} of {self.points} fault points, {self.pairs_tried} pairs of faults and "
+            f"covered {points} fault points, {self.pairs_tried} pairs of faults and "
             f"{self.seeds_tried} other timings in {self.runs} runs ({self.cpu_s:.1f} s of CPU time)"
         )
         if not self.expected_errors:
@@ -131,8 +136,10 @@ class Search:
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
         if faults == 0:
             self._add_singles(run)
-        elif faults == 1 and run.injected and self._tries_pairs:
-            self._add_pairs(candidate, run)
+        elif faults == 1 and run.injected and not run.plan.points[0].overlaps:
+            self._add_overlap(candidate, run)
+            if self._tries_pairs:
+                self._add_pairs(candidate, run)
 
     def _add_singles(self, run: Run) -> None:
         """Schedule test runs that inject one fault each. `run` is a test run without faults. Faults are scheduled at
@@ -151,6 +158,23 @@ class Search:
                 heappush(
                     self._singles, Candidate(rank + weight, next(self._order), Plan(run.plan.seed, (point,)), group)
                 )
+
+    def _add_overlap(self, first: Candidate, run: Run) -> None:
+        """If the test sent more messages after a fault that held something up, schedule a run in which it lasts until
+        the first of them has arrived.
+        """
+        [injected] = run.injected
+        point, waited_ns = injected.point, injected.waited_from_ns
+        if point.fault not in ("pause", "delay", "slow") or waited_ns is None or injected.is_in_start:
+            return
+        if point.fault == "delay" and injected.is_in_background:
+            duration_ms = point.duration_ms + (waited_ns - injected.event.at_ns) // MILLISECONDS
+            point = point._replace(duration_ms=min(duration_ms, self._durations["pause"]))
+        is_held = waited_ns < injected.event.at_ns + point.duration_ms * MILLISECONDS
+        if is_held and any(execution.began_ns > injected.until_ns for execution in run.timeline.executions):
+            self._coverage.points += 1
+            plan = Plan(run.plan.seed, (point._replace(overlaps=True),))
+            heappush(self._singles, Candidate(first.priority, next(self._order), plan, first.group))
 
     def _add_pairs(self, first: Candidate, run: Run) -> None:
         """Schedule test runs with two faults. Each new run repeats the fault of the earlier run `first`, and then

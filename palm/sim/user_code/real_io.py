@@ -1,0 +1,207 @@
+"""Detects I/O of server code that bypasses the sandbox, because it happens in C or on a connection opened earlier.
+
+The sandbox cannot intercept such I/O, so it watches the real process's file descriptors instead, which works on Linux.
+Whatever happens to a descriptor while a server's code is running is attributed to that code.
+"""
+
+from __future__ import annotations
+
+import _socket
+import posix  # the sandbox patches `os`
+import select
+import sqlite3
+import stat
+import sys
+from contextlib import suppress
+from functools import partial
+from types import FrameType
+from typing import Any, NamedTuple
+
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.environment import Environment, outside_user_code
+from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.references import instances_of
+from palm.sim.user_code.refusals import KAFKA_CLIENT
+from palm.sim.user_code.user_files import is_palm_file, is_user_file
+
+MAX_PROFILE_EVENTS = 50_000
+"""How many calls and returns are followed in one simulation. After that, descriptors are checked only when user code
+blocks or ends, which misses a connection that was closed in between and cannot name the library.
+"""
+_DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb", ".ddb", ".mdb", ".wal", "-wal", "/LOCK")
+_ADVICE = (
+    "connect in the server's constructor or `on_start`, to a service from `sim.postgres`, `sim.redis` or `sim.http` or "
+    "with the `sqlite3` module; or put the calls in a function that your test patches"
+)
+_followed: set[object] = set()
+
+
+class UnseenEffect(NamedTuple):
+    """I/O that bypassed the sandbox. `is_external` tells whether it reached a real service or database."""
+
+    text: str
+    is_external: bool
+
+
+class RealIO:
+    """The watcher of one simulation. Only the most recently started watcher is active."""
+
+    active: RealIO | None = None
+
+    def __init__(self) -> None:
+        self.found: dict[str, UnseenEffect] = {}
+        self.simulated_paths: set[str] = set()
+        self._events_left = 0
+        self._is_in_server = False
+        self._poller: Any = None
+        self._lowest_free = -1
+        self._inodes: dict[int, int] = {}
+        self._peers: dict[int, str] = {}
+        self._files: dict[int, tuple[str, tuple[int, int]]] = {}
+        """The path of each file that is open for writing, and its size and time of modification."""
+
+    def __enter__(self) -> None:
+        RealIO.active = self
+        self._poller = select.epoll() if hasattr(select, "epoll") else None
+
+    def __exit__(self, *raised: object) -> None:
+        if RealIO.active is self:
+            RealIO.active = None
+        self.stop_following_calls()
+        if self._poller is not None:
+            self._poller.close()
+
+    def on_new_server(self, server: object) -> None:
+        """Search more thoroughly if this is the first simulation of a server class or factory."""
+        code = getattr(server, "__code__", None) or (getattr(server, "__module__", ""), getattr(server, "__name__", ""))
+        if code not in _followed:
+            _followed.add(code)
+            self.follow_calls()
+
+    def follow_calls(self) -> None:
+        """Also check the descriptors after each call that user code makes, which slows Python code down."""
+        self._events_left = MAX_PROFILE_EVENTS
+
+    def stop_following_calls(self) -> None:
+        self._events_left = 0
+        if sys.getprofile() == self._on_profile_event:
+            sys.setprofile(None)
+
+    def on_switch(self, environment: Environment | None) -> None:
+        """Check the descriptors when the simulator enters or leaves a server's code."""
+        process: Any = environment and environment.process
+        is_in_server = process is not None and process.state.is_server
+        if self._poller is not None and (is_in_server or self._is_in_server):
+            self._check(sys._getframe() if self._is_in_server else None)
+            if self._events_left > 0 and sys.getprofile() is None:
+                sys.setprofile(self._on_profile_event)
+        self._is_in_server = is_in_server
+
+    def record(self, frame: FrameType, action: str, library: str = "", *, is_external: bool = True) -> None:
+        """Record an effect of the code in `frame`, naming the library that the user's code has called."""
+        caller: FrameType | None = frame
+        while caller is not None and not is_user_file(file := caller.f_code.co_filename):
+            if not is_palm_file(file):
+                library = str(caller.f_globals.get("__name__")).partition(".")[0]
+            caller = caller.f_back
+        location = "" if caller is None else f"{caller.f_code.co_filename}:{caller.f_lineno}: "
+        text = f"{location}{library or 'a library'} {action}"
+        self.found.setdefault(action, UnseenEffect(text, is_external))
+
+    def _on_profile_event(self, frame: FrameType, event: str, function: Any) -> None:
+        self._events_left -= 1
+        if self._events_left <= 0:
+            self.stop_following_calls()
+        if not self._is_in_server:
+            return
+        if event == "return":
+            if frame.f_back is not None and is_user_file(frame.f_back.f_code.co_filename):
+                self._check(frame)
+        elif event == "c_return" and not is_palm_file(frame.f_code.co_filename):
+            package = (function.__module__ or type(function.__self__).__module__).partition(".")[0]
+            if package == "cimpl":  # confluent-kafka, whose own threads use the sockets
+                self.record(frame, f"used a real client. {KAFKA_CLIENT}", "confluent_kafka")
+            elif package not in sys.stdlib_module_names:
+                self._check(frame, package)
+
+    def _check(self, frame: FrameType | None, library: str = "") -> None:
+        """Attribute what has happened since the last check to the code in `frame`, or to nobody if it is None."""
+        changes = [
+            (f"used a real connection to {self._peers[descriptor]}, which was opened earlier: {_ADVICE}", True)
+            for descriptor, _ in self._poller.poll(0)
+            if descriptor in self._peers
+        ]
+        posix.close(lowest_free := posix.dup(self._poller.fileno()))
+        if lowest_free != self._lowest_free:
+            self._lowest_free = lowest_free
+            changes += self._scan()
+        for descriptor, (path, version) in list(self._files.items()):
+            with suppress(OSError):
+                status = posix.fstat(descriptor)
+                self._files[descriptor] = path, (status.st_size, status.st_mtime_ns)
+                is_changed = self._files[descriptor][1] != version and status.st_ino == self._inodes[descriptor]
+                if is_changed and path not in self.simulated_paths:
+                    is_database = path.endswith(_DATABASE_SUFFIXES)
+                    changes.append((f"wrote to {path}{f': {_ADVICE}' * is_database}", is_database))
+        if changes and frame is not None and not is_importing() and "importlib" not in frame.f_code.co_filename:
+            for action, is_external in changes:
+                self.record(frame, action, library, is_external=is_external)
+
+    def _scan(self) -> list[tuple[str, bool]]:
+        """Start watching the descriptors that are new, and describe the sockets among them."""
+        changes = []
+        known, self._inodes = self._inodes, {}
+        for descriptor in map(int, posix.listdir("/proc/self/fd")):
+            with suppress(OSError):
+                status = posix.fstat(descriptor)
+                self._inodes[descriptor] = status.st_ino
+                if descriptor <= 2 or known.get(descriptor) == status.st_ino:
+                    continue
+                self._peers.pop(descriptor, None)
+                self._files.pop(descriptor, None)
+                if stat.S_ISSOCK(status.st_mode) and (peer := _peer_of(descriptor)):
+                    self._peers[descriptor] = peer
+                    # An edge-triggered poll reports that data has arrived, even if it has been read since.
+                    self._poller.register(descriptor, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
+                    changes.append((f"opened a real connection to {peer}, from C: {_ADVICE}", True))
+                elif stat.S_ISREG(status.st_mode) and status.st_nlink:
+                    link = f"/proc/self/fd/{descriptor}"
+                    if posix.lstat(link).st_mode & stat.S_IWUSR and not (path := posix.readlink(link)).endswith(".log"):
+                        self._files[descriptor] = path, (-1, -1)
+        self._poller.poll(0)
+        return changes
+
+
+def _peer_of(descriptor: int) -> str:
+    """Return the address at the other end of a socket, or "" if there is none or it is a server of the simulator."""
+    is_blocking = posix.get_blocking(descriptor)
+    probe = _socket.socket(fileno=descriptor)
+    try:
+        peer = probe.getpeername()
+    finally:
+        probe.detach()
+        posix.set_blocking(descriptor, is_blocking)
+    if probe.family in (_socket.AF_INET, _socket.AF_INET6):
+        return f"{peer[0]}:{peer[1]}"
+    return peer if isinstance(peer, str) and "/palm-postgres-" not in peer else ""
+
+
+def watch_open_sqlite() -> None:
+    """Call `watch_sqlite` for each unsimulated connection that is open now."""
+    for connection in instances_of(sqlite3.Connection):
+        if not hasattr(connection, "_palm"):
+            watch_sqlite(connection)
+
+
+def watch_sqlite(connection: sqlite3.Connection) -> None:
+    """Record the statements that servers run on a connection which was opened outside the simulation."""
+    with suppress(sqlite3.Error), outside_user_code():  # it is closed, or belongs to another thread
+        cursor = sqlite3.Cursor(connection)
+        connection.set_trace_callback(partial(_on_statement, cursor.execute("PRAGMA database_list").fetchall()[0][2]))
+
+
+def _on_statement(path: str, sql: str) -> None:
+    process, frame = current_process(), sys._getframe(1)
+    if RealIO.active and process is not None and process.state.is_server and not is_palm_file(frame.f_code.co_filename):
+        action = f"used a connection to {path or 'an in-memory database'} that was opened outside the server: {_ADVICE}"
+        RealIO.active.record(frame, action, "sqlite3", is_external=bool(path))
