@@ -17,7 +17,7 @@ from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
 
 Contents = tuple[Any, ...]
 
-_OPAQUE_PACKAGES = TOOLS | {"palm", "unittest", "logging", "concurrent", "typing", "enum", "pathlib", "re", "io", "_io"}
+_OPAQUE_PACKAGES = TOOLS | {"palm", "unittest", "logging", "concurrent", "enum", "pathlib", "re", "io", "_io"}
 """The packages whose objects are immutable, belong to the test, or stand for something outside the process."""
 _OPAQUE_CLASSES = (type, ModuleType, threading.Thread, threading.local, _threading_local.local)
 _ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
@@ -57,7 +57,8 @@ def is_opaque(value: object) -> bool:
     return (
         kind in _ATOMS
         or issubclass(kind, _OPAQUE_CLASSES)
-        or any(package_of(base) in _OPAQUE_PACKAGES and base.__name__ != "Generic" for base in kind.__mro__)
+        or package_of(kind) == "typing"
+        or any(package_of(base) in _OPAQUE_PACKAGES for base in kind.__mro__)
     )
 
 

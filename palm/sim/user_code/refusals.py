@@ -93,14 +93,14 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),
     ("confluent_kafka", "Producer", KAFKA_CLIENT),
     ("confluent_kafka", "Consumer", KAFKA_CLIENT),
-    ("confluent_kafka", "SerializingProducer.__init__", KAFKA_CLIENT),
-    ("confluent_kafka", "DeserializingConsumer.__init__", KAFKA_CLIENT),
-    ("confluent_kafka.admin", "AdminClient.__init__", KAFKA_CLIENT),
-    ("kafka", "KafkaProducer.__init__", KAFKA_CLIENT),
-    ("kafka", "KafkaConsumer.__init__", KAFKA_CLIENT),
-    ("kafka", "KafkaAdminClient.__init__", KAFKA_CLIENT),
-    ("aiokafka", "AIOKafkaProducer.__init__", KAFKA_CLIENT),
-    ("aiokafka", "AIOKafkaConsumer.__init__", KAFKA_CLIENT),
+    ("confluent_kafka", "SerializingProducer", KAFKA_CLIENT),
+    ("confluent_kafka", "DeserializingConsumer", KAFKA_CLIENT),
+    ("confluent_kafka.admin", "AdminClient", KAFKA_CLIENT),
+    ("kafka", "KafkaProducer", KAFKA_CLIENT),
+    ("kafka", "KafkaConsumer", KAFKA_CLIENT),
+    ("kafka", "KafkaAdminClient", KAFKA_CLIENT),
+    ("aiokafka", "AIOKafkaProducer", KAFKA_CLIENT),
+    ("aiokafka", "AIOKafkaConsumer", KAFKA_CLIENT),
 )
 """The functions of optional packages that user code may not call. A function of an optional package is only patched
 once that package has been imported.
