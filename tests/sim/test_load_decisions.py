@@ -142,6 +142,22 @@ def test_replacement_keeps_to_the_rate(server, log, stop):
         assert all(9.98 < later - earlier < 21 for (earlier, _), (later, _) in pairwise(log))
 
 
+@pytest.mark.parametrize(("rate", "interval_s"), [("20/min", 3), ("3/min", 20)])
+def test_replacement_applies_a_changed_rate_at_once(server, log, rate, interval_s):
+    class Changed(server):
+        @palm.function(rate=rate)
+        def scarce(self, payload):
+            return self.nap(payload)
+
+    with simulate(server, name="work", seed=1, service_s=0) as sim:
+        client = sim.client()
+        client.call("work.scarce", b"0")
+        sim.run(0.1)
+        sim.upgrade("work", Changed).wait()
+        client.call("work.scarce", b"0")
+        assert log[1][0] - log[0][0] == pytest.approx(interval_s, abs=0.1)
+
+
 @pytest.mark.parametrize("clients", [1, 6])
 def test_coroutine_over_its_rate_is_rejected_early(server, clients):
     with simulate(server, name="work", instances=2, seed=1, service_s=0) as sim:

@@ -19,8 +19,9 @@ load on the registry low.
 class RateRecord:
     """The registry key of one rate-limited function, which all instances of the server write.
 
-    The value is the wall-clock time (ns) of the next call that the latest writer may make, and the wait (ns) until
-    then. A new instance makes no call before that time, because it may be replacing the writer. The key then expires.
+    The value has the wall-clock time (ns) of the latest write, and the writer's wait (ns) for its next call. A new
+    instance waits as long, because it may be replacing the writer. The key then expires. The wait is stored as it would
+    be at one call a second, so that an instance with a different `rate` applies its own.
     """
 
     def __init__(self, host: Host, key: str, run_queue: RunQueue, warn: Callable[[str], None]) -> None:
@@ -35,9 +36,9 @@ class RateRecord:
         host = self._host
         for record in (await host.registry.get(self._key)).records:
             if record.key == self._key and re.fullmatch(rb"\d{1,20} \d{1,20}", record.value):
-                next_call_at, interval_ns = map(int, record.value.split())
-                # The writer's clock may be ahead, but the wait cannot be longer than its interval.
-                self._run_queue.next_call_at = host.now() + min(next_call_at - host.wall(), interval_ns)
+                written_at, unit_wait_ns = map(int, record.value.split())
+                elapsed_ns = max(0, host.wall() - written_at)  # the writer's clock may be ahead
+                self._run_queue.next_call_at = host.now() - elapsed_ns + unit_wait_ns / self._run_queue.capacity.rate
         self._run_queue.on_rate_used = self._on_rate_used
 
     def _on_rate_used(self) -> None:
@@ -48,7 +49,7 @@ class RateRecord:
     async def _write(self) -> None:
         host = self._host
         wait_ns = max(0, round(self._run_queue.next_call_at) - host.now())
-        value = b"%d %d" % (host.wall() + wait_ns, wait_ns)
+        value = b"%d %d" % (host.wall(), round(wait_ns * self._run_queue.capacity.rate))
         try:
             lease = await host.registry.grant(ceil(wait_ns / 1e9) + 1)
             await host.registry.put(self._key, value, lease.id)
