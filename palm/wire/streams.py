@@ -76,7 +76,7 @@ class Reply(msgspec.Struct, gc=False):
     answered: int = 0
     keys: list[bytes] = []
     times_us: list[int] = []
-    results: list[list[bytes]] = []
+    results: list[tuple[bytes, ...]] = []
     states: list[bytes | None] = []
     next_raises: bool = False
 

@@ -7,7 +7,7 @@ database row for each message would take longer than sending the message.
 
 from __future__ import annotations
 
-from typing import Any, NamedTuple, Sequence, overload
+from typing import Any, Iterator, NamedTuple, Sequence, overload
 
 import msgspec
 
@@ -40,6 +40,9 @@ class NumberedIds(Sequence[str]):
 
     def __len__(self) -> int:
         return len(self.sequences)
+
+    def __iter__(self) -> Iterator[str]:
+        return map(self.prefix.__add__, map(str, self.sequences))
 
     @overload
     def __getitem__(self, index: int) -> str: ...

@@ -16,6 +16,8 @@ from itertools import repeat
 from operator import or_
 from typing import Any, Literal, Union, get_args, get_origin
 
+import msgspec
+
 from palm.core.kinds import Traits
 from palm.core.windows import WindowSpec, microseconds_of
 from palm.errors import BadRequest
@@ -175,9 +177,9 @@ class _KeyedStage:
             )
         state, result = returned
         if isinstance(result, list) or hasattr(result, "__next__"):
-            results = [_as_bytes(self._encode_result(value), "result") for value in result if value is not None]
+            results = tuple(_as_bytes(self._encode_result(value), "result") for value in result if value is not None)
         else:
-            results = [] if result is None else [_as_bytes(self._encode_result(result), "result")]
+            results = () if result is None else (_as_bytes(self._encode_result(result), "result"),)
         encoded = None if state is None else _as_bytes(self._encode_state(state), "state")
         call.reply.states[call.request.slots[index]] = encoded
         call.reply.results.append(results)
@@ -245,7 +247,7 @@ def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName 
     def key_of(event: bytes) -> bytes:
         key = get_key(event)
         try:
-            encoded = encode_json(key)
+            encoded = msgspec.json.encode(key) if type(key) in (str, int) else encode_json(key)
         except (TypeError, ValueError) as error:
             raise _bad_result(f"has a key that cannot be stored: {error}") from error
         if isinstance(key, _UNORDERED):

@@ -17,6 +17,7 @@ import msgspec
 from palm.client.durable.sender_context import Ending
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
+from palm.wire.declared import StringForm
 from palm.wire.source_record import NO_RECORD, Record
 from palm.wire.streams import Reply, Request, decode_reply, encode_request
 
@@ -56,6 +57,8 @@ class Event(msgspec.Struct, gc=False):
     record: Record = NO_RECORD
     counted: int | None = None
     """For a late event that is being replayed, the number of its windows in which it has already been counted."""
+    form: str = StringForm.OTHER
+    """For an event from the source, how a string in its payload is encoded."""
     key: bytes = b""
     time_us: int = 0
     state_keys: Sequence[StateKey] = ()
@@ -161,7 +164,7 @@ class _Partition:
         indexes = list(map(index_of.__getitem__, used))
         counts = [len(event.state_keys) for event in sent] if state_keys else []
         records = [event.record for event in sent]
-        if records.count(NO_RECORD) == len(records):
+        if all(record is NO_RECORD for record in records):
             records = []
         return Request(self._operation, [event.id for event in sent], payloads, counts, indexes, states, records)
 

@@ -8,9 +8,9 @@ restart, the uncommitted batches run again, starting from the same stored states
 from __future__ import annotations
 
 import time
-from collections import deque
 from functools import partial
-from typing import Sequence
+from itertools import repeat
+from typing import Any, Sequence
 
 from palm.client.durable.records import escape_for_storage, pack_error, unpack_error
 from palm.client.durable.rejections import forget_rejected_messages, load_rejected_messages
@@ -65,9 +65,8 @@ class StreamSender:
         self._stages = _stages_of(job)
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
         self._size = BatchSize()
-        self._waiting: deque[tuple[Event, str]] = deque()
-        """The inputs that are waiting for the next batch, each with the code for its string encoding (see
-        `StringForm`)."""
+        self._waiting: list[Event] = []
+        """The inputs that are waiting for the next batch."""
         self._is_finished = False
         self._retries = -1
         self._next_sequence = job.read(self._read_next_sequence)
@@ -96,34 +95,35 @@ class StreamSender:
 
     # -- inputs -------------------------------------------------------------------------------------------------------
 
-    def _next_batch(self) -> list[tuple[Event, str]]:
+    def _next_batch(self) -> list[Event]:
         can_idle = any(
             stage.has_open_windows and (stage.window.idle_s or stage.is_held_back) for stage in self._windows
         )
         timeout_s = 0 if self._waiting else IDLE_CHECK_INTERVAL_S if can_idle else RESET_CHECK_INTERVAL_S
-        size_bytes = sum(len(event.payload) for event, _ in self._waiting)
+        size_bytes = _size_of(self._waiting)
         while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
             records = records_of(inputs.records, inputs.sequences)
-            events = map(Event, inputs.sequences, inputs.ids, inputs.payloads, records)
-            self._waiting += zip(events, inputs.forms or StringForm.OTHER * len(inputs.payloads), strict=True)
+            forms = inputs.forms or repeat(StringForm.OTHER)
+            self._waiting += map(Event, inputs.sequences, inputs.ids, inputs.payloads, records, repeat(None), forms)
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
-        return [self._waiting.popleft() for _ in range(min(self._size.limit, len(self._waiting)))]
+        batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
+        return batch
 
-    def _process_inputs(self, batch: list[tuple[Event, str]]) -> bool:
+    def _process_inputs(self, batch: list[Event]) -> bool:
         """Pass a batch through the route. Returns whether the batch had retried messages."""
-        started_at, changes = time.monotonic(), Changes(size_bytes=sum(len(event.payload) for event, _ in batch))
-        sequences = [event.sequence for event, _ in batch if event.sequence is not None]
+        started_at, changes = time.monotonic(), Changes(size_bytes=_size_of(batch))
+        sequences = [event.sequence for event in batch if event.sequence is not None]
         events_by_stage: dict[int, list[Event]] = {}
         errors: dict[int, PalmError] = {}
         if retried := [sequence for sequence in sequences if sequence < self._next_sequence]:
             batch = self._resume(retried, batch, events_by_stage, errors, changes)
-        events_by_stage[0] = [event for event, _ in batch]
-        forms = "".join([form for _, form in batch])
+        events_by_stage[0] = batch
+        forms = "".join([event.form for event in batch])
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
         changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
         self._pass_through(events_by_stage, forms if forms.strip(StringForm.OTHER) else "", sequences, errors, changes)
@@ -133,11 +133,11 @@ class StreamSender:
     def _resume(
         self,
         retried: list[int],
-        batch: list[tuple[Event, str]],
+        batch: list[Event],
         events_by_stage: dict[int, list[Event]],
         errors: dict[int, PalmError],
         changes: Changes,
-    ) -> list[tuple[Event, str]]:
+    ) -> list[Event]:
         """Restart each retried message at the stage where the message failed, so that earlier stages do not apply the
         message to their state a second time.
 
@@ -146,7 +146,7 @@ class StreamSender:
         text = "a sink rejected the message's result under release 0.3.0, which did not keep the result for a retry"
         errors.update((sequence, MessageFailed(text)) for sequence in retried)
         wanted, numbers = set(retried), []
-        sources = {event.sequence: event for event, _ in batch}
+        sources = {event.sequence: event for event in batch}
         from_start: set[int] = set()
         self._job.flush()
         rows = [row for row in self._job.read(partial(self._read_failures, retried)) if row[1] in wanted]
@@ -172,7 +172,7 @@ class StreamSender:
                 from_start.add(sequence)
         changes.writes.append(lambda tx: tx.executemany("DELETE FROM palm_stream_failures WHERE number = ?", numbers))
         changes.writes.append(partial(forget_rejected_messages, self._job.id, list(rejected)))
-        return [(event, form) for event, form in batch if event.sequence not in wanted or event.sequence in from_start]
+        return [event for event in batch if event.sequence not in wanted or event.sequence in from_start]
 
     # -- windows ------------------------------------------------------------------------------------------------------
 
@@ -220,7 +220,7 @@ class StreamSender:
             if arriving := events_by_stage.get(stage.index, []) + events:
                 events = stage.process(arriving, changes, "" if stage.index else forms)
                 failures += [(stage.index, event, event.error) for event in arriving if event.error is not None]
-                changes.size_bytes += sum([len(event.payload) for event in events])
+                changes.size_bytes += _size_of(events)
         events = events_by_stage.get(len(self._job.route), []) + events
 
         emitted: list[tuple[str, bytes | PalmError]] = []
@@ -232,16 +232,16 @@ class StreamSender:
             else:
                 errors.setdefault(event.sequence, error)
         endings: dict[int | None, Ending] = dict.fromkeys(sequences, ())
-        results: dict[int | None, list[bytes]] = {}
+        several: dict[int | None, list[Any]] = {}  # a list for every message would keep the garbage collector busy
         for event in events:
             # If another part of the message failed, keep this result, because its state change is also kept.
             if event.sequence is None or event.sequence in errors:
                 emitted.append((event.id, event.payload))
+            elif (first := endings[event.sequence]) == ():
+                endings[event.sequence] = event.payload
             else:
-                results.setdefault(event.sequence, []).append(event.payload)
-        endings.update(
-            (sequence, payloads[0] if len(payloads) == 1 else tuple(payloads)) for sequence, payloads in results.items()
-        )
+                several.setdefault(event.sequence, [first]).append(event.payload)
+        endings.update((sequence, tuple(payloads)) for sequence, payloads in several.items())
         endings.update(errors.items())
 
         def write(tx: Transaction) -> None:
@@ -289,6 +289,10 @@ class StreamSender:
                     for stage, event, error in failures
                 ],
             )
+
+
+def _size_of(events: list[Event]) -> int:
+    return sum([len(event.payload) for event in events])
 
 
 def _stages_of(job: SenderContext) -> list[Stage]:
