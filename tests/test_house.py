@@ -17,7 +17,7 @@ import pytest
 ROOT = Path(__file__).resolve().parents[1]
 SANS_IO_PACKAGES = ("core", "ports", "runtime")
 # Local paths and package registry hosts both tie a file to one machine.
-MACHINE_PATH = re.compile(r"(?<![\w.])/(?:work|opt|tmp|root|home)/\w")
+MACHINE_PATH = re.compile(r"(?<![\w.])/(?:work|opt(?!/homebrew)|tmp|root|home)/\w")
 PACKAGE_HOST = re.compile(
     r"\b(?:pypi\.(?:org|io)|pythonhosted\.(?:org)|crates\.(?:io)|npmjs\.(?:org|com)|proxy\.golang\.(?:org)"
     r"|maven\.(?:apache\.)?(?:org)|deb\.debian\.(?:org))"

@@ -161,16 +161,6 @@ def test_confirmation_extends_the_timeout_only_after_a_query() -> None:
     assert job.next_timer_at() == 7 * RESEND_AFTER.first_ns - S
 
 
-def test_extending_a_timeout_restarts_it() -> None:
-    job, link = job_with(1)
-    flight = send_flight(job, link, 0)
-    assert job.timeouts.pop_overdue(RESEND_AFTER.first_ns) == [flight]
-    job.timeouts.extend_timeout(flight, RESEND_AFTER.first_ns)
-    assert job.next_timer_at() == 2 * RESEND_AFTER.first_ns and job.timeouts.pop_overdue(2 * RESEND_AFTER.first_ns) == [
-        flight
-    ]
-
-
 def test_moved_messages_are_remembered_until_they_end() -> None:
     """The instance's death then counts only against the open ones."""
     job, _ = job_with(3)

@@ -11,20 +11,18 @@ import re
 from collections import Counter, deque
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Any, Callable, ContextManager, Iterator, Mapping
+from typing import Any, Callable, ContextManager, Iterator, Mapping
 
 import msgspec
 
 from palm.client.connectors.csv_cells import NUMBER_KINDS, OMITTED, THREE_DECIMALS, CellParser, find_evidence
 from palm.client.connectors.csv_writer import CsvWriter, mark_nulls, without_formula_escape
+from palm.client.connectors.read_options import ReadOptions
 from palm.client.connectors.text import BLANK, TextFile
 from palm.client.durable.connector import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, did_you_mean
 from palm.wire.column_types import ColumnType, Field, kind_of, type_of_hint
-
-if TYPE_CHECKING:
-    from palm.client.connectors.readers import ReadOptions
 
 _DELIMITERS = ",;\t|"
 _SAMPLE_ROWS = 50

@@ -21,7 +21,8 @@ from urllib.parse import quote
 from palm.client.connectors.csv_writer import CsvWriter
 from palm.client.connectors.locations import Location, split_compression
 from palm.client.connectors.parquet import import_pyarrow
-from palm.client.connectors.readers import Format, ReadOptions, format_of
+from palm.client.connectors.read_options import Format, ReadOptions
+from palm.client.connectors.readers import format_of
 from palm.client.connectors.writers import Opener, encode_lines, write_file
 from palm.client.durable.connector import JobContext, Output
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected

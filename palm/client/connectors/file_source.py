@@ -18,7 +18,8 @@ import msgspec
 from palm.client.connectors.locations import FileInfo, Location
 from palm.client.connectors.parquet import ParquetRows
 from palm.client.connectors.partitions import Partitions, add_columns
-from palm.client.connectors.readers import Format, Reader, ReadOptions, open_reader
+from palm.client.connectors.read_options import Format, ReadOptions
+from palm.client.connectors.readers import Reader, open_reader
 from palm.client.durable.connector import Batch, RecordBatch, Unreadable
 from palm.client.durable.job_types import JobTypes
 from palm.client.durable.row_values import as_text

@@ -10,7 +10,7 @@ from typing import Any, ClassVar, Mapping, Sequence
 from palm.client.connectors.file_sink import FileSink
 from palm.client.connectors.file_source import FileSource
 from palm.client.connectors.locations import Location, absolute_url, without_secrets
-from palm.client.connectors.readers import Format, ReadOptions
+from palm.client.connectors.read_options import Format, ReadOptions
 from palm.client.durable.connector import Batch, Connector, JobContext, Output, Sink
 from palm.client.durable.job_types import JobTypes
 from palm.errors import BadRequest

@@ -10,7 +10,7 @@ from urllib.parse import unquote
 import msgspec
 
 from palm.client.connectors.csv_cells import OMITTED, CellParser
-from palm.client.connectors.readers import Format, ReadOptions
+from palm.client.connectors.read_options import Format, ReadOptions
 from palm.client.durable.connector import Unreadable
 from palm.wire.column_types import Field, type_of_hint
 

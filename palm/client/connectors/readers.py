@@ -8,24 +8,22 @@ import posixpath
 import re
 from collections import deque
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
-from typing import Any, BinaryIO, Callable, Iterator, Literal, Mapping, Protocol, Sequence, get_args, get_origin
+from typing import Any, BinaryIO, Callable, Iterator, Mapping, Protocol
 
 import msgspec
 
 from palm.client.connectors.csv_rows import CsvRows
 from palm.client.connectors.locations import Location
 from palm.client.connectors.parquet import ParquetRows
+from palm.client.connectors.read_options import Format, ReadOptions
 from palm.client.connectors.text import BLANK, SAMPLE_BYTES, TextFile
 from palm.client.durable.connector import Unreadable
 from palm.client.durable.job_types import JobTypes
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
 from palm.wire.column_types import Field, with_base64
-
-Format = Literal["csv", "jsonl", "parquet", "lines", "whole"]
 
 _FORMATS: dict[str, Format] = {
     ".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".parquet": "parquet", ".pq": "parquet",
@@ -37,49 +35,6 @@ _JSON_DOCUMENT = re.compile(r"\s*(?:[\[{]|\[\s*\{[^\r\n]*[,{\[])[ \t]*[\r\n]")
 
 def format_of(name: str) -> Format | None:
     return _FORMATS.get(posixpath.splitext(name)[1].lower())
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class ReadOptions:
-    """The arguments of `Files` that say how to parse a file. Raises BadRequest if one is invalid."""
-
-    format: Format | None = None
-    unknown_suffix: Format = "whole"
-    encoding: str | None = None
-    skip_lines: int = 0
-    delimiter: str | None = None
-    columns: Sequence[str] | None = None
-    types: Mapping[str, Any] = field(default_factory=dict)
-    # A saved position has a hash of this class's repr. These options do not move records, so they are left out of it.
-    decimal: str | None = field(default=None, repr=False)
-    date_format: str | None = field(default=None, repr=False)
-    spreadsheet: bool = field(default=False, repr=False)
-    chunk: int | None = field(default=None, repr=False)
-
-    def __post_init__(self) -> None:
-        if self.format not in (None, *get_args(Format)):
-            raise BadRequest(f"format is {self.format!r}: use one of {', '.join(get_args(Format))}")
-        if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
-            raise BadRequest(f"delimiter is {self.delimiter!r}: use one character, such as ';'")
-        if self.decimal not in (None, ".", ","):
-            raise BadRequest(f"decimal is {self.decimal!r}: use '.' or ','")
-        if self.date_format is not None and not (isinstance(self.date_format, str) and "%" in self.date_format):
-            raise BadRequest(f"date_format is {self.date_format!r}: use a format of strptime, such as '%d/%m/%Y'")
-        if not isinstance(self.skip_lines, int) or self.skip_lines < 0:
-            raise BadRequest(f"skip_lines is {self.skip_lines!r}: use a number of lines, such as 2")
-        if isinstance(self.columns, str) or self.columns and len(set(self.columns)) < len(self.columns):
-            raise BadRequest(f"columns is {self.columns!r}: use a list of different names")
-        for name, column_type in self.types.items():
-            if not isinstance(get_origin(column_type) or column_type, type):
-                raise BadRequest(
-                    f"the type of column {name!r} is {column_type!r}: use a class, such as int, float or date"
-                )
-        try:
-            codecs.lookup(self.encoding or "utf-8")
-        except LookupError as error:
-            raise BadRequest(
-                f"encoding is {self.encoding!r}: use a name that Python knows, such as 'cp1252'"
-            ) from error
 
 
 class Reader(Protocol):

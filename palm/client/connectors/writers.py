@@ -11,7 +11,7 @@ import msgspec
 
 from palm.client.connectors.csv_writer import CsvWriter, Rows, decode_rows
 from palm.client.connectors.parquet import read_parquet, write_parquet
-from palm.client.connectors.readers import Format
+from palm.client.connectors.read_options import Format
 from palm.client.durable.connector import Output
 from palm.client.durable.row_values import decode_result, recode_row
 from palm.errors import ResultRejected
