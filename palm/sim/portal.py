@@ -219,9 +219,7 @@ class SimWorld:
             del self._cluster.engines[self.name]
 
     def host_gate(self) -> Signal:
-        host = self._program or self._host
-        assert host is not None, "begin or spawn comes first"
-        return host.create_signal()
+        return (self._program or self._host or self.program).create_signal()  # it may have been killed unconnected
 
 
 class _LazySignal:

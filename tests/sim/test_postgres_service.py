@@ -352,6 +352,20 @@ def test_a_task_commits_and_rolls_back_with_the_transaction_that_enqueues_it(sim
     assert any(step.kind == "postgres" and "palm_tasks" in step.description for step in sim.timeline.steps)
 
 
+def test_a_named_job_survives_a_kill_before_its_client_has_connected(sim, monkeypatch):
+    monkeypatch.setenv("PALM_JOURNAL", sim.postgres())
+
+    class Words(RegisteredServer):
+        def upper(self, word: str) -> str:
+            return word.upper()
+
+    sim.serve(Words, name="words")
+    inject_once(sim, "COMMIT", "after", Kill())
+    client = sim.client()
+    run = client.run("shout", ["a", "b"], "words.upper", returns=str)
+    assert [outcome.results for outcome in run.outcomes()] == [["A"], ["B"]] and client.process.kills == 1
+
+
 def test_without_the_service_a_server_is_told_to_use_it():
     class Shop(RegisteredServer):
         def run(self, url: str) -> None:

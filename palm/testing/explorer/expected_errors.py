@@ -40,6 +40,7 @@ _TIMEOUTS = (
     errors.StoreUnavailable,
     errors.RegistryUnavailable,
 )
+_DATABASE_TIMEOUTS = ("is locked", "lock timeout", "statement timeout", "idle-in-transaction timeout")
 _PALM_ERROR_NAMES = frozenset(kind.__name__ for kind in (*_DOCUMENTED, *_TIMEOUTS))
 
 
@@ -104,7 +105,9 @@ def _may_raise(execution: Execution, fault: InjectedFault) -> bool:
         return True  # the function was delayed by the fault, or overlapped with the one that was
     if ended_ns > _fault_end_ns(fault) + RECOVERY_NS:
         return False
-    is_timeout = any("Timeout" in kind for kind in execution.error_types) or "is locked" in execution.result
+    is_timeout = any("Timeout" in kind for kind in execution.error_types) or any(
+        text in execution.result for text in _DATABASE_TIMEOUTS
+    )
     return bool(_PALM_ERROR_NAMES.intersection(execution.error_types)) or (name == "delay" and is_timeout)
 
 
