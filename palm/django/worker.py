@@ -20,7 +20,7 @@ from palm.django.results import (
     to_datetime,
     update,
 )
-from palm.django.server import Server
+from palm.django.server import Server, forbid_open_transactions
 from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JournalError, Retry
 from palm.runtime.user_code.declarations.options import MAX_RETRIES, function
@@ -73,7 +73,8 @@ def _execute(result: Any, sender: type[Backend]) -> bytes:
     signals.task_started.send_robust(sender, task_result=result)
     context = [base.TaskContext(task_result=result)] if task.takes_context else []
     try:
-        value = normalize_json(task.call(*context, *result.args, **result.kwargs))
+        with forbid_open_transactions():  # here too, so that `task_finished` reports the failure
+            value = normalize_json(task.call(*context, *result.args, **result.kwargs))
         encoded = json.dumps(value).encode()
     except Retry:
         raise  # the task has not finished
