@@ -86,8 +86,7 @@ def stored_result(stored: StoredTask, call: Call) -> Any:
     update(
         result,
         status=base.TaskResultStatus(_STATUSES[info.state]),
-        # Of an earlier try, the journal keeps only the time at which it ended.
-        started_at=to_datetime(min(info.started_at, tries[0].at) if info.started_at and tries else info.started_at),
+        started_at=to_datetime(tries[0].started_at if tries else info.started_at),
         last_attempted_at=to_datetime(info.started_at),
         finished_at=to_datetime(info.finished_at),
         errors=[_task_error(error) for error in errors if error],

@@ -68,7 +68,11 @@ _SCHEMAS = {
             "key": {"type": ["string", "null"]},
             "start_by": _TIME,
             "is_blocked": {"type": "boolean", "description": "Whether it waits for other tasks or for its key"},
-            "tries": {"type": "array", "items": {"type": "object"}, "description": "Each try's at, instance and error"},
+            "tries": {
+                "type": "array",
+                "items": {"type": "object"},
+                "description": "Each try's times, instance and error",
+            },
             "detail": _STRING | {"description": "Why an unfinished task has no result yet"},
             "results": {"type": "array", "items": {"$ref": "#/components/schemas/Result"}},
         },

@@ -133,11 +133,16 @@ class Claims:
         """
         done = defaultdict[tuple[int, str], list[TaskOutcome]](list)
         failed, retried = [], []
+        with_error = [outcome.number for outcome in outcomes if outcome.error is not None]
+        sql = "SELECT number, started_at FROM palm_tasks WHERE number {numbers}"
+        started_at = dict[int, float](tx.for_tasks(sql, with_error))
         for outcome in sorted(outcomes, key=lambda outcome: outcome.number):
             if (error := outcome.error) is None:
                 done[outcome.result_count, outcome.result_form].append(outcome)
                 continue
-            entry = encode_try(tx.now, getattr(error, "instance", self._dispatcher), error)
+            entry = encode_try(
+                tx.now, getattr(error, "instance", self._dispatcher), error, started_at.get(outcome.number)
+            )
             if (retry := outcome.retry) is None:
                 failed.append((final_state(error), encode_error(error), tx.now, tx.now, entry, *outcome[:2]))
             else:
@@ -325,17 +330,17 @@ class Claims:
     def take_over(self, tx: TaskTransaction) -> int:
         """Release the running tasks whose dispatcher has been removed from the journal, and return their number."""
         orphans = tx.execute(
-            f"SELECT number, crashes + 1, id, dispatcher FROM palm_tasks WHERE {_SERVER_FILTER} AND state = 'running' "
-            f"AND dispatcher NOT IN (SELECT id FROM palm_dispatchers) {tx.skip_locked}",
+            f"SELECT number, crashes + 1, id, dispatcher, started_at FROM palm_tasks WHERE {_SERVER_FILTER} "
+            f"AND state = 'running' AND dispatcher NOT IN (SELECT id FROM palm_dispatchers) {tx.skip_locked}",
             self._server_key,
         )
         if orphans:
             lost = FateUnknown("the process died or disconnected")
             tx.raw.executemany(
                 "UPDATE palm_tasks SET crashes = crashes + 1, history = history || ? WHERE number = ?",
-                [(encode_try(tx.now, dispatcher, lost), number) for number, _, _, dispatcher in orphans],
+                [(encode_try(tx.now, dispatcher, lost, start), number) for number, _, _, dispatcher, start in orphans],
             )
-            tx.fail({number: _dead_letter(id, crashes) for number, crashes, id, _ in orphans if crashes >= MAX_CRASHES})
+            tx.fail({number: _dead_letter(id, count) for number, count, id, *_ in orphans if count >= MAX_CRASHES})
             state = f"state = CASE WHEN crashes >= {SUSPECT_CRASHES} THEN 'suspect' ELSE 'ready' END"
             tx.update_waiting(state, first_column(orphans), where="finished_at IS NULL")
         return len(orphans)

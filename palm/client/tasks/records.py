@@ -33,11 +33,13 @@ class TaskTry:
         at: When the try ended, in seconds since the Unix epoch.
         instance: The id of the instance on which the function raised, or else of the one that dispatched the task.
         error: The error, with its texts shortened, or None if the try succeeded.
+        started_at: When a dispatcher claimed the task for this try, or None if that was not recorded.
     """
 
     at: float
     instance: str
     error: PalmError | None = field(compare=False)
+    started_at: float | None = None
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -96,7 +98,8 @@ class TaskInfo:
         convert = convert_error or _error_fields
         values = {name: getattr(self, name) for name in self.__slots__}
         tries = [
-            {"at": one.at, "instance": one.instance, "error": one.error and convert(one.error)} for one in self.tries
+            {name: getattr(one, name) for name in one.__slots__} | {"error": one.error and convert(one.error)}
+            for one in self.tries
         ]
         return values | {"error": self.error and convert(self.error), "tries": tries}
 
@@ -133,18 +136,18 @@ def encode_error(error: PalmError) -> str:
     return json.dumps(_error_fields(error))
 
 
-def encode_try(at: float, instance: str, error: PalmError) -> str:
+def encode_try(at: float, instance: str, error: PalmError, started_at: float | None) -> str:
     """Return one line of the column `history`."""
     fields = {
         name: shorten(value, MAX_TRY_TEXT) if isinstance(value, str) else value
         for name, value in _error_fields(error).items()
     }
-    return json.dumps([at, instance, fields]) + "\n"
+    return json.dumps([at, instance, fields, started_at]) + "\n"
 
 
 def decode_tries(history: str) -> tuple[TaskTry, ...]:
     entries = map(json.loads, history.splitlines())
-    return tuple(TaskTry(at, instance, _error_from(fields)) for at, instance, fields, *_ in entries)
+    return tuple(TaskTry(at, instance, _error_from(fields), *rest[:1]) for at, instance, fields, *rest in entries)
 
 
 def route_pattern(target: str) -> str:

@@ -475,7 +475,7 @@ def _placeholders(values: Sequence[object]) -> str:
 def _info(row: Sequence[Any]) -> TaskInfo:
     id, state, key, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error = row[:10]
     history, dispatcher, task_key, start_by, is_blocked = row[10:]
-    queue, success = parse_queue(key), [TaskTry(finished_at, dispatcher, None)] if state == "done" else []
+    queue, success = parse_queue(key), [TaskTry(finished_at, dispatcher, None, started_at)] if state == "done" else []
     return TaskInfo(
         id=id,
         state=state_named(state).public,

@@ -130,6 +130,7 @@ def test_crashes_and_restarts_lose_no_task(tmp_path):
         until(pid.exists)
         os.kill(int(pid.read_text()), signal.SIGKILL)
         assert finished(hung).return_value == 2 and len(set(hung.worker_ids)) == 2
+        assert hung.started_at.timestamp() < pid.stat().st_mtime + 0.1  # file times are coarse
     with running_worker(log, "--queue-name", "default"):
         before = finished(jobs.describe.enqueue()).worker_ids
         registry = re.search(r"registry (\S+),", log.read_text())[1]
@@ -158,10 +159,22 @@ def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected
     assert finished(jobs.events.enqueue(result.id)).return_value[1] == ["Backend", "FAILED", True]
 
 
+@pytest.mark.parametrize(
+    ("how", "expected"), [("atomic", transaction.TransactionManagementError), ("atomic, then raise", jobs.OutOfStock)]
+)
+def test_task_that_leaves_a_transaction_open_fails_and_does_not_affect_the_next(worker, client, how, expected):
+    result = finished(jobs.fail.enqueue(how))
+    assert [error.exception_class for error in result.errors] == [expected] and len(client.tasks()) == 1
+    assert finished(jobs.events.enqueue(result.id)).return_value[1] == ["Backend", "FAILED", True]
+    assert finished(jobs.query.enqueue()).return_value == 1
+
+
 def test_retries_are_attempts_and_only_the_last_one_finishes_the_task(worker):
     result = finished(jobs.flaky.enqueue())
     assert (result.return_value, result.attempts) == (2, 3) and result.started_at < result.last_attempted_at
     assert [error.exception_class for error in result.errors] == [palm.Retry] * 2
+    [first_start], *_ = finished(jobs.events.enqueue(f"{result.id}/start")).return_value
+    assert result.started_at.isoformat() == first_start
     events = finished(jobs.events.enqueue(result.id)).return_value
     assert [status for _, status, _ in events] == ["RUNNING"] * 3 + ["SUCCESSFUL"]
 

@@ -6,7 +6,7 @@ import time
 from pathlib import Path
 
 from django.core.cache import cache
-from django.db import connection
+from django.db import connection, transaction
 from django.dispatch import receiver
 
 import palm
@@ -39,6 +39,11 @@ def echo(*args, **kwargs):
 def fail(how):
     if how == "exit":
         sys.exit(3)
+    if how.startswith("atomic"):
+        transaction.atomic().__enter__()
+        echo.enqueue("rolled back")
+    if how == "atomic":
+        return None
     if how == "result":
         return {1, 2}
     try:
@@ -55,9 +60,17 @@ def describe(context):
 
 @task(takes_context=True)
 def flaky(context):
+    EVENTS.append([f"{context.task_result.id}/start", context.task_result.last_attempted_at.isoformat()])
     if context.attempt < 3:
         raise palm.Retry(delay=0.01)
     return len(context.task_result.errors)
+
+
+@task
+def query():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 1")
+        return cursor.fetchone()[0]
 
 
 @task
