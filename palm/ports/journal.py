@@ -17,6 +17,9 @@ Row = tuple[Any, ...]
 TIMEOUT_S: ContextVar[float] = ContextVar("journal_timeout_s", default=float("inf"))
 """The current thread's limit on each wait for the database. Set it with `journal_timeout`."""
 
+DEFAULT_TIMEOUT_S = 60.0
+"""The limit in `timed_transaction` for a caller that has no timeout of its own."""
+
 MIN_TIMEOUT_S = 2.0
 """The lowest limit, which is libpq's for connecting. A healthy database can need a good part of it under load."""
 
@@ -29,6 +32,13 @@ def journal_timeout(seconds: float) -> Iterator[None]:
         yield
     finally:
         TIMEOUT_S.reset(token)
+
+
+@contextmanager
+def timed_transaction(journal: Journal, timeout_s: float | None, *, read_only: bool = False) -> Iterator[Transaction]:
+    """Open a transaction under `journal_timeout`."""
+    with journal_timeout(timeout_s or DEFAULT_TIMEOUT_S), journal.transaction(read_only=read_only) as tx:
+        yield tx
 
 
 class Transaction(Protocol):

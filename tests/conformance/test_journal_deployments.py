@@ -16,6 +16,8 @@ import pytest
 
 from palm import AsyncClient, Client, JournalError
 from palm.cli.main import main
+from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.client.dead_letters.journal_store import JournalDeadLetterStore
 from palm.errors import BadRequest
 from palm.journal import pool
 from palm.journal.schema import MIGRATIONS
@@ -182,6 +184,20 @@ def test_timeouts_hold_while_a_table_is_locked_and_leave_no_session_waiting(lock
                 operation()
             assert caught.value.reason == "unavailable"
         wait_until(lambda: sessions(locked_url) == 0, 30, str)
+
+
+def test_named_jobs_and_dead_letters_time_out_too(postgres_url: str, short_timeouts, tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("palm.client.dead_letters.journal_store.WRITE_TIMEOUT_S", 0.2)
+    assert ids(postgres_url) == []
+    store = JournalDeadLetterStore(postgres_url, str(tmp_path), "palm")
+    with closing(Client(journal=postgres_url, timeout=0.2)) as client, psycopg.connect(postgres_url) as maintenance:
+        maintenance.execute("LOCK TABLE palm_jobs, palm_dead_letters")
+        jobs = client.named_jobs
+        for operation in lambda _: jobs.list(), jobs.info, jobs.retry, jobs.delete:
+            with pytest.raises(JournalError, match="has not answered"):
+                operation("nightly")
+        store.save("client", 1, [DeadLetter(0, b"x", ["mail.send"], "it crashed")])
+        assert len(DeadLetterStore(str(tmp_path), "palm").all()) == 1
 
 
 @in_loop

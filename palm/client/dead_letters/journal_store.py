@@ -18,12 +18,15 @@ from palm.client.dead_letters.file_store import (
     stored_letter,
 )
 from palm.errors import PalmError
-from palm.ports.journal import Journal, Transaction
+from palm.ports.journal import Journal, Transaction, timed_transaction
 
 FILE_ID_OFFSET = 1_000_000_000
 """An offset that is added to the ids of dead letters in the local file, so that they cannot collide with ids in the
 journal.
 """
+
+WRITE_TIMEOUT_S = 10.0
+"""How long a save waits for a silent journal before it uses the local file. The process cannot exit until then."""
 
 _HAS_HEADERS = {
     "sqlite": HAS_HEADERS.format(table="palm_dead_letters"),
@@ -53,13 +56,13 @@ class JournalDeadLetterStore(DeadLetterStore):
         return f"the journal {self._journal.url}"
 
     def version(self) -> object:
-        with self._journal.transaction(read_only=True) as tx:
+        with timed_transaction(self._journal, None, read_only=True) as tx:
             sql = "SELECT COUNT(*), MAX(id) FROM palm_dead_letters WHERE namespace = ?"
             return super().version(), tx.execute(sql, [self._namespace])
 
     def _write(self, rows: Sequence[LetterRow]) -> None:
         try:
-            with closing(self._journal) as journal, journal.transaction() as tx:
+            with closing(self._journal) as journal, timed_transaction(journal, WRITE_TIMEOUT_S) as tx:
                 if needs_headers(rows) and not self._has_headers(tx):
                     if_missing = "IF NOT EXISTS" if journal.dialect == "postgresql" else ""  # writers can overlap there
                     tx.execute(f"ALTER TABLE palm_dead_letters ADD COLUMN {if_missing} headers TEXT")
@@ -77,13 +80,13 @@ class JournalDeadLetterStore(DeadLetterStore):
 
     def remove(self, ids: Sequence[int]) -> int:
         count = super().remove([id - FILE_ID_OFFSET for id in ids if id > FILE_ID_OFFSET])
-        with self._journal.transaction() as tx:
+        with timed_transaction(self._journal, None) as tx:
             sql = "DELETE FROM palm_dead_letters WHERE id = ? AND namespace = ? RETURNING id"
             return count + sum(len(tx.execute(sql, [id, self._namespace])) for id in ids if id < FILE_ID_OFFSET)
 
     def _select(self, with_payloads: bool, letter_id: int | None = None) -> list[StoredDeadLetter]:
         in_file = super()._select(with_payloads, None if letter_id is None else letter_id - FILE_ID_OFFSET)
-        with self._journal.transaction(read_only=True) as tx:
+        with timed_transaction(self._journal, None, read_only=True) as tx:
             payload, headers = "payload" if with_payloads else "NULL", "headers" if self._has_headers(tx) else "NULL"
             rows = tx.execute(
                 f"SELECT id, at, namespace, client, job, sequence, route, evidence, {payload}, LENGTH(payload), "

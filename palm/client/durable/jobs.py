@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import operator
 from collections import Counter
+from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain
 from typing import Any, Callable, Iterator, Literal, Sequence
 
@@ -17,7 +20,7 @@ from palm.client.payloads import ResultDecoder
 from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
 from palm.observe.ledger import Ledger
-from palm.ports.journal import Journal, Row, Transaction
+from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
 from palm.wire.declared import StringForm
 
 HEARTBEAT_INTERVAL_S = 5.0
@@ -77,8 +80,15 @@ class NamedJobs:
     while a job is running.
     """
 
-    def __init__(self, journal: Journal, namespace: str = "palm", shield: Callable[..., Any] = operator.call) -> None:
-        self._journal = journal
+    def __init__(
+        self,
+        journal: Journal,
+        namespace: str = "palm",
+        shield: Callable[..., Any] = operator.call,
+        timeout: float | None = None,
+    ) -> None:
+        self._journal, self._timeout_s = journal, timeout
+        self._transaction = partial(timed_transaction, journal, timeout)
         self._shield = shield  # a signal handler that used the journal during a write would deadlock with SQLite
         self._namespace = namespace
 
@@ -88,7 +98,7 @@ class NamedJobs:
         Returns:
             One record per job, ordered by name.
         """
-        with self._journal.transaction(read_only=True) as tx:
+        with self._transaction(read_only=True) as tx:
             rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ?", [self._namespace])
         return [_info_of(row, self._journal.now()) for row in sorted(rows)]
 
@@ -104,7 +114,7 @@ class NamedJobs:
         Raises:
             NoSuchJob: There is no job with this name.
         """
-        with self._journal.transaction(read_only=True) as tx:
+        with self._transaction(read_only=True) as tx:
             return self._get(tx, name)
 
     def outcomes(self, name: str, *, returns: Any = None) -> Iterator[Outcome]:
@@ -170,9 +180,7 @@ class NamedJobs:
         return int(self._shield(lambda: self._retry(name, late)))
 
     def _retry(self, name: str, late: bool) -> int:
-        with self._journal.transaction() as tx:
-            job = self._get(tx, name)
-            tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])  # also locks the job
+        with self._locked(name) as (tx, job):
             retriable = "job = ? AND state = 'failed'"
             counts = Counter[str](
                 dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
@@ -204,12 +212,21 @@ class NamedJobs:
         self._shield(lambda: self._delete(name))
 
     def _delete(self, name: str) -> None:
-        with self._journal.transaction() as tx:
-            tx.execute("DELETE FROM palm_jobs WHERE id = ?", [self._get(tx, name).id])
+        with self._locked(name) as (tx, job):
+            tx.execute("DELETE FROM palm_jobs WHERE id = ?", [job.id])
+
+    @contextmanager
+    def _locked(self, name: str) -> Iterator[tuple[Transaction, JobInfo]]:
+        """Lock a job for a change. The block has no timeout, because its statements take longer the larger the job."""
+        with self._transaction() as tx:
+            job = self._get(tx, name)
+            tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])
+            with journal_timeout(math.inf):
+                yield tx, job
 
     def stream_of(self, job: JobInfo) -> StreamState:
         """Internal: like `stream`, but without reading the journal."""
-        return StreamState(self._journal, job.id, parse_route(job.route), self._shield)
+        return StreamState(self._journal, job.id, parse_route(job.route), self._shield, self._timeout_s)
 
     def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
         """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
@@ -223,7 +240,7 @@ class NamedJobs:
         table, column = ("palm_failures", "sequence") if only_failures else ("palm_inputs", "start")
         next_sequence = 0
         while True:
-            with self._journal.transaction(read_only=True) as tx:
+            with self._transaction(read_only=True) as tx:
                 [(first,)] = tx.execute(
                     f"SELECT min({column}) FROM {table} WHERE job = ? AND {column} >= ?", [job.id, next_sequence]
                 )
@@ -240,11 +257,11 @@ class NamedJobs:
     def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
         """Yield the results that belong to no single message, followed by those that a sink has rejected."""
         number = 0
-        with self._journal.transaction(read_only=True) as tx:
+        with self._transaction(read_only=True) as tx:
             rejected = load_rejected_results(tx, job.id)
         rejected_ids = {id for id, _, _ in rejected}
         while True:
-            with self._journal.transaction(read_only=True) as tx:
+            with self._transaction(read_only=True) as tx:
                 rows = tx.execute(
                     "SELECT number, data FROM palm_emitted WHERE job = ? AND number > ? AND failures >= ? "
                     "ORDER BY number LIMIT 1",

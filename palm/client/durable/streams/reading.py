@@ -5,6 +5,7 @@ from __future__ import annotations
 import operator
 from dataclasses import dataclass
 from datetime import datetime
+from functools import partial
 from typing import Any, Callable, Iterator, Literal
 
 import msgspec
@@ -17,7 +18,7 @@ from palm.client.durable.streams.watermarks import NO_WATERMARK
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, microseconds_of
 from palm.errors import BadRequest, PalmError
-from palm.ports.journal import Journal, Transaction
+from palm.ports.journal import Journal, Transaction, timed_transaction
 from palm.wire.json_payloads import encode_json
 from palm.wire.payloads import BadPayload, codec_of
 
@@ -56,10 +57,18 @@ class StreamState:
         job: The job's id in the journal.
         route: The job's route.
         shield: Internal: runs a write to the journal where no signal handler can interrupt it.
+        timeout: The seconds to wait for each answer from the journal; 60 by default.
     """
 
-    def __init__(self, journal: Journal, job: int, route: Route, shield: Callable[..., Any] = operator.call) -> None:
-        self._journal = journal
+    def __init__(
+        self,
+        journal: Journal,
+        job: int,
+        route: Route,
+        shield: Callable[..., Any] = operator.call,
+        timeout: float | None = None,
+    ) -> None:
+        self._transaction = partial(timed_transaction, journal, timeout)
         self._shield = shield
         self._job = job
         self._route = route
@@ -80,7 +89,7 @@ class StreamState:
             palm.errors.BadRequest: The stage is unknown or ambiguous, or the state does not have the type `returns`.
         """
         state_key = (0, encode_json(key))
-        with self._journal.transaction(read_only=True) as tx:
+        with self._transaction(read_only=True) as tx:
             table = self._table(tx, stage)
             state = None if table is None else table.load(tx, [state_key]).get(state_key)
         return None if state is None else _decode_state(state, returns)
@@ -101,7 +110,7 @@ class StreamState:
         """
         after: StateKey = BEFORE_ALL
         while True:
-            with self._journal.transaction(read_only=True) as tx:
+            with self._transaction(read_only=True) as tx:
                 table = self._table(tx, stage)
                 rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after)
             if not rows:
@@ -112,7 +121,7 @@ class StreamState:
     @property
     def late(self) -> int:
         """The number of late events."""
-        with self._journal.transaction(read_only=True) as tx:
+        with self._transaction(read_only=True) as tx:
             [(count,)] = tx.execute(
                 "SELECT count(*) FROM palm_stream_failures WHERE job = ? AND is_late = 1", [self._job]
             )
@@ -130,7 +139,7 @@ class StreamState:
         Raises:
             palm.errors.BadRequest: The stage is unknown or ambiguous.
         """
-        with self._journal.transaction(read_only=True) as tx:
+        with self._transaction(read_only=True) as tx:
             key = [self._job, self._index_of(tx, stage, "windowed")]
             rows = tx.execute("SELECT watermark FROM palm_stream_stages WHERE job = ? AND stage = ?", key)
         return rows[0][0] / US_PER_S if rows and rows[0][0] != NO_WATERMARK else None
@@ -154,7 +163,7 @@ class StreamState:
         self._shield(lambda: self._request_reset(reset_to, stage))
 
     def _request_reset(self, reset_to: int, stage: str | int | None) -> None:
-        with self._journal.transaction() as tx:
+        with self._transaction() as tx:
             tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [self._job])  # also locks the job
             if (index := self._index_of(tx, stage, "windowed")) is None:
                 raise BadRequest("the job has no watermark to reset: no such windowed stage has received an event")
@@ -169,7 +178,7 @@ class StreamState:
         """
         number = 0
         while True:
-            with self._journal.transaction(read_only=True) as tx:
+            with self._transaction(read_only=True) as tx:
                 rows = tx.execute(
                     "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
                     "WHERE job = ? AND number > ? ORDER BY number LIMIT ?",
