@@ -129,6 +129,13 @@ def test_job_uses_all_of_a_low_rate_and_no_more(server, log):
         assert all(-0.02 < at - log[0][0] - index // 3 * 30 < 4 for index, (at, _) in enumerate(log))
 
 
+def test_job_does_not_time_out_behind_a_low_rate_at_a_later_stage(server):
+    with simulate(server, name="front", seed=1, service_s=0) as sim:
+        sim.serve(server, name="work", instances=7, service_s=0)  # each may make a call every 70 s
+        sim.run(1)
+        assert len(list(sim.client().map([b"0"] * 8, ["front.nap", "work.scarce"]))) == 8
+
+
 @pytest.mark.parametrize("stop", ["drain", "crash"])
 def test_replacement_keeps_to_the_rate(server, log, stop):
     with simulate(server, name="work", seed=1, service_s=0) as sim:
