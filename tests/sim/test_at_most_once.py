@@ -125,6 +125,20 @@ def test_drain_leaves_no_outcome_unknown_when_frames_are_duplicated_and_reordere
     assert runs == Counter(payloads)
 
 
+@pytest.mark.parametrize("seed", [37, 47])
+def test_drain_fails_nothing_when_frames_overtake_the_handshake(seed):
+    """An instance discards messages until it has the client's greeting, so the client must hold them back."""
+    with simulate(Naps, name="naps", instances=5, seed=seed, service_s=0.0001) as sim:
+        client = sim.client()
+        sim.run(1)
+        sim.inject("shuffle", link="* <-> *", chance="30%", seconds=5)
+        sim.when("handling", lambda _: sim.drain("naps[0]"), nth=3)
+        job = client.job([b"0.02"] * 40, "naps.nap", at_most_once=True, errors="yield")
+        assert list(client.submit(job)) == [b"0.02"] * 40
+        sim.run(4)
+        assert not sim.instance("naps[0]").is_up
+
+
 @pytest.mark.parametrize(
     ("base", "drained"),
     [(RegisteredServer, "work[0]"), (RegisteredServer, "front[0]")]
