@@ -34,7 +34,10 @@ class Counter:
 counter = Counter()
 
 class Singleton:
-    pass
+    def __hash__(self):
+        return 1
+
+keys = set()
 
 def remembering(function):
     calls = 0
@@ -92,6 +95,7 @@ class Shop(RegisteredServer):
         ]
 
     async def locked(self, _: str) -> float:
+        keys.add(Singleton())
         began = time.monotonic()
         async with alock:
             with lock:

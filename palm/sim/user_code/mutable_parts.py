@@ -8,7 +8,7 @@ import threading
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import lru_cache, partial
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -53,7 +53,12 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
 
 def is_opaque(value: object) -> bool:
     """Return whether a search must not look inside a value."""
-    kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
+    kind: type = type(value)
+    return _is_opaque_class(kind)
+
+
+@lru_cache(maxsize=4096)
+def _is_opaque_class(kind: type) -> bool:
     return (
         kind in _ATOMS
         or issubclass(kind, _OPAQUE_CLASSES)
@@ -64,7 +69,7 @@ def is_opaque(value: object) -> bool:
 
 def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
     """Return the mutable parts of one object, and the objects that it refers to."""
-    kind = type(value)
+    kind = type(value)  # not `isinstance`, which would make lazy proxies load their targets
     parts = list(_own_parts(value))
     referents = [item for part in parts for item in part.read()]
     if issubclass(kind, tuple | frozenset):
@@ -89,15 +94,15 @@ def parts_of(value: Any) -> tuple[list[Part], list[Any]]:
 def _own_parts(value: Any) -> Iterator[Part]:
     kind = type(value)
     if issubclass(kind, dict):
-        base = OrderedDict if issubclass(kind, OrderedDict) else dict
-        yield Part(partial(_read_dict, base, value), partial(_write_dict, base, value))
+        mapping = OrderedDict if issubclass(kind, OrderedDict) else dict
+        yield Part(partial(_read_dict, mapping, value), partial(_write_dict, mapping, value))
     for base, add in ((list, list.extend), (set, set.update), (deque, deque.extend), (bytearray, bytearray.extend)):
         if issubclass(kind, base):
             yield Part(partial(_read_items, base, value), partial(_write_items, base, add, value))
     slots = [vars(CellType)["cell_contents"]] if kind is CellType else []
-    for base in kind.__mro__:
-        if "__slots__" in vars(base):
-            slots += [slot for slot in vars(base).values() if type(slot) is MemberDescriptorType]
+    for names in map(vars, kind.__mro__):
+        if "__slots__" in names:
+            slots += [slot for slot in names.values() if type(slot) is MemberDescriptorType]
     for slot in slots:
         yield Part(partial(_read_slot, value, slot), partial(_write_slot, value, slot))
 

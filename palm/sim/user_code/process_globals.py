@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from palm.sim.user_code.forking import Copies, engine_class, is_cache, replace_pool
 from palm.sim.user_code.mutable_parts import Contents, Part, is_opaque, library_globals, namespace, parts_of
+from palm.sim.user_code.unwinding import user_code_allowed
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000
@@ -55,7 +56,7 @@ class ProcessGlobals:
         process = self._current
         self.switch_to(None)
         classes = {id(kind): kind for module in new for kind in _classes_of(module)}.values()
-        holders = [*new, *filter(_is_plain_class, classes)]
+        holders: list[ModuleType | type] = [*new, *filter(_is_plain_class, classes)]
         self._seen.update((id(module), module) for module in new)
         known_engines = len(self._engines)
         sharings = [(holder, self._sharing(holder)) for holder in holders]
@@ -91,9 +92,10 @@ class ProcessGlobals:
         before, after = self._save(), self._saved[process]
         if len(after) < len(self.parts):
             after += map(Copies(self._shared).replace_in, self._saved[None][len(after) :])
-        for part, old, new in zip(self.parts, before, after, strict=True):
-            if new is not old:
-                part.write(new)
+        with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
+            for part, old, new in zip(self.parts, before, after, strict=True):
+                if new is not old:
+                    part.write(new)
         self._current = process
 
     def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
@@ -154,6 +156,7 @@ class ProcessGlobals:
     def _search(self, values: list[Any], is_in_library: bool = False) -> list[Part]:
         """Return the parts that the values refer to and that no earlier search has found."""
         found: list[Part] = []
+        known = len(self._seen)
         skipped, engine = library_globals(), engine_class()
         for value in values:
             if id(value) in self._seen or id(value) in skipped or is_opaque(value):
@@ -168,7 +171,8 @@ class ProcessGlobals:
             found += parts
             values += referents
             if is_in_library and len(found) > MAX_LIBRARY_PARTS:
-                self._share(values)
+                while len(self._seen) > known + 1:  # other variables may refer to some of them
+                    self._seen.popitem()
                 return []
         return found
 

@@ -48,6 +48,16 @@ def user_code_skipped() -> Iterator[None]:
         logging.disable(disabled)
 
 
+@contextmanager
+def user_code_allowed() -> Iterator[None]:
+    """Suspend an enclosing `user_code_skipped` block, if there is one."""
+    was_armed, _Abort.is_armed = _Abort.is_armed, False
+    try:
+        yield
+    finally:
+        _Abort.is_armed = was_armed
+
+
 def skip_frames(innermost: FrameType | None) -> None:
     """Make the user's frames in a suspended greenlet abort when they resume."""
     frame = innermost
