@@ -169,3 +169,27 @@ def test_the_scenario_holds_once_the_test_passes(folder: Path, output: str) -> N
         assert command(folder, re.findall(r"what it did: (.*)", output)[0]).returncode == 0
     finally:
         (folder / "fixed").unlink()
+
+
+SLEEPER = """
+import time
+from palm import RegisteredServer
+from palm.testing import explore
+
+class Sleeper(RegisteredServer):
+    def nap(self, text: str) -> str:
+        time.sleep(1)
+        return text
+
+@explore(budget_s=0.01)
+def test_nap(sim):
+    sim.serve(Sleeper, name="sleeper")
+    answer = sim.client().call("sleeper.nap", "a")
+    assert answer == b"a"
+"""
+
+
+def test_coverage_includes_the_lines_after_a_function_has_blocked(tmp_path: Path) -> None:
+    (tmp_path / "test_nap.py").write_text(SLEEPER)
+    output = command(tmp_path, "pytest --cov=test_nap").stdout
+    assert re.search(r"test_nap.py +\d+ +0 +100%", output), output

@@ -20,6 +20,7 @@ from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, Timeline, s
 from palm.sim.timing import task_start_delay
 from palm.sim.user_code import effects
 from palm.sim.user_code.origin import SourceLine, current_origin
+from palm.sim.user_code.real_io import RealIO
 from palm.sim.user_code.user_files import is_user_file
 
 MAX_SHOWN_RESULTS = 10
@@ -47,6 +48,8 @@ class FunctionTracer:
         line = SourceLine(code.co_filename, code.co_firstlineno) if code and is_user_file(code.co_filename) else None
 
         def begin(payloads: tuple[Any, ...]) -> Execution | None:
+            if RealIO.active is not None:
+                RealIO.active.follow_calls_once(original)
             return self._begin(instance, name, version, line, payloads)
 
         if inspect.isasyncgenfunction(function):

@@ -25,7 +25,7 @@ from palm.sim.user_code.refusals import KAFKA_CLIENT
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
 MAX_PROFILE_EVENTS = 50_000
-"""How many calls and returns are followed in one simulation. After that, descriptors are checked only when user code
+"""How many calls and returns are followed at a time. After that, descriptors are checked only when user code
 blocks or ends, which misses a connection that was closed in between and cannot name the library.
 """
 _DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb", ".ddb", ".mdb", ".wal", "-wal", "/LOCK")
@@ -71,16 +71,18 @@ class RealIO:
         if self._poller is not None:
             self._poller.close()
 
-    def on_new_server(self, server: object) -> None:
-        """Search more thoroughly if this is the first simulation of a server class or factory."""
-        code = getattr(server, "__code__", None) or (getattr(server, "__module__", ""), getattr(server, "__name__", ""))
-        if code not in _followed:
-            _followed.add(code)
+    def follow_calls_once(self, code: object) -> None:
+        """Call `follow_calls`, unless an earlier simulation has done so for this function or class."""
+        key = getattr(code, "__code__", None) or (getattr(code, "__module__", ""), getattr(code, "__qualname__", ""))
+        if key not in _followed:
+            _followed.add(key)
             self.follow_calls()
 
     def follow_calls(self) -> None:
         """Also check the descriptors after each call that user code makes, which slows Python code down."""
         self._events_left = MAX_PROFILE_EVENTS
+        if self._is_in_server:
+            self._set_profiler()
 
     def stop_following_calls(self) -> None:
         self._events_left = 0
@@ -93,8 +95,7 @@ class RealIO:
         is_in_server = process is not None and process.state.is_server
         if self._poller is not None and (is_in_server or self._is_in_server):
             self._check(sys._getframe() if self._is_in_server else None)
-            if self._events_left > 0 and sys.getprofile() is None:
-                sys.setprofile(self._on_profile_event)
+            self._set_profiler()
         self._is_in_server = is_in_server
 
     def record(self, frame: FrameType, action: str, library: str = "", *, is_external: bool = True) -> None:
@@ -107,6 +108,10 @@ class RealIO:
         location = "" if caller is None else f"{caller.f_code.co_filename}:{caller.f_lineno}: "
         text = f"{location}{library or 'a library'} {action}"
         self.found.setdefault(action, UnseenEffect(text, is_external))
+
+    def _set_profiler(self) -> None:
+        if self._events_left > 0 and self._poller is not None and sys.getprofile() is None:
+            sys.setprofile(self._on_profile_event)
 
     def _on_profile_event(self, frame: FrameType, event: str, function: Any) -> None:
         self._events_left -= 1
