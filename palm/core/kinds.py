@@ -215,8 +215,10 @@ def kind_named(name: str) -> Kind:
 
 
 def kind_of(server: object) -> Kind:
-    """Return the kind of a server object."""
-    return kind_named(getattr(server, "kind", type(server).__name__))
+    """Return the kind of a server object or class. A method or other value named `kind` does not hide its base's."""
+    owners = (server, *(server if isinstance(server, type) else type(server)).__mro__)
+    names = (getattr(owner, "kind", None) for owner in owners)
+    return kind_named(next((name for name in names if isinstance(name, str)), type(server).__name__))
 
 
 def traits_of(server: object) -> Traits:

@@ -8,6 +8,7 @@ from hashlib import blake2b
 from palm.client.steps import Steps, Wake
 from palm.client.store.handles import StoreOperations
 from palm.core.delivery.parts import path_of
+from palm.core.kinds import kind_of
 from palm.core.store.key_value import MAX_CALLERS
 from palm.core.store_data.protocol import WRITES, Op, Origin, Request
 from palm.runtime.user_code.envelope import CURRENT, Envelope, Work
@@ -64,7 +65,7 @@ def _has_message(server: object, work: Work) -> bool:
 
     Return False in the functions of a `ReduceServer` and in the `on_term` hook, which run with a placeholder message.
     """
-    return getattr(server, "kind", "") != "ReduceServer" and work.batch.header.target.function != "on_term"
+    return not kind_of(server).reduces and work.batch.header.target.function != "on_term"
 
 
 def _stored_record(work: Work) -> tuple[object, ...] | None:

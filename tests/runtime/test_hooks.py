@@ -21,6 +21,7 @@ from palm.runtime.user_code.lifecycle.hooks import Lifecycle, lifecycle_of, run_
 from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext, bind_marks
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
+from palm.testing import simulate
 from tests.core.nodes import batch_of
 from tests.support.aio import in_loop
 
@@ -210,3 +211,12 @@ def test_hook_in_a_child_process_does_not_see_the_last_message() -> None:
     context.run(CURRENT.set, Work(batch_of(0), 1, lambda: 2))
     context.run(child_main._run_hook, lambda: seen.append(CURRENT.get()))
     assert seen == [None]
+
+
+def test_function_can_be_named_kind() -> None:
+    class Total(ReduceServer):
+        def kind(self, one: int, other: int) -> int:
+            return one + other
+
+    with simulate(Total, name="total") as sim:
+        assert list(sim.client().map([1, 2, 3], "total.kind", returns=int)) == [6]
