@@ -56,6 +56,8 @@ class JournalView(NamedTuple):
             "paused_tasks": self.paused,
             "schedules": [asdict(one) | {"missing_function": missing.get(one.name)} for one in self.schedules],
             "named_jobs": list(map(_job, jobs[:MAX_JOBS])),
+            "named_job_count": len(jobs),
+            "running_named_job_count": sum(job.state == "running" for job in jobs),
         }
 
 
@@ -84,7 +86,7 @@ class JournalWatch:
         journal, pause_s = table.journal, MIN_INTERVAL_S
         try:
             if not is_missing(journal):  # reading would create the default SQLite file
-                backlogs, failed = table.backlogs(), table.latest("failed", limit=MAX_TASKS)
+                backlogs, failed = table.backlogs(), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
                 failures = [one.failed for one in backlogs], [(one.id, one.finished_at) for one in failed]
                 groups = self._view.error_groups if failures == self._failures else table.error_groups()[:MAX_TASKS]
                 self._view = JournalView(

@@ -97,15 +97,20 @@ def snapshot(
     """
     jobs, backlog = observation.jobs(), observation.backlog()
     problems = alerts(observation, totals, jobs, len(letters), journal)
+    errors = last_errors(observation.instances)
     return {
         "at": time.time(),
         "problems": [problem._asdict() for problem in problems[:MAX_ALERTS]],
+        "problem_count": len(problems),
         "graph": route_graph(observation, totals, jobs),
         "jobs": [job.as_dict() for job in jobs[:MAX_JOBS]],
+        "job_count": len(jobs),
+        "held_job_count": sum(bool(job.cause) for job in jobs),
         "backlog": backlog,
         "waiting": observation.count_waiting(),
         "functions": [rate._asdict() for rate in totals.activity.rates()],
-        "errors": [error._asdict() for error in last_errors(observation.instances)[:MAX_ERRORS]],
+        "errors": [error._asdict() for error in errors[:MAX_ERRORS]],
+        "error_count": len(errors),
         "missing": missing_servers(observation, totals),
         "instances": [_instance(status) for status in observation.instances],
         "letters": [dead_letters.as_dict(letter) for letter in letters[: -MAX_LETTERS - 1 : -1]],

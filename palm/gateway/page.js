@@ -89,7 +89,7 @@ byId("main").onclick = async event => {
 
 async function findTasks() {
   const query = new URLSearchParams([...new FormData(byId("tasks").querySelector("form"))].filter(([, value]) => value));
-  const tasks = String(query) ? await requestJson(`tasks?${query}`) : null;
+  const tasks = String(query) ? await requestJson(`tasks?${query}&limit=${MAX_FOUND_TASKS}`) : null;
   view.foundTasks = tasks?.map(task => ({...task, is_cancelled: task.error?.error === "JobCancelled"}));
   draw();
 }
@@ -117,7 +117,7 @@ function show(snapshot) {
 }
 
 function setConnection(isLive, text) {
-  const problems = view.snapshot?.problems.length;
+  const problems = view.snapshot?.problem_count;
   if (byId("live").textContent !== text) byId("live").textContent = text;
   byId("live").className = isLive ? "on" : "off";
   byId("main").className = isLive ? "" : "stale";

@@ -3,17 +3,19 @@
 const dateTime = at => at == null ? "–" : new Date(at * 1000).toLocaleString([], {dateStyle: "short", timeStyle: "medium"});
 const STATE_CLASSES = {running: "working", done: "finished", finished: "finished", failed: "broken", stopped: "busy"};
 const TASK_STATES = ["waiting", "running", "done", "failed"];
+const TASK_ROWS = 5;
+const MAX_FOUND_TASKS = 1000;  // the limit of GET /tasks
 const stateCell = state => h(`td.state.${STATE_CLASSES[state] ?? ""}`, state);
 const countCell = (count, isBad, classes = "") => h(`td.number.${isBad ? "bad" : ""}.${classes}`, number(count));
 
-function namedJobsView({named_jobs: jobs = []}) {
+function namedJobsView({named_jobs: jobs = [], named_job_count: total, running_named_job_count: running}) {
   const rows = visibleRows("named jobs", jobs).map(job => h("tr", {"data-key": job.name}, stateCell(job.state),
     h("td", h("b", job.name), h("span.note", ` · ${job.source} → ${arrows(job.route)}`), job.error && h("p.note.bad", job.error)),
     h("td.number.wide", number(job.sent)), countCell(job.delivered), countCell(job.failed, job.failed),
     h("td.number.wide", dateTime(job.created_at)), h("td.number.wide", dateTime(job.updated_at))));
   const columns = {state: "", job: "", read: "number.wide", delivered: "number", failed: "number", started: "number.wide", "last commit": "number.wide"};
-  return jobs.length && [heading("Named jobs", `${number(jobs.filter(job => job.state === "running").length)} running`),
-    table(columns, rows), showAll("named jobs", jobs)];
+  return jobs.length && [heading("Named jobs", `${number(running)} of ${number(total)} running`),
+    table(columns, rows), showAll("named jobs", jobs, {total, command: "palm jobs"})];
 }
 
 const errorText = error => error.detail ?? error;  // GET /tasks gives objects, and the snapshot gives texts
@@ -26,15 +28,19 @@ const searchView = () => [h("form", {"data-key": "task search", role: "search"},
   h("input", {name: "function", placeholder: "server.function", "aria-label": "function"}),
   h("select", {name: "state", "aria-label": "state"}, h("option", {value: ""}, "any state"), TASK_STATES.map(state => h("option", state))),
   h("button", "Find tasks")),
-  ...(view.foundTasks?.length === 0 ? [h("p.note", "No task matches.")] : taskTable("Found tasks", view.foundTasks ?? []))];
+  ...(view.foundTasks?.length === 0 ? [h("p.note", "No task matches.")] : taskTable("Found tasks", view.foundTasks ?? [])),
+  view.foundTasks?.length === MAX_FOUND_TASKS && h("p.note", `Only the latest ${number(MAX_FOUND_TASKS)} matches were read.`)];
 
-const errorGroupsView = groups => groups.length ? [h("h3", "Errors of tasks"),
-  table({error: "", tasks: "number"}, visibleRows("task errors", groups, 5).map(group => h("tr",
-    h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest ${group.latest}`)), countCell(group.tasks, true)))),
-  showAll("task errors", groups, 5)] : [];
+function errorGroupsView(groups, failed) {
+  const grouped = sum(groups.map(group => group.tasks));
+  const rows = visibleRows("task errors", groups, TASK_ROWS).map(group => h("tr",
+    h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest ${group.latest}`)), countCell(group.tasks, true)));
+  return groups.length ? [h("h3", "Errors of tasks", grouped < failed && h("span.note", ` for ${number(grouped)} of ${number(failed)} failed tasks`)),
+    table({error: "", tasks: "number"}, rows), showAll("task errors", groups, {count: TASK_ROWS})] : [];
+}
 
-function taskTable(key, tasks) {
-  const rows = visibleRows(key, tasks, 5).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
+function taskTable(key, tasks, total = tasks.length, command = "") {
+  const rows = visibleRows(key, tasks, TASK_ROWS).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
     h("td", task.id, h("span.note", ` · ${arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
       task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), task.is_blocked && h("span.note", " · waits for other tasks"),
       !task.is_cancelled && task.error && h("p.note.bad", errorText(task.error)), triesView(task.tries)),
@@ -43,21 +49,26 @@ function taskTable(key, tasks) {
     h("td.number", task.state === "failed" ? actionButton("Replay", "replayTask", task.id)
       : task.state !== "done" && actionButton("Cancel", "cancelTask", task.id))));
   return tasks.length ? [h("h3", key), h("div.tasks", table({state: "", task: "", enqueued: "number.wide", "run time": "number.wide", "": ""}, rows)),
-    showAll(key, tasks, 5)] : [];
+    showAll(key, tasks, {count: TASK_ROWS, total, command})] : [];
 }
 
 function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], task_errors: groups = [], paused_tasks: paused = [], schedules = []}) {
   const rows = counts.map(backlog => h("tr", {"data-key": backlog.server}, h("td", backlog.server),
     countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running),
     countCell(backlog.waiting), countCell(backlog.delayed, false, "wide"), countCell(backlog.running), countCell(backlog.done, false, "wide"),
-    countCell(backlog.failed, backlog.failed)));
-  const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number"};
+    countCell(backlog.failed, backlog.failed), countCell(backlog.cancelled, false, "wide")));
+  const total = (...states) => sum(counts.flatMap(backlog => states.map(state => backlog[state])));
+  const taskCount = total(...TASK_STATES, "delayed", "cancelled");
+  const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number",
+    cancelled: "number.wide"};
   const scheduleRows = visibleRows("schedules", schedules).map(schedule => h("tr", {"data-key": schedule.name},
     h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${arrows(schedule.route)}`),
       schedule.missing_function && h("p.note.bad", `No running instance has the function ${schedule.missing_function}.`)),
     h("td", h("code", schedule.cron), h("span.note", ` ${schedule.timezone}`)), h("td.number", dateTime(schedule.next_at))));
   return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
     ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
-    ...searchView(), ...errorGroupsView(groups), ...taskTable("Failed tasks", failed.filter(task => !task.is_cancelled)), ...taskTable("Latest tasks", tasks),
+    ...searchView(), ...errorGroupsView(groups, total("failed")), ...taskTable("Failed tasks", failed, total("failed"),
+      `palm tasks ls --state failed --limit ${total("failed", "cancelled")}`),
+    ...taskTable("Latest tasks", tasks, taskCount, `palm tasks ls --limit ${taskCount}`),
     ...(schedules.length ? [h("h3", "Schedules"), table({name: "", when: "", next: "number"}, scheduleRows), showAll("schedules", schedules)] : [])];
 }

@@ -1,7 +1,7 @@
 // One function per section of the page. Each turns the latest snapshot (see live.py) into elements.
 
 const COLLAPSED_ROWS = 8;  // rows shown before "Show all"
-const ROLE_NAMES = {keeper: "store primary", alone: "leader and worker"};
+const ROLE_NAMES = {keeper: "leader", alone: "leader"};  // as in `palm ps`
 const view = {
   snapshot: null, hour: {}, mayOperate: false,
   expanded: new Set(), pending: new Set(), payloads: new Map(), cpu: new Map(),
@@ -13,17 +13,25 @@ const withCode = text => text.split("`").map((part, i) => i % 2 ? h("code", part
 const table = (columns, rows) => h("table",
   h("thead", h("tr", Object.entries(columns).map(([name, classes]) => h(`th.${classes}`, {scope: "col"}, name)))), h("tbody", rows));
 const visibleRows = (key, items, count = COLLAPSED_ROWS) => view.expanded.has(key) ? items : items.slice(0, count);
-const showAll = (key, items, count = COLLAPSED_ROWS) => items.length > count &&
-  h("button.more", {"data-action": "expand", "data-id": key}, view.expanded.has(key) ? "Show fewer" : `Show all ${number(items.length)}`);
+
+// The button that expands a list. A snapshot may hold fewer items than the `total`, and `command` then lists the rest.
+function showAll(key, items, {count = COLLAPSED_ROWS, total = items.length, command} = {}) {
+  const isExpanded = view.expanded.has(key), isPartial = total > items.length, canExpand = items.length > count;
+  const share = `${number(items.length)} of ${number(total)}`;
+  return (canExpand || isPartial) && h("p.footer",
+    canExpand && h("button.more", {"data-action": "expand", "data-id": key}, isExpanded ? "Show fewer" : `Show ${isPartial ? share : `all ${number(total)}`}`),
+    isPartial && (isExpanded || !canExpand) && h("span.note", withCode(`Showing ${share}.${command ? ` To see all, run \`${command}\`.` : ""}`)));
+}
+
 const actionButton = (label, action, id) => view.mayOperate &&
   h("button", {"data-action": action, "data-id": id, disabled: view.pending.has(`${action} ${id}`)}, label);
 
-function problemsView({problems, instances}) {
+function problemsView({problems, problem_count: total, instances}) {
   if (!problems.length) return [h("div.problem", h("h2", "No problems"), h("p", instances.length
     ? "Every instance answers, and nothing has failed in the last minute." : withCode("No server is running yet. Start one with `palm run`.")))];
   return [visibleRows("problems", problems, 6).map(problem => h(`div.problem.${problem.severity}`,
     h("h2", h("small", problem.severity), h("a", {href: `#${problem.section}`}, arrows(problem.title))),
-    h("p", problem.cause), h("p", withCode(problem.advice)))), showAll("problems", problems, 6)];
+    h("p", problem.cause), h("p", withCode(problem.advice)))), showAll("problems", problems, {count: 6, total})];
 }
 
 function figuresView({instances, functions, missing, waiting}) {
@@ -47,8 +55,7 @@ function routesView({graph, functions}) {
     routeGraph(graph, new Map(functions.map(stats => [functionName(stats), stats])))];
 }
 
-function jobsView({jobs}) {
-  const blocked = jobs.filter(job => job.cause).length;
+function jobsView({jobs, job_count: count, held_job_count: blocked}) {
   const rows = visibleRows("jobs", jobs).map(job => {
     const total = job.is_calls ? 0 : job.total ?? (job.source_ended ? job.sent : 0);
     return h("tr", {"data-key": job.job},
@@ -58,26 +65,26 @@ function jobsView({jobs}) {
       h("td.number.wide", duration(job.ran_s)),
       h("td.number", actionButton("Cancel", "cancel", job.job)));
   });
-  const note = !jobs.length ? "none has run for five seconds" : `${number(jobs.length)} running${blocked ? `, ${number(blocked)} held up` : ""}`;
+  const note = !jobs.length ? "none has run for five seconds" : `${number(count)} running${blocked ? `, ${number(blocked)} held up` : ""}`;
   return [heading("Jobs", note),
-    rows.length && table({route: "", progress: "", age: "number.wide", "": ""}, rows), showAll("jobs", jobs)];
+    rows.length && table({route: "", progress: "", age: "number.wide", "": ""}, rows), showAll("jobs", jobs, {total: count, command: "palm why"})];
 }
 
 function lettersView({letters, letter_count: count}) {
-  const note = count > letters.length ? `the latest ${letters.length} of ${number(count)}` : number(count);
-  return letters.length && [heading("Dead letters", note),
+  return letters.length && [heading("Dead letters", number(count)),
     h("div", visibleRows("letters", letters, 4).map(letter => h("details", {"data-key": letter.id, "data-letter": letter.id},
       h("summary", h("time", new Date(letter.at * 1000).toLocaleString()), `${letter.route}, ${plural(letter.bytes, "byte")}`),
       h("p.note", letter.evidence), view.mayOperate && h("pre", view.payloads.get(letter.id) ?? "…"),
       h("p", actionButton("Replay", "replay", letter.id), actionButton("Purge", "purge", letter.id))))),
-    showAll("letters", letters, 4)];
+    showAll("letters", letters, {count: 4, total: count, command: "palm dlq ls"})];
 }
 
-function errorsView({errors}) {
+function errorsView({errors, error_count: total}) {
   return errors.length && [heading("Errors", "the latest of each function"),
-    h("div", errors.map(error => h("details", {"data-key": functionName(error)},
+    h("div", visibleRows("errors", errors).map(error => h("details", {"data-key": functionName(error)},
       h("summary", h("time", `${duration(error.ago_s)} ago`), h("b", functionName(error)), ` ${error.text}`),
-      h("pre", error.traceback || "There is no traceback for this error."))))];
+      h("pre", error.traceback || "There is no traceback for this error.")))),
+    showAll("errors", errors, {total})];
 }
 
 // [messages/s, errors/s] for each minute of the last hour. `pick` selects the counts from those of all functions.
@@ -158,8 +165,20 @@ const VIEWS = {
   "dead-letters": lettersView, errors: errorsView, functions: functionsView, servers: serversView, hour: hourView,
 };
 
+// A link to each section that is shown, with the number of its items that need attention.
+function navigationView({problem_count: problems, held_job_count: held, task_counts: tasks = [], letter_count: letters}) {
+  const links = [
+    ["problems", "Problems", problems], ["routes", "Routes"], ["jobs", "Jobs", held, "held up"], ["named-jobs", "Named jobs"],
+    ["tasks", "Tasks", sum(tasks.map(backlog => backlog.failed)), "failed"], ["dead-letters", "Dead letters", letters], ["errors", "Errors"],
+    ["functions", "Functions"], ["servers", "Servers"], ["hour", "Last hour"],
+  ];
+  return links.filter(([id]) => !byId(id).hidden).map(([id, name, count, state]) =>
+    h("a", {href: `#${id}`, "data-key": id}, name, count && h("span.bad", ` ${number(count)}${state ? ` ${state}` : ""}`)));
+}
+
 function draw() {
   if (!view.snapshot || document.hidden) return;
   byId("namespace").textContent = view.snapshot.namespace ?? "";
   for (const [id, render] of Object.entries(VIEWS)) fill(id, render(view.snapshot));
+  fill("navigation", navigationView(view.snapshot));
 }

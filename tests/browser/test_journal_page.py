@@ -46,3 +46,28 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(browser: B
         page.get_by_role("button", name="Find tasks").click()
         expect(found.locator("details p")).to_have_count(2)
         assert stranded.info().is_cancelled and page.evaluate("window.pwned") is None
+
+
+def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(browser: Browser, tmp_path: Path) -> None:
+    """A snapshot holds 50 failed tasks, and newer cancelled ones must not take their place."""
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made, Client(made.endpoint, journal=journal) as client, browser.new_context() as context:
+        made.serve("--journal", journal)
+        for task in client.enqueue_many("letters.fail", ["x"] * 93):
+            with pytest.raises(HandlerFailed):
+                task.result()
+        for task in client.enqueue_many("letters.echo", ["x"] * 7, delay=3600):
+            task.cancel()
+        page = context.new_page()
+        page.goto(gateway(made, "--journal", journal).url)
+        link = page.get_by_role("navigation").get_by_role("link", name="Tasks 93 failed")
+        link.click(timeout=30_000)
+        expect(page.locator("#tasks h2")).to_be_in_viewport()
+        expect(page.get_by_role("navigation")).not_to_contain_text("Named jobs")
+        expect(page.locator("#tasks .more")).to_have_text(["Show 50 of 93", "Show 50 of 100"])
+        page.get_by_role("button", name="Show 50 of 93").click()
+        expect(page.locator("#tasks h3:text('Failed tasks') + div tbody .state")).to_have_text(["failed"] * 50)
+        expect(page.locator("#tasks")).to_contain_text("Showing 50 of 93. To see all, run palm tasks ls --state failed")
+        page.get_by_role("navigation").get_by_role("link", name="Servers").click()
+        expect(page.locator("#servers h2")).to_be_in_viewport()
+        expect(link).to_be_in_viewport()

@@ -221,7 +221,13 @@ class TaskTable:
         return sorted(target for (target,) in rows)
 
     def latest(
-        self, state: str | None = None, server: str | None = None, limit: int = 100, function: str = ""
+        self,
+        state: str | None = None,
+        server: str | None = None,
+        limit: int = 100,
+        function: str = "",
+        *,
+        with_cancelled: bool = True,
     ) -> list[TaskInfo]:
         """Return the tasks that were enqueued last, newest first.
 
@@ -229,8 +235,9 @@ class TaskTable:
             state: "waiting", "running", "done" or "failed".
             server: The server at which the route starts.
             function: A `server.function`, or only a function's name, anywhere on the route.
+            with_cancelled: Whether the state "failed" includes cancelled tasks.
         """
-        states = _stored_states(state)
+        states = [stored for stored in _stored_states(state) if with_cancelled or stored != "cancelled"]
         with self.journal.transaction(read_only=True) as tx:
             if state is None and server is None:
                 # The concatenation disables the index, so that the database scans the table backwards instead of
