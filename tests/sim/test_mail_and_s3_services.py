@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import smtplib
 from email.message import EmailMessage
 
@@ -59,7 +60,7 @@ def connect(url):
 class Copier(RegisteredServer):
     def copy(self, url: str) -> None:
         s3 = connect(url)
-        s3.put_object(Bucket="files", Key="copy", Body=s3.get_object(Bucket="files", Key="first")["Body"].read())
+        s3.upload_fileobj(io.BytesIO(s3.get_object(Bucket="files", Key="first")["Body"].read()), "files", "copy")
 
 
 def test_each_simulation_has_an_empty_s3_that_the_test_shares_with_its_servers():
@@ -68,7 +69,7 @@ def test_each_simulation_has_an_empty_s3_that_the_test_shares_with_its_servers()
             s3 = connect(sim.s3())
             assert s3.list_buckets()["Buckets"] == []
             s3.create_bucket(Bucket="files")
-            s3.put_object(Bucket="files", Key="first", Body=b"\0data")
+            s3.upload_fileobj(io.BytesIO(b"\0data"), "files", "first")
             sim.serve(Copier, name="copier")
             sim.client().call("copier.copy", sim.s3())
             assert s3.get_object(Bucket="files", Key="copy")["Body"].read() == b"\0data"

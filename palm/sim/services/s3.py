@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from typing import Any
+
+from palm.sim.user_code.environment import current_environment
 
 URL = "http://s3"
 
@@ -18,6 +20,21 @@ def empty_s3(seed: int) -> Callable[..., Any]:
             backend.reset()
     import_module("moto.moto_api._internal").mock_random.seed(seed)
     return app
+
+
+def transfer_without_real_threads() -> Callable[[], None]:
+    """Make the test's own `upload_file` and `download_file` calls run on its thread, which alone can reach the service.
+
+    Returns a function that undoes this.
+    """
+    futures = import_module("s3transfer.futures")
+    threaded = futures.BoundedExecutor.EXECUTOR_CLS
+
+    def create_executor(max_workers: int) -> Any:
+        return (futures.NonThreadedExecutor if current_environment() is None else threaded)(max_workers)
+
+    futures.BoundedExecutor.EXECUTOR_CLS = staticmethod(create_executor)
+    return partial(setattr, futures.BoundedExecutor, "EXECUTOR_CLS", threaded)
 
 
 @cache

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+import sys
+from collections.abc import Callable
 from email import message_from_bytes, policy
 from email.message import EmailMessage
 from functools import partial
+from typing import Any
 
 from palm.sim.services.service import Client, Request
 
@@ -17,6 +20,18 @@ _REPLIES = {
     b"QUIT": b"221 bye",
     **dict.fromkeys((b"HELO", b"MAIL", b"RCPT", b"RSET", b"NOOP"), b"250 OK"),
 }
+
+
+def restore_django_backend() -> Callable[[], object]:
+    """Undo the replacement of `EMAIL_BACKEND` by Django's test runners. Returns a function that replaces it again."""
+    utils: Any = sys.modules.get("django.test.utils")
+    saved = utils and getattr(utils._TestState, "saved_data", None)
+    if not hasattr(saved, "email_backend"):
+        return lambda: None
+    undo = partial(setattr, utils.settings, "EMAIL_BACKEND", utils.settings.EMAIL_BACKEND)
+    if utils.settings.EMAIL_BACKEND == "django.core.mail.backends.locmem.EmailBackend":
+        utils.settings.EMAIL_BACKEND = saved.email_backend
+    return undo
 
 
 class SmtpSession:
