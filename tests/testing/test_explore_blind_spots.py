@@ -93,6 +93,18 @@ def test_coverage_is_not_full_if_a_write_was_not_simulated(tmp_path, capsys):
     assert "covered an unknown share" in capsys.readouterr().out
 
 
+def test_coverage_is_not_full_if_a_real_thread_is_running():
+    stop = threading.Event()
+    thread = threading.Thread(target=lambda: stop.wait(), name="flusher")
+    thread.start()
+    try:
+        with pytest.warns(WeakTestWarning, match="start the thread 'flusher' in `on_start`"):
+            explore(budget_s=0.01)(calling(int)[1])()
+    finally:
+        stop.set()
+        thread.join()
+
+
 @pytest.mark.parametrize(
     ("module", "create"),
     [("confluent_kafka", lambda kafka: kafka.Producer({})), ("kafka", lambda kafka: kafka.KafkaProducer())],

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import _socket
 import posix  # the sandbox patches `os`
+import re
 import select
 import sqlite3
 import stat
@@ -29,6 +30,8 @@ MAX_PROFILE_EVENTS = 50_000
 blocks or ends, which misses a connection that was closed in between and cannot name the library.
 """
 _DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb", ".ddb", ".mdb", ".wal", "-wal", "/LOCK")
+_IGNORED = re.compile(r"\.log$|/palm-postgres-")
+"""The paths of log files, and of the files and sockets of the server that `sim.postgres` has started."""
 _ADVICE = (
     "connect in the server's constructor or `on_start`, to a service from `sim.postgres`, `sim.redis` or `sim.http` or "
     "with the `sqlite3` module; or put the calls in a function that your test patches"
@@ -171,7 +174,7 @@ class RealIO:
                     changes.append((f"opened a real connection to {peer}, from C: {_ADVICE}", True))
                 elif stat.S_ISREG(status.st_mode) and status.st_nlink:
                     link = f"/proc/self/fd/{descriptor}"
-                    if posix.lstat(link).st_mode & stat.S_IWUSR and not (path := posix.readlink(link)).endswith(".log"):
+                    if posix.lstat(link).st_mode & stat.S_IWUSR and not _IGNORED.search(path := posix.readlink(link)):
                         self._files[descriptor] = path, (-1, -1)
         self._poller.poll(0)
         return changes
@@ -188,7 +191,7 @@ def _peer_of(descriptor: int) -> str:
         posix.set_blocking(descriptor, is_blocking)
     if probe.family in (_socket.AF_INET, _socket.AF_INET6):
         return f"{peer[0]}:{peer[1]}"
-    return peer if isinstance(peer, str) and "/palm-postgres-" not in peer else ""
+    return peer if isinstance(peer, str) and not _IGNORED.search(peer) else ""
 
 
 def watch_open_sqlite() -> None:
