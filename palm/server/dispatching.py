@@ -20,6 +20,8 @@ def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function]
     """
     traits = instance.settings.traits
     limits = {name: capacity_of(function, traits) for name, function in functions.items()}
-    dispatcher = Dispatcher(new_core(context, "tasks"), instance.name, instance.host.transport.peer, limits)
+    dispatcher = Dispatcher(
+        new_core(context, "tasks"), instance.name, instance.host.transport.peer, limits, instance.cancel_tasks
+    )
     context.dispatcher = context.get_or_create(Dispatcher, lambda _: dispatcher)
     dispatcher.start()

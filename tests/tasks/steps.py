@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from functools import partial
-from typing import NamedTuple
+from typing import Iterator, NamedTuple
 
 import palm
 from palm.sim.user_code.import_time import EPOCH_NS
@@ -38,6 +38,11 @@ def on_table(client: palm.Client, method, *arguments):
     return client._palm_run_steps(partial(tasks.run, partial(method, tasks.table, *arguments)))
 
 
+def dispatcher_counts(sim, route: str):
+    """Return the message counts that the first instance's dispatcher reports for a route."""
+    return sim.instance("steps[0]").context.dispatcher._core.engine.tally.by_route()[route]
+
+
 class Steps(palm.RegisteredServer):
     async def run(self, seconds: float) -> float:
         index, span = len(SPANS), Span(self.message.id, now(), None)
@@ -50,6 +55,22 @@ class Steps(palm.RegisteredServer):
 
     def block(self, seconds: float) -> None:
         time.sleep(seconds)
+
+    def poll(self, seconds: float) -> None:
+        start = now()
+        while now() < start + seconds and not self.message.cancelled:
+            time.sleep(0.1)
+        time.sleep(1)
+        SPANS.append(Span(self.message.id, start, now()))
+
+    def produce(self, seconds: int) -> Iterator[bytes]:
+        start = now()
+        try:
+            for _ in range(seconds):
+                yield b""
+                time.sleep(1)
+        finally:
+            SPANS.append(Span(self.message.id, start, now()))
 
     def note(self, seconds: float) -> float:
         SPANS.append(Span(self.message.id, now(), now()))

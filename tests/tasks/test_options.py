@@ -12,7 +12,8 @@ import palm
 from palm.client.tasks.table import TaskTable
 from palm.sim.user_code.import_time import EPOCH_NS
 from palm.testing import Simulation, simulate
-from tests.tasks.steps import BROKEN, SPANS, Steps, on_table, started
+from palm.wire.client_record import RouteCounts
+from tests.tasks.steps import BROKEN, SPANS, Steps, dispatcher_counts, on_table, started
 
 
 @pytest.fixture
@@ -80,6 +81,28 @@ def test_key_is_held_until_the_function_of_a_cancelled_task_returns(sim: Simulat
     end(first)
     third.result()
     assert started() == ["a", "c"] and SPANS[0].end <= SPANS[1].start < 5.1
+
+
+@pytest.mark.parametrize("route", ["steps.poll", "steps.produce"])
+def test_running_task_with_a_key_sees_that_it_is_cancelled(sim: Simulation, route: str) -> None:
+    client = sim.client()
+    first, second = client.enqueue(route, 50, id="a", key="k"), client.enqueue("steps.run", 0, id="b", key="k")
+    sim.run(1.5)
+    first.cancel()
+    second.result()
+    assert started() == ["a", "b"] and SPANS[0].end <= SPANS[1].start < 3
+
+
+def test_cancelled_task_with_a_key_that_waits_for_a_thread_does_not_start(sim: Simulation) -> None:
+    client = sim.client()
+    client.enqueue("steps.block", 20)
+    sim.run(1)
+    first, second = client.enqueue_many("steps.note", [0, 0], ids=["a", "b"], key="k")
+    sim.run(1)
+    assert first.state == "running" and first.cancel()
+    second.result()
+    assert started() == ["b"]
+    assert dispatcher_counts(sim, "steps.note") == RouteCounts(succeeded=1, cancelled=1)
 
 
 def test_replayed_task_waits_for_its_key(sim: Simulation) -> None:

@@ -13,6 +13,7 @@ import psycopg
 import pytest
 
 import palm
+from palm.cli.main import main
 from palm.client.tasks.claims import Claims
 from palm.client.tasks.queue_sender import Capacity
 from palm.client.tasks.ready_queues import ReadyQueues
@@ -139,6 +140,26 @@ def test_bulk_enqueues_of_the_same_ids_in_opposite_orders_do_not_deadlock(postgr
         other.rollback()
         assert [len(call.result()) for call in calls] == [3, 3]
         assert [info.id for info in client.tasks()] in (ids, ids[::-1])
+
+
+def test_role_without_ddl_rights_can_use_every_option(postgres_url: str, tmp_path: Path) -> None:
+    role, folder = postgres_url.rpartition("/")[2], str(tmp_path)
+    url = postgres_url.replace("//palm@", f"//{role}@")
+    assert main(["journal", "migrate", "--journal", postgres_url]) == 0
+    with psycopg.connect(postgres_url) as owner:
+        owner.execute(f"CREATE ROLE {role} LOGIN; REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+        owner.execute(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {role}")
+    with cluster() as real, palm.Client(journal=url) as client:
+        keyed = client.enqueue_many(
+            "marks.run", [folder] * 2, ids=["b", "a"], key="k", expires=600
+        )  # the claim trigger
+        join = client.enqueue("marks.run", folder, id="join", after=keyed)
+        deleted = client.enqueue("marks.run", folder)
+        orphan = client.enqueue("marks.run", folder, after=deleted)
+        deleted.delete()  # the delete trigger
+        real.serve("--journal", url, script=MARKS)
+        assert join.result() == b"join" and isinstance(orphan.info().error, palm.DependencyFailed)
+        assert events(tmp_path, "")[::2] == ["start b", "start a", "start join"]
 
 
 def test_claim_skips_the_rows_that_a_snapshot_keeps(postgres_url: str) -> None:

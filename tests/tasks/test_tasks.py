@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 import pytest
 
 import palm
+from palm.client.tasks import claims
 from palm.errors import BadRequest
 from palm.sim.user_code.import_time import EPOCH_NS
 from palm.testing import Simulation, simulate
@@ -169,6 +171,28 @@ def test_finished_task_expires_and_frees_its_id(sim: Simulation) -> None:
     assert kept.info().expires_at is None
     with sim.journal.transaction() as tx:
         assert tx.execute("SELECT id FROM palm_tasks WHERE id = ?", [other.id]) == []
+
+
+def test_tasks_past_their_keep_are_deleted_in_small_transactions_of_their_own(sim: Simulation, monkeypatch) -> None:
+    monkeypatch.setattr(claims, "MAX_DELETED_TASKS", 4)
+    client, changes, transaction = sim.client(), [], sim.journal.transaction
+    client.enqueue_many("mail.send", ["ann"] * 10, keep=5)
+    kept = client.enqueue("mail.send", "bob", delay=1)
+    kept.result()
+
+    @contextmanager
+    def counting(**options):
+        """Record how many tasks each transaction deletes, and whether it also writes a heartbeat."""
+        state = "SELECT COUNT(*), (SELECT MAX(seen_at) FROM palm_dispatchers) FROM palm_tasks"
+        with transaction(**options) as tx:
+            [before] = tx.execute(state)
+            yield tx
+            [after] = tx.execute(state)
+            changes.append((before[0] - after[0], before[1] != after[1]))
+
+    monkeypatch.setattr(sim.journal, "transaction", counting)
+    sim.run(7)
+    assert [change for change in changes if change[0]] == [(4, False), (4, False), (2, False)] and kept.state == "done"
 
 
 def test_exhausted_task_can_be_inspected_and_replayed(sim: Simulation) -> None:

@@ -25,6 +25,7 @@ from palm.client.tasks.ready_queues import ReadyQueues
 from palm.client.tasks.records import MISSING_FUNCTION_WAIT_S, Queue, parse_queue
 from palm.client.tasks.senders import Senders
 from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, task_transaction
+from palm.core.event import TasksCancelled
 from palm.errors import PalmError
 from palm.ports.journal import journal_timeout
 from palm.runtime.user_code.declarations.capacity import Capacity
@@ -76,15 +77,24 @@ class Dispatcher:
         server: The server's name.
         instance: The id of the server instance in this process.
         functions: The limits of each of the instance's functions.
+        cancel_locally: Cancels tasks on that instance. It must be thread-safe.
     """
 
-    def __init__(self, core: ClientCore, server: str, instance: str, functions: Mapping[str, Capacity]) -> None:
+    def __init__(
+        self,
+        core: ClientCore,
+        server: str,
+        instance: str,
+        functions: Mapping[str, Capacity],
+        cancel_locally: Callable[[TasksCancelled], None],
+    ) -> None:
         self.is_busy = False
         """Whether any of this dispatcher's tasks are still running. This flag is meaningful only after `drain`."""
         self._core = core
         self._server = server
         self._instance = instance
         self._functions = functions
+        self._cancel_locally = cancel_locally
         self._claims = Claims(core.namespace, server, instance)
         self._queues = ReadyQueues(self._claims, {name for name, limits in functions.items() if limits.is_plain})
         self._notices: deque[str] = deque()
@@ -138,7 +148,9 @@ class Dispatcher:
                     engine = self._run_steps(core.connect)
                     rates = {name: limits.rate * (limits.batch or 1) for name, limits in self._functions.items()}
                     senders = self._call_on_io_thread(
-                        partial(Senders, engine, self._server, self._instance, rates, self._signal.set)
+                        partial(
+                            Senders, engine, self._server, self._instance, rates, self._signal.set, self._cancel_locally
+                        )
                     )
                 wait_s = self._run_iteration(senders)
             except PalmError as error:

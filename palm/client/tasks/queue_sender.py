@@ -21,13 +21,14 @@ from palm.client.tasks.checks import dead_end_error
 from palm.client.tasks.claims import Claim, TaskOutcome
 from palm.client.tasks.records import Queue, decode_tries
 from palm.core.effect import Deliver
-from palm.core.event import JobSpec
+from palm.core.event import JobSpec, TasksCancelled
 from palm.core.limits import MAX_IN_FLIGHT, WINDOW_BYTES
 from palm.core.message import Failure, Payload, Peer, Status, results_bytes
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Route
 from palm.errors import BadRequest, FateUnknown, JobCancelled, NoSuchFunction, PalmError
 from palm.runtime.client.engine import ClientEngine
+from palm.wire.client_record import RouteCounts
 from palm.wire.declared import StringForm, convert
 from palm.wire.failure import decode_failure
 from palm.wire.metadata import encode_task_metadata
@@ -210,13 +211,17 @@ class QueueSender:
             else local_link
         )
 
-    def cancel(self, keys: Collection[tuple[int, int]]) -> None:
+    def cancel(self, keys: Collection[tuple[int, int]], cancel_locally: Callable[[TasksCancelled], None]) -> None:
         """Cancel the tasks that `keys` identifies by `(number, attempts)`.
 
-        A cancelled message has no reply, so a task with a key is left to finish: only its reply frees the key.
+        A message that the engine cancels has no reply, but only a reply shows that a key is free. A task with a key is
+        therefore cancelled through `cancel_locally` once it has been sent.
         """
-        unwanted = (sequence for sequence, claim in self._unfinished.items() if claim[:2] in keys and not claim.key)
-        if sequences := tuple(unwanted):
+        holding_keys = {claim[:2] for claim in self.started_tasks(with_lost=True) if claim.key is not None}
+        unwanted = {sequence: claim for sequence, claim in self._unfinished.items() if claim[:2] in keys}
+        if awaited := frozenset(sequence for sequence, claim in unwanted.items() if claim[:2] in holding_keys):
+            cancel_locally(TasksCancelled(self._engine.node.jobs[self._number].id, awaited))
+        if sequences := tuple(sequence for sequence in unwanted if sequence not in awaited):
             self._engine.cancel(self._number, sequences)
 
     def started_tasks(self, *, with_lost: bool = False) -> list[Claim]:
@@ -289,11 +294,15 @@ class QueueSender:
     def _outcome_of_failure(self, claim: Claim, sequence: int, status: int, payload: Payload) -> TaskOutcome:
         if status == Status.EXPIRED and claim.start_by is not None:
             return failed_outcome(claim, expired_error(claim.id))
+        if status == Status.EXPIRED and claim.key is not None:  # see `cancel`
+            self._engine.tally.correct(self._number, RouteCounts(expired=-1, cancelled=1))
         if status == Status.FAILED and isinstance(payload, bytes):
             payload = decode_failure(payload)
         error = error_of(sequence, status, payload, self._route)
         error.args = (str(error).replace(f"message {sequence} to ", f"task {claim.id!r} for ", 1),)
         retry = payload.retry if isinstance(payload, Failure) else None
+        if retry is not None:
+            self._engine.tally.correct(self._number, RouteCounts(failed=-1, redelivered=1))
         return failed_outcome(claim, error)._replace(retry=retry and retry._replace(stage=retry.stage + self._stage))
 
     def ended(self, error: PalmError | None) -> None:
