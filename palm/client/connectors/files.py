@@ -33,6 +33,19 @@ class Files(Connector):
     each batch of results while the job runs. With `{id}` and `format="whole"`, the sink writes one file for each
     result. A file never appears partly written.
 
+    Files that end in `.gz`, `.bz2`, `.xz`, `.zst`, `.lz4` or `.zip` are decompressed, unless you pass `format="whole"`.
+    For a ZIP archive with several files, use `zip://*.csv::archive.zip`. Folders such as `country=DE` add their column
+    to each row. Hidden files, S3 folder markers and Spark's `_SUCCESS` and `_temporary` are skipped.
+
+    In text files, a byte order mark overrules `encoding`, and so does evident Unicode, with a warning. Quoted fields
+    may contain line breaks, unless the lines look like rows of their own: then the first row fails, or with tabs, the
+    quote marks are text. An empty cell becomes `None` in an optional field, and otherwise the default of a field that
+    is not a string. A pydantic field with a `before` validator gets the cell's text.
+
+    Spellings such as `1.234,5`, `20240102`, `2.1.2024` (day first) and `Jan 2, 2024 3:04 PM` need no option. For
+    `1,250` and `01/02/2024`, PALM reads the file once more to see whether the rest of the column settles the meaning;
+    if not, the row fails. `1.250` fails only in a column that also has decimal commas.
+
     Args:
         path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
             compression.
