@@ -29,8 +29,9 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
-def test_explore_finds_the_race_in_the_bank_example(postgres_server: str) -> None:
-    run_pytest(EXAMPLE.parent / "testing/django_bank", "-p", "palm.pytest_plugin")
+def test_bank_example_and_simulated_services_work_under_pytest_django() -> None:
+    more = str(Path(__file__).with_name("simulated_services.py"))
+    run_pytest(EXAMPLE.parent / "testing/django_bank", "-p", "palm.pytest_plugin", "-c", "pytest.ini", "bank", more)
 
 
 @pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])

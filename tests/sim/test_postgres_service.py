@@ -317,6 +317,14 @@ def test_copy_pipelines_and_large_values_arrive_whole(sim):
     assert query(sim, "SELECT count(*) FROM accounts") == 1104
 
 
+def test_the_test_can_use_a_pool_and_hold_a_lock_that_a_server_needs(sim):
+    with psycopg_pool.ConnectionPool(sim.postgres(), min_size=1) as pool, pool.connection() as db:
+        db.execute(ADD)
+        sim.at(3, db.commit)
+        run(sim, lambda url: hold_lock(url, 0))
+    assert sim.now > 3 and query(sim, BALANCE) == 2
+
+
 def test_setup_runs_once_and_each_simulation_starts_from_its_result():
     calls = []
     for _ in range(2):

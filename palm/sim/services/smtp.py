@@ -25,7 +25,7 @@ _REPLIES = {
 def restore_django_backend() -> Callable[[], object]:
     """Undo the replacement of `EMAIL_BACKEND` by Django's test runners. Returns a function that replaces it again."""
     utils: Any = sys.modules.get("django.test.utils")
-    saved = utils and getattr(utils._TestState, "saved_data", None)
+    saved: Any = utils and getattr(utils._TestState, "saved_data", None)
     if not hasattr(saved, "email_backend"):
         return lambda: None
     undo = partial(setattr, utils.settings, "EMAIL_BACKEND", utils.settings.EMAIL_BACKEND)

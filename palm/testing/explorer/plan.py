@@ -17,6 +17,7 @@ FAULTS = ("kill", "duplicate", "pause", "delay", "reorder", "slow", "refuse", "l
 LONG_FAULTS = frozenset({"pause", "slow", "lose-reply"})
 """The kinds of fault that delay a process or a request for several seconds."""
 
+_TRANSACTION_CONTROL = re.compile(r"(BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK)[^;]*;?", re.IGNORECASE)
 _POINT = re.compile(rf"({'|'.join(FAULTS)})-(before|after):([a-z_-]+):(\d{{1,9}})(?::(\d{{1,9}})ms)?(:overlap)?")
 
 
@@ -78,9 +79,13 @@ def faults_at(step: Step, phase: Phase) -> dict[str, float]:
     if step.kind == RETURN:
         return {"duplicate": 0.05, "delay": 0.7} if phase == "after" else {}
     read_penalty = 0.0 if step.writes else 0.3
+    if step.kind == "postgres" and _TRANSACTION_CONTROL.fullmatch(step.description):
+        read_penalty = 1.5  # faults at the neighbouring statements have the same effect
     if phase == "after":
         return {"kill": read_penalty, "pause": 0.6, "delay": 0.5}
     faults = {"delay": 0.1 + read_penalty, "pause": 0.25 + read_penalty, "kill": 0.6 + read_penalty}
+    if step.kind == "postgres" and step.description.upper().startswith("COMMIT"):
+        faults["kill"] = 0.05  # this rolls back the transaction, but none of its other effects
     if step.kind in REQUEST_KINDS:
         faults |= {"lose-reply": 0.15 + read_penalty, "refuse": 0.2 + read_penalty, "slow": 0.3 + read_penalty}
     elif step.kind == CALL:

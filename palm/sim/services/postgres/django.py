@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
+from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from typing import Any
 
 from palm.sim.services.postgres.server import NAME, PostgresServer
 from palm.sim.services.service import LOOPBACK
+from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.patches import Patches
 
 
@@ -17,7 +20,10 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
     if "django.db" not in sys.modules or not sys.modules["django.conf"].settings.configured:
         return
     connections = sys.modules["django.db"].connections
-    _bypass_blockers(server, patches)
+    with suppress(sys.modules["django.core.exceptions"].ImproperlyConfigured):  # it needs psycopg or psycopg2
+        wrapper = import_module("django.db.backends.postgresql.base").DatabaseWrapper
+        _bypass_blockers(wrapper, server, patches)
+        _separate_pools(wrapper, patches)
     original = connections["default"]
     if original.vendor == "postgresql":
         settings = connections.settings["default"]
@@ -32,17 +38,12 @@ def redirect_django(server: PostgresServer, patches: Patches) -> None:
         for connection in connections.all(initialized_only=True):
             if _uses(connection, server):
                 connection.close()
-                connection.close_pool()
 
     patches.undo.append(close_connections)
 
 
-def _bypass_blockers(server: PostgresServer, patches: Patches) -> None:
+def _bypass_blockers(wrapper: Any, server: PostgresServer, patches: Patches) -> None:
     """Allow connections to the simulation's database. pytest-django blocks all others, to protect real data."""
-    try:
-        wrapper = import_module("django.db.backends.postgresql.base").DatabaseWrapper
-    except sys.modules["django.core.exceptions"].ImproperlyConfigured:  # neither psycopg nor psycopg2 is installed
-        return
 
     def ensure_connection(self: Any) -> None:
         if not _uses(self, server):
@@ -52,6 +53,14 @@ def _bypass_blockers(server: PostgresServer, patches: Patches) -> None:
                 self.connect()
 
     patches.set(wrapper, "ensure_connection", ensure_connection)
+
+
+def _separate_pools(wrapper: Any, patches: Patches) -> None:
+    """Give each simulated process its own pools. The test connects without one, which would need real threads."""
+    pools: defaultdict[object, dict[str, Any]] = defaultdict(dict)
+    get_pool = wrapper.pool.fget
+    patches.set(wrapper, "_connection_pools", property(lambda self: pools[current_process()]))
+    patches.set(wrapper, "pool", property(lambda self: current_process() and get_pool(self)))
 
 
 def _uses(connection: Any, server: PostgresServer) -> bool:

@@ -5,6 +5,7 @@ Drivers that use Python's sockets, such as asyncpg and pg8000, need nothing here
 
 from __future__ import annotations
 
+import threading
 from collections.abc import Generator
 from contextlib import closing, suppress
 from functools import partial
@@ -36,6 +37,7 @@ class Drivers:
     def __init__(self, bridges: Bridges, service: Service, patches: Patches) -> None:
         self._bridges = bridges
         self._service = service
+        self._thread = threading.current_thread()
         lifted.add(POSTGRES)
         patches.undo.append(partial(lifted.discard, POSTGRES))
         with suppress(ImportError):
@@ -120,8 +122,12 @@ class Drivers:
         self._run(steps(), None if is_connecting else connection.fileno(), interval=1.0)
 
     def _bridge_of(self, descriptor: int, *, is_connecting: bool) -> Bridge | None:
-        """Return a socket's bridge. Only the test may use a socket without one, which leads to another server."""
+        """Return a socket's bridge. Only the test may use a socket without one.
+
+        Such a socket leads to another server, or was opened by one of the test's real threads, such as a pool's.
+        """
         bridges, environment = self._bridges, current_environment()
+        is_connecting &= environment is not None or threading.current_thread() is self._thread
         bridge = bridges.take_over(descriptor, self._service) if is_connecting else bridges.find(descriptor)
         if bridge is None and environment is not None:
             raise refusal(POSTGRES, environment.world)

@@ -6,15 +6,12 @@ import re
 import reprlib
 import struct
 from functools import partial
-from typing import TYPE_CHECKING
 
 from palm.sim.services.postgres import sql
 from palm.sim.services.postgres.backend import Backend, Batch
+from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.wire import Message, pop_message
 from palm.sim.services.service import Client, Request
-
-if TYPE_CHECKING:
-    from palm.sim.services.postgres.database import Database
 
 _MAX_SHOWN_CHARACTERS = 300
 _MAX_SHOWN_STATEMENTS = 6
