@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
+from difflib import get_close_matches
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
@@ -34,6 +35,9 @@ MAX_INLINE_BYTES = 64 * 1024
 """Results up to this size are included in the response of `GET /tasks/ID`."""
 
 MAX_LISTED = 1_000
+
+_CONDITIONS = ("expires", "key", "after", "overlap")
+"""Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
 
 _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
@@ -71,7 +75,7 @@ class TaskRoutes:
         ]
 
     async def _enqueue(self, request: web.Request) -> web.Response:
-        route, options = request_params.route(request), _task_options(request)
+        route, options = request_params.route(request), _task_options(request, "expires", "key", "after")
         id = request.query.get("id", request.headers.get("Idempotency-Key"))
         options |= {"delay": _seconds(request, "delay"), "at": _time(request, "at")}
         read_expires = _time if ":" in request.query.get("expires", "") else _seconds
@@ -172,7 +176,7 @@ class TaskRoutes:
             raise BadRequest("a schedule needs the query parameters cron and route")
         route = [stage.strip() for stage in request.query["route"].split(",")]
         require_route(granted_scopes(request), route)
-        options = _task_options(request)
+        options = _task_options(request, "overlap")
         options["headers"] = self._client.forwarded.select_http(request.headers)
         if (overlap := request.query.get("overlap", "true").lower()) not in ("true", "false"):
             raise BadRequest(f"overlap is {overlap!r:.80}; it must be true or false")
@@ -249,7 +253,11 @@ def _query(request: web.Request, *names: str) -> list[str]:
     return [request.query.get(name, "") for name in names]
 
 
-def _task_options(request: web.Request) -> dict[str, Any]:
+def _task_options(request: web.Request, *conditions: str) -> dict[str, Any]:
+    """Return the options that tasks and schedules share. `conditions` are the route's own `_CONDITIONS`."""
+    for name in request.query:
+        if name not in conditions and get_close_matches(name.lower(), _CONDITIONS, cutoff=0.8):
+            raise BadRequest(f"unknown query parameter {name!r:.80}; similar ones here are {', '.join(conditions)}")
     keep = _seconds(request, "keep")
     return {"priority": request_params.priority(request)} | ({} if keep is None else {"keep": keep})
 
