@@ -9,7 +9,7 @@ import pytest
 
 STATE = """
 import asyncio, functools, itertools, queue, sqlite3, threading
-import cachetools, sqlalchemy
+import cachetools, numpy, sqlalchemy
 
 MISSING = object()
 folder = None
@@ -22,6 +22,7 @@ notes.execute("CREATE TABLE notes (text)")
 engine = sqlalchemy.create_engine("sqlite:///shop.db")
 with engine.begin() as connection:
     connection.exec_driver_sql("CREATE TABLE orders (name PRIMARY KEY)")
+totals = numpy.zeros(1, int)
 PLUGINS = {}
 SEEN = []
 _sent = []
@@ -82,6 +83,7 @@ class Shop(RegisteredServer):
         state.folder = (state.folder or 0) + 1
         counter.value += 1
         Shop.calls += 1
+        totals[0] += 1
         Singleton.uses = getattr(Singleton, "uses", 0) + 1
         waiting.put(1)
         notes.execute("INSERT INTO notes VALUES (1)")
@@ -89,7 +91,7 @@ class Shop(RegisteredServer):
             items.append(1)
         return [
             state.folder, counter.value, Shop.calls, Singleton.uses, waiting.qsize(), next(numbers),
-            closure(), default(),
+            closure(), default(), int(totals[0]),
             *map(len, (cached(), cached_by_library(), PLUGINS["plugin"], plugin.CALLS)),
             *notes.execute("SELECT count(*) FROM notes").fetchone(),
         ]

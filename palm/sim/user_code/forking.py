@@ -19,6 +19,9 @@ from palm.sim.user_code.mutable_parts import Contents, library_globals
 from palm.sim.user_code.refusals import KAFKA_CLIENT
 from palm.sim.user_code.refused_calls import refusal
 
+MAX_ARRAY_BYTES = 1 << 20
+"""The size above which a NumPy array stays shared. Such arrays are usually read-only data, such as weights."""
+
 _Cache = type(cache(int))
 _NativeQueue = queue.SimpleQueue
 _LOCKS = {**SIMULATED, Lock: Lock, RLock: RLock}
@@ -41,11 +44,8 @@ class Copies:
         kind = type(value)
         if kind in (BuiltinMethodType, MethodType) and type(value.__self__) in _COPIED:  # such as `Condition.acquire`
             return getattr(self._own(value.__self__), value.__name__)
-        if (
-            (kind not in _COPIED and kind.__module__ != "cimpl")
-            or id(value) in self._shared
-            or id(value) in self._in_libraries
-        ):
+        is_copied = kind in _COPIED or kind.__module__ == "cimpl" or _is_small_array(value)
+        if not is_copied or id(value) in self._shared or id(value) in self._in_libraries:
             return value
         if id(value) not in self._copies:
             self._copies[id(value)] = self._copy(value)
@@ -57,6 +57,8 @@ class Copies:
             return _LOCKS[kind](allocate(), current_environment)
         if kind.__module__ == "cimpl":  # confluent-kafka
             return _KafkaClient() if hasattr(kind, "poll") else value
+        if _is_small_array(value):
+            return value.copy()
         if kind is _Cache:
             return lru_cache(**value.cache_parameters())(value.__wrapped__)
         if kind is _NativeQueue:
@@ -75,6 +77,10 @@ class _KafkaClient:
     def __getattr__(self, name: str) -> NoReturn:
         environment = current_environment()
         raise refusal(KAFKA_CLIENT, environment and environment.world)
+
+
+def _is_small_array(value: Any) -> bool:
+    return type(value).__name__ == "ndarray" and value.flags.writeable and value.nbytes <= MAX_ARRAY_BYTES
 
 
 def _reopen(original: sqlite3.Connection) -> sqlite3.Connection:

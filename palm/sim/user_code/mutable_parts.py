@@ -37,7 +37,7 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
         return {
             name: value
             for name, value in vars(holder).items()
-            if name not in skipped and name[:2] != "__" and type(value) is not ModuleType
+            if name not in skipped and name[-2:] != "__" and type(value) is not ModuleType
         }
 
     def write(contents: Contents) -> None:
