@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from base64 import b64encode, urlsafe_b64encode
+from base64 import b64encode, urlsafe_b64decode, urlsafe_b64encode
 from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
@@ -31,6 +31,7 @@ class Field(NamedTuple):
         has_serializer: Whether the user chooses how the field is written.
         is_custom: Whether its value may change by design, through a validator, a serializer or an `Any` in its hint.
         has_union: Whether its hint has a union of several types besides None.
+        hint: Its type hint.
     """
 
     name: str
@@ -40,6 +41,7 @@ class Field(NamedTuple):
     has_serializer: bool = False
     is_custom: bool = False
     has_union: bool = False
+    hint: Any = Any
 
 
 class Position(NamedTuple):
@@ -66,7 +68,7 @@ def root_field(hint: Any, validators: Iterable[Any] = (), *, has_serializer: boo
     has_serializer = has_serializer or any(type(part).__name__.endswith("Serializer") for part in parts)
     is_untyped = any(part is kind for part in parts for kind in (Any, object, dict, list, tuple, set))
     has_union = any("Union" in type(part).__name__ and len({*get_args(part)} - {type(None)}) > 1 for part in parts)
-    return Field("", "", [], mark, has_serializer, bool(mark or has_serializer or is_untyped), has_union)
+    return Field("", "", [], mark, has_serializer, bool(mark or has_serializer or is_untyped), has_union, hint)
 
 
 @lru_cache(maxsize=256)
@@ -174,16 +176,27 @@ def restore_unset(found: list[Position]) -> None:
             getattr(position.owner, "__pydantic_fields_set__", set()).discard(position.field.name)
 
 
-def restore_validated(found: list[Position]) -> None:
-    """Give the strings and numbers that have been validated twice the values with which they were sent."""
-    for position in filter(is_validated_again, found):
-        kind, data = type(position.value), position.container[position.key]
-        if (
-            kind in _SCALARS
-            and data is not None
-            and not position.field.has_serializer
-            and hasattr(position.owner, "__dict__")
-        ):
-            with suppress(TypeError, ValueError, ArithmeticError):  # the validator has changed the type
-                text = str(data) if type(data) is not msgspec.Raw else bytes(data).decode()
-                vars(position.owner)[position.field.name] = kind(text)
+def restore_validated(position: Position) -> None:
+    """Give a field that has been validated twice the value with which it was sent, if its JSON shows that value."""
+    kind, data = type(position.value), position.container[position.key]
+    if data is None or position.field.has_serializer or not hasattr(position.owner, "__dict__"):
+        return
+    with suppress(TypeError, ValueError, ArithmeticError):  # it holds a model, or the validator has changed the type
+        if kind in _SCALARS:
+            sent = kind(str(data) if type(data) is not msgspec.Raw else bytes(data).decode())
+        else:
+            hint = position.field.hint if isinstance(data, list | dict) else kind
+            sent = msgspec.convert(_unmarked(data), hint, str_keys=True)  # msgspec ignores pydantic's validators
+        if type(sent) is kind:
+            vars(position.owner)[position.field.name] = sent
+
+
+def _unmarked(data: Any) -> Any:
+    """Convert parsed JSON to built-in types, with bytes for the strings that are marked as bytes."""
+    if isinstance(data, list):
+        return list(map(_unmarked, data))
+    if isinstance(data, dict):
+        return {str(key): _unmarked(item) for key, item in data.items()}
+    if mark := marks.mark_of(data):
+        return urlsafe_b64decode(data) if mark == marks.BASE64 else data.encode() if mark == marks.UTF8 else str(data)
+    return msgspec.json.decode(data) if type(data) is msgspec.Raw else data

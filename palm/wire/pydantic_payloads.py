@@ -284,21 +284,22 @@ class _Codec:
     def _apply_marks(self, value: Any, root: list[Any], payload: bytes) -> None:
         found = positions(value, root, self._root_field)
         restore_unset(found)
-        if self._role == "result":
-            restore_validated(found)
-        # A server cannot trust the sender, so it keeps what its validators return. A time may be set on arrival.
-        elif paths := [
-            item.path for item in found if is_validated_again(item) and not time_class(item.value.__class__)
-        ]:
-            self._check_validated_once(value, payload, paths)
-
-    def _check_validated_once(self, value: Any, payload: bytes, paths: list[str]) -> None:
-        """Raise BadPayload if a validator changes its own output for one of these fields."""
+        if not (found := list(filter(is_validated_again, found))):
+            return
         written = self._to_json(value)
         sent, once = self._json_by_path(value, payload), self._json_by_path(value, written)
-        paths = [path for path in paths if path in once and once[path] != sent.get(path)]
-        if not paths:
-            return
+        changed = [item for item in found if item.path in once and once[item.path] != sent.get(item.path)]
+        if self._role == "result":
+            for item in changed:
+                restore_validated(item)
+        # A server cannot trust the sender, so it keeps what its validators return. A time may be set on arrival.
+        elif paths := [item.path for item in changed if not time_class(item.value.__class__)]:
+            self._check_validated_once(written, once, paths)
+
+    def _check_validated_once(self, written: bytes, once: dict[str, Any], paths: list[str]) -> None:
+        """Raise BadPayload if a validator changes its own output for one of these fields. `written` is the JSON of the
+        validated value, and `once` has its parts by path.
+        """
         # A value that was assigned after the sender's validation changes once, and then stays the same.
         again = self._read(written)
         twice = {} if again is None else self._json_by_path(again, self._to_json(again))
@@ -310,6 +311,9 @@ class _Codec:
 
     def _json_by_path(self, value: Any, raw: bytes) -> dict[str, Any]:
         found = positions(value, [marks.parse_marked(raw, keep_digits=False)], self._root_field)
+        for position in found:  # equal sets can be written in different orders
+            if isinstance(position.value, set | frozenset) and isinstance(position.container[position.key], list):
+                position.container[position.key].sort(key=repr)
         return {position.path: position.container[position.key] for position in found}
 
     def _resolve_marks(self, root: list[Any]) -> bool:

@@ -286,3 +286,27 @@ def test_list_that_a_validator_would_change_again_is_refused() -> None:
     recovery = pydantic.create_model("Recovery", codes=(Annotated[list[str], hashed], ...))
     with pytest.raises(BadPayload, match=r"\$.codes has been through its validator"):
         as_argument(recovery(codes=["a"]), recovery)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value", "change"),
+    [
+        (bytes, b"secret", lambda value: b"#" + value),
+        (list[str], ["a"], lambda codes: [f"#{code}" for code in codes]),
+        (dict[int, bytes] | None, {1: b"a"}, lambda keys: {id: b"#" + key for id, key in keys.items()}),
+        (datetime.datetime, datetime.datetime(2026, 1, 1), lambda at: at + datetime.timedelta(hours=1)),
+        (uuid.UUID, uuid.UUID(int=1), lambda id: uuid.uuid5(id, "alias")),
+        (bool, True, lambda flag: not flag),
+        (list[Any], ["2026-01-02"], lambda days: [datetime.date.fromisoformat(day) for day in days]),
+    ],
+)
+def test_validator_takes_effect_once_in_a_result(hint: Any, value: Any, change: Any) -> None:
+    model = pydantic.create_model("Model", field=(Annotated[hint, pydantic.AfterValidator(change)], ...))
+    payload = codec_of(model, role="result").encode(model(field=value))
+    assert ResultDecoder(model).decode(0, payload, "stage").field == change(value)
+
+
+def test_set_in_another_order_is_not_taken_for_a_changed_field() -> None:
+    model = pydantic.create_model("Model", ids=(Annotated[set[int], pydantic.AfterValidator(lambda ids: ids)], ...))
+    # These collide in the hash table, so each round trip swaps them.
+    assert as_argument(model(ids=[7, 15]), model).ids == {7, 15}
