@@ -62,6 +62,16 @@ def test_written_rows_are_read_back_unchanged(names, cells, suffix, spreadsheet)
     assert list(writer.read_back(io.BytesIO(content))) == [rows]
 
 
+def test_none_is_read_back_in_an_optional_string_column(tmp_path):
+    rows = [{"id": "1", "note": None}, {"id": "2", "note": ""}]
+    content = "id,note\r\n" + CsvWriter().format_rows(["id", "note"], rows)
+    assert records(tmp_path / "a.csv", content, types={"note": str | None}) == rows
+
+
+def test_an_integer_with_a_decimal_point_is_not_rounded(tmp_path):
+    assert column(tmp_path, int, [f"{2**53 + 1}.0"]) == [2**53 + 1]
+
+
 def test_header_names_match_regardless_of_case_and_spaces(tmp_path):
     types = {"order_id": int, "amount": float}
     assert records(tmp_path / "a.csv", "Order ID, AMOUNT ,Note\n1,2,x\n", types=types) == [

@@ -333,6 +333,27 @@ class Pictures(palm.RegisteredServer):
     def redact(self, row: dict) -> dict:
         return row | {"secret": "REDACTED", "preview": b"new"}
 
+    def copy(self, row: dict) -> dict:
+        return row
+
+    def forward(self, payload: bytes) -> bytes:
+        return payload
+
+
+@pytest.mark.parametrize("function", ["copy", "forward"])
+def test_a_decimal_keeps_its_trailing_zeros(
+    function: str, postgres_url: str, letters: Cluster, client: Client, tmp_path: Path
+) -> None:
+    letters.serve(script=f"{__file__}:Pictures")
+    db, other = Database(postgres_url), Database(f"sqlite:///{tmp_path}/shop.db")
+    other("CREATE TABLE untyped (id PRIMARY KEY, price, prices)")
+    query = Query("SELECT 1 AS id, 1.50 AS price, ARRAY[100.00, 0.000000100] AS prices", url=db.url)
+    tables = [Table("t", url=db.url), Table("t", url=other.url), Table("untyped", url=other.url)]
+    client.run("job", query, f"pictures.{function}", into=[*tables, palm.Files(tmp_path / "out.csv")])
+    assert db("SELECT price::text, prices::text FROM t") == [("1.50", "{100.00,0.000000100}")]
+    assert other("SELECT t.price, untyped.price FROM t, untyped") == [("1.50", 1.5)]
+    assert (tmp_path / "out.csv").read_text().startswith('id,price,prices\n1,1.50,"[100.00,')
+
 
 def test_a_dict_keeps_new_bytes_and_the_digits_of_a_renamed_number(sim: Simulation) -> None:
     sim.serve(Pictures, name="pictures")

@@ -158,6 +158,7 @@ def for_sqlite(raw: Any, value: Any, sql_type: str) -> Any:
         return as_text(raw)  # SQLite itself would keep only 15 digits
     if isinstance(value, Decimal):
         if sql_type in ("", "BLOB") or not value.is_finite():
+            raw = float(raw) if isinstance(raw, Decimal) and fits_float(raw) else raw
             return as_text(raw) if isinstance(raw, Decimal) or not _fits_64_bits(raw) else raw
         value = int(value) if value == int(value) else float(value) if _is_double(value) else math.nan
     is_real = any(word in sql_type for word in ("REAL", "FLOA", "DOUB"))

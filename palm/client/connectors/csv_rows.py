@@ -166,8 +166,9 @@ class CsvRows:
                 for index, parse in others:
                     values[index] = parse(values[index])
             payload = encode(record_class(*values))
-            # msgspec accepts NaN as a float, and encodes it as null.
-            return convert_carefully(row) if plain and b"null" in payload else payload
+            # msgspec accepts NaN as a float, and encodes it as null. It also rounds the integer "9007199254740993.0".
+            is_suspect = plain and (b"null" in payload or b"9007199254740992" in payload)
+            return convert_carefully(row) if is_suspect else payload
 
         return convert if can_be_struct and not self._options.spreadsheet else convert_carefully
 

@@ -58,9 +58,9 @@ class Files(Connector):
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
         columns: The column names for CSV files that have no header.
-        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None. By
-            default, the column types come from the payload type hint of the route's first function. Columns without a
-            hint are strings.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
+            unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
+            of the route's first function. Columns without a hint are strings.
         decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
             numbers that can be read in two ways, such as `1,250`.
         date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
@@ -85,7 +85,7 @@ class Files(Connector):
         skip_lines: int = 0,
         delimiter: str | None = None,
         columns: Sequence[str] | None = None,
-        types: Mapping[str, type] | None = None,
+        types: Mapping[str, Any] | None = None,
         decimal: str | None = None,
         date_format: str | None = None,
         spreadsheet: bool = False,

@@ -125,7 +125,7 @@ class Table(Connector):
     def _insert(
         self, tx: Transaction, output: Output, order: RowOrder, journal_tx: Transaction | None, *, may_repeat: bool
     ) -> None:
-        results = [decode_result(payload, output.form) for payload in output.payloads]
+        results = [decode_result(payload, output.form, output.types) for payload in output.payloads]
         values = [typed_value(result, output.types) for result in results]
         columns = self._columns(tx) or self._create(tx, values, output.types, with_id=may_repeat and not self._key)
         raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))

@@ -82,8 +82,10 @@ def write_file(
     def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
         if open_existing is not None:
             with open_existing() as existing:
-                yield from ((_decode_exactly(lines), old_types) for lines, old_types in read_parquet(existing))
-        yield from ((_decode_exactly(lines), types) for lines in _batches_of_lines(parts))
+                yield from (
+                    (_decode_exactly(lines, old_types), old_types) for lines, old_types in read_parquet(existing)
+                )
+        yield from ((_decode_exactly(lines, types), types) for lines in _batches_of_lines(parts))
 
     def csv_batches() -> Iterator[Rows]:
         if open_existing is not None:
@@ -110,6 +112,6 @@ def _batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
                 yield lines + file.readline()
 
 
-def _decode_exactly(lines: bytes) -> Rows:
-    rows: Rows = decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER)
+def _decode_exactly(lines: bytes, types: ColumnType) -> Rows:
+    rows: Rows = decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER, [types])
     return rows

@@ -19,6 +19,9 @@ from palm.wire.declared import StringForm
 NANOSECONDS = re.compile(r"(?<=:\d\d\.\d{6})0*[1-9]")
 """Matches the digits of a time that neither Python nor PostgreSQL can hold."""
 
+TRAILING_ZERO = re.compile(rb"\.\d+0[,}\]E]")
+"""Matches in JSON that has a number such as 1.50, whose scale a float does not keep."""
+
 _CLOCK_DURATION = re.compile(r"(?:([-+]?\d+) days?,? ?)?(?:([-+]?)(\d+):(\d\d)(?::(\d\d(?:\.\d{1,6})?))?)?")
 _DIGITS_AS_ZEROS = bytes.maketrans(b"123456789.", b"0" * 10)
 _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
@@ -28,15 +31,18 @@ encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
 _decode_decimals = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
-def decode_result(payload: bytes, form: StringForm) -> Any:
+def decode_result(payload: bytes, form: StringForm, types: ColumnType = None) -> Any:
     """Decode a result as JSON if it is valid JSON, and otherwise as text if it is valid UTF-8. Any other result is
-    returned as bytes. A number that a float would round becomes a `Decimal`.
+    returned as bytes. A number that a float would round becomes a `Decimal`, and so does one with trailing zeros
+    in a decimal column of `types`.
 
     If the function returns `str`, its result is decoded as JSON only if the text is a JSON object, so that the text
     "123" does not become a number.
     """
     try:
         if form is not StringForm.TEXT or payload.startswith(b"{"):
+            if types and TRAILING_ZERO.search(payload):
+                return _with_floats(_decode_decimals(payload), types)
             return (_decode_exactly if has_long_number(payload) else msgspec.json.decode)(payload)
     except (ValueError, RecursionError):
         pass
@@ -122,7 +128,7 @@ def restore_numbers(result: bytes, payload: bytes) -> bytes:
     """Undo the rounding of the payload's numbers in a result.
 
     A function that takes a `dict` receives every fraction as a float. If it returns that float, it means the original
-    number, in the same column or under a new name.
+    number, in the same column or under a new name. Trailing zeros are restored only in the same column.
     """
     originals: dict[float, Decimal] = {}
 
@@ -143,16 +149,26 @@ def restore_numbers(result: bytes, payload: bytes) -> bytes:
             return value
         is_same = isinstance(original, Decimal) and float(original) == float(number)
         exact = original if is_same else originals.get(float(number), number)
-        return value if exact == number else msgspec.Raw(str(exact))
+        return value if exact == number and exact.compare_total_mag(number) >= 0 else msgspec.Raw(str(exact))
 
     try:
         original = msgspec.json.Decoder(float_hook=read_original).decode(payload)
-        if not originals:
+        if not originals and not TRAILING_ZERO.search(payload):
             return result
         restored = restore(rounded := marks.parse_marked(result), original)
         return result if restored == rounded else marks.write_marked(restored)
     except (ValueError, ArithmeticError, RecursionError):  # one of them is not JSON
         return result
+
+
+def _with_floats(value: Any, column_type: ColumnType) -> Any:
+    """Replace the decimals that are outside decimal columns with floats, unless that would round them."""
+    if isinstance(value, list):
+        return [_with_floats(item, column_type[0] if isinstance(column_type, list) else None) for item in value]
+    if isinstance(value, dict):
+        fields = column_type if isinstance(column_type, dict) else {}
+        return {name: _with_floats(item, fields.get(name)) for name, item in value.items()}
+    return _float_or_decimal(str(value)) if isinstance(value, Decimal) and column_type != "decimal" else value
 
 
 def _float_or_decimal(text: str) -> float | Decimal:
