@@ -114,6 +114,12 @@ class Executor(Protocol):
         """
         ...
 
+    def busy_ns(self) -> int:
+        """Return a clock (ns) that advances while `execute` is running an item. It may stop at other times, such as
+        while work waits for a thread to be scheduled.
+        """
+        ...
+
     def state(self) -> Mapping[str, int]:
         """Return diagnostic counters for the work in progress. The counter names depend on the implementation."""
         ...

@@ -207,6 +207,9 @@ class PaddedExecutor:
     def mark_blocking(self, label: str) -> None:
         self._inner.mark_blocking(label)
 
+    def busy_ns(self) -> int:
+        return self._inner.busy_ns()
+
     def state(self) -> Mapping[str, int]:
         return self._inner.state()
 

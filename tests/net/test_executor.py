@@ -69,6 +69,20 @@ async def _threads_of(executor: ThreadExecutor, run: Callable[[int], object], it
     return [thread for _, thread in ended], turns
 
 
+@pytest.mark.parametrize("items", [1, 3])
+def test_busy_clock_advances_only_while_items_run(items: int) -> None:
+    async def main() -> None:
+        executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
+        readings: list[int] = []
+        await _threads_of(executor, lambda item: (sleep(0.002), readings.append(executor.busy_ns())), items)
+        assert await executor.aclose(20)
+        stopped_at = executor.busy_ns()
+        assert stopped_at >= readings[-1] >= items * 2_000_000
+        assert executor.busy_ns() == stopped_at
+
+    asyncio.run(main())
+
+
 async def _run_until_classified_as_quick(executor: ThreadExecutor) -> None:
     """Run work until the executor classifies it as quick. A few hundred items suffice unless the CPU is contended."""
     for _ in range(50):
