@@ -8,19 +8,13 @@ never reaches its assertions, so it counts as neither a pass nor a bug. A failed
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from palm import errors
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.timeline.explain import reference_execution
 from palm.sim.timeline.functions import causes
 from palm.sim.timeline.model import Execution
 from palm.testing.explorer.injector import Hang, InjectedFault
 from palm.testing.explorer.plan import LONG_FAULTS
 from palm.testing.simulate import Simulation
-
-if TYPE_CHECKING:
-    from palm.testing.explorer.runner import Run
 
 RECOVERY_NS = 30 * NANOSECONDS
 """The time that the cluster is given to recover after the last injected fault. A timeout that occurs after this
@@ -61,23 +55,6 @@ def is_expected_error(error: BaseException, sim: Simulation, faults: list[Inject
             return _is_expected_failure(cause, sim, faults)
         if isinstance(cause, (*_TIMEOUTS, TimeoutError)):
             return _recovers(sim, faults)
-    return False
-
-
-def has_looked_too_early(run: Run, baseline: Run) -> bool:
-    """Return whether a failed test may only have observed work that an overlapping fault was still holding up.
-
-    That is so if the test sent no message before the fault ended, or if background work was held up and a message got a
-    different answer than without faults.
-    """
-    for fault in run.injected:
-        if fault.point.overlaps and (waited_ns := fault.waited_from_ns) is not None:
-            calls = [call for call in run.timeline.executions if waited_ns < call.began_ns < fault.until_ns]
-            expected = [reference_execution(call, baseline.timeline.executions) for call in calls]
-            differs = any(
-                other is None or other.result != call.result for call, other in zip(calls, expected, strict=True)
-            )
-            return not calls or (fault.is_in_background and differs)
     return False
 
 
