@@ -143,7 +143,8 @@ def _drain(system: str, url: str, etcd: str, total: int, report: Path) -> float:
             time.sleep(POLL_S)
     if system == "PALM":
         with palm.Client(journal=url) as client:
-            assert not any(map(client.tasks, ("waiting", "running", "failed"))), "a task has no stored result"
+            unfinished = client.tasks("waiting") + client.tasks("running") + client.tasks("failed")
+            assert not unfinished, "a task has no stored result"
     return float(report.read_text())
 
 

@@ -26,6 +26,9 @@ END_S = 10.0
 ROUND_S = 900.0
 """The timeout for one round, generous enough for a slow machine."""
 
+LINE_S = 180.0
+"""The timeout for a process to get ready, or to finish a round of `Fleet.rounds`."""
+
 
 class Fleet:
     """A group of processes that are stopped at the end of a `with` block."""
@@ -159,7 +162,7 @@ def _environment() -> dict[str, str]:
 
 def _first_line(process: subprocess.Popen[str]) -> str:
     assert process.stdout is not None
-    watchdog = Timer(ROUND_S, process.kill)
+    watchdog = Timer(LINE_S, process.kill)
     watchdog.start()
     try:
         line = process.stdout.readline()
