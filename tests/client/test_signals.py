@@ -14,13 +14,13 @@ from traceback import format_stack, walk_stack
 
 import pytest
 
-from palm import Client, PalmError
+from palm import Client, HandlerFailed, PalmError
 from palm.errors import NoSuchJob
 from tests.support.cluster import cluster, wait_until
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
 SERVER = """
-import asyncio, signal, sys, threading, palm
+import asyncio, signal, sys, threading, traceback, types, palm
 
 class TimeLimit(Exception):
     pass
@@ -43,9 +43,40 @@ class Echo(palm.RegisteredServer):
         sys.setprofile(on_event)
         return b"armed"
 
+    def interrupt_between(self, payload):
+        # From now on, send a signal at every call that the main thread makes outside a function.
+        def on_event(frame, event, argument):
+            names = {caller.f_code.co_name for caller, _ in traceback.walk_stack(frame)}
+            if event == "call" and ("_error_outcome" == frame.f_code.co_name or not names & {"run_one", "_call_batch"}):
+                signal.raise_signal(signal.SIGUSR1)
+
+        def on_signal(*_):
+            self.signals += 1
+            raise TimeLimit
+
+        self.signals = 0
+        signal.signal(signal.SIGUSR1, on_signal)
+        assert signal.getsignal(signal.SIGUSR1) is signal.signal(signal.SIGUSR1, on_signal) is on_signal
+        sys.setprofile(types.FunctionType(on_event.__code__, globals() | {"__name__": "palm.probe"}))
+        return b""
+
+    def stop_interrupting(self, payload):
+        sys.setprofile(None)
+        return b"%d" % self.signals
+
+    def limited(self, payload):
+        if payload == b"slow":
+            signal.raise_signal(signal.SIGUSR1)
+        return payload
+
+    @palm.function(batch=4)
+    def limited_batch(self, payloads):
+        signal.raise_signal(signal.SIGUSR1)
+        return payloads
+
     async def interrupt_idle(self, payload):
         main = threading.main_thread().ident
-        while sys._current_frames()[main].f_code.co_name != "next_work":
+        while sys._current_frames()[main].f_code.co_name != "_run_worker":
             await asyncio.sleep(0.01)
         signal.pthread_kill(main, signal.SIGUSR1)
         return b""
@@ -280,3 +311,12 @@ def test_idle_server_survives_a_handler_that_raises(client) -> None:
     before = {instance.peer for instance in client.instances()}
     client.call("front.interrupt_idle", b"")
     assert client.call("front.echo", b"one") == b"one" and {instance.peer for instance in client.instances()} == before
+
+
+def test_handler_that_raises_between_functions_fails_no_message(client) -> None:
+    client.call("front.interrupt_between", b"")
+    outcomes = client.map([b"one", b"slow", b"two"], "front.limited", ordered=True, timeout=20).outcomes()
+    assert [one.error.kind if one.error else one.results[0] for one in outcomes] == [b"one", "TimeLimit", b"two"]
+    with pytest.raises(HandlerFailed, match="TimeLimit"):
+        client.call("front.limited_batch", b"one")
+    assert int(client.call("front.stop_interrupting", b"")) > 10

@@ -21,7 +21,7 @@ from types import FrameType
 from typing import Any, Final, TypeVar
 
 from palm.net.threads.shared_loop import SharedLoop
-from palm.net.threads.signal_safety import next_work
+from palm.net.threads.signal_guard import guard_signal_handlers
 
 T = TypeVar("T")
 
@@ -83,8 +83,9 @@ class MainThread:
                     exit_thread.join(SHUTDOWN_WAIT_S)
                     self._exit_now(code)
 
+        guard_signal_handlers()
         threading.Thread(target=run_loop, name="palm", daemon=True).start()
-        while (work := next_work(self._queue)) is not None:
+        while (work := self._queue.get()) is not None:
             work()
         flush()
         self._is_free.set()

@@ -7,7 +7,6 @@ use the client. The main thread must therefore not hold a lock or update shared 
 from __future__ import annotations
 
 import _thread
-import logging
 import os
 import threading
 import weakref
@@ -22,7 +21,7 @@ from typing import Any, Callable, TypeVar
 Value = TypeVar("Value")
 
 _SIGNALS = tuple(range(1, NSIG))
-_FORWARDER = "palm.net.threads.main_thread"
+MAIN_THREAD_MODULE = "palm.net.threads.main_thread"
 """The module of a server's own handlers, which only pass the signal to the event loop."""
 
 _cache: tuple[list[Any], dict[int, Any]] = ([], {})
@@ -41,21 +40,10 @@ def active_handlers() -> dict[int, Any]:
         active = {
             number: handler
             for number, handler in zip(_SIGNALS, handlers, strict=True)
-            if callable(handler) and getattr(handler, "__module__", "") != _FORWARDER
+            if callable(handler) and getattr(handler, "__module__", "") != MAIN_THREAD_MODULE
         }
         cache = _cache = handlers, active
     return cache[1]
-
-
-def next_work(queue: SimpleQueue[Value | None]) -> Value | None:
-    """Wait for the next item of an idle server's queue. A late alarm is logged, and does not stop the server."""
-    while True:
-        try:
-            for item in iter(queue.get, None):  # unlike a call, a `for` runs no handler before it has stored the item
-                return item
-            return None
-        except Exception:  # from a signal handler; SystemExit still ends the process
-            logging.getLogger("palm.server").exception("a signal handler raised while no function was running")
 
 
 class Shield:
