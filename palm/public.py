@@ -10,11 +10,11 @@ from palm.client.connectors.table import Table as Table
 from palm.client.durable.connector import Batch as Batch
 from palm.client.durable.connector import Connector as Connector
 from palm.client.durable.connector import RecordBatch as RecordBatch
-from palm.client.durable.connector import Unreadable as Unreadable
 from palm.client.durable.jobs import NamedJobs as NamedJobs
 from palm.client.durable.run import Run as Run
 from palm.client.durable.streams.reading import FailedEvent as FailedEvent
 from palm.client.durable.streams.reading import StreamState as StreamState
+from palm.client.durable.unreadable import Unreadable as Unreadable
 from palm.client.jobs.job import Job as Job
 from palm.client.jobs.message_outcomes import Outcome as Outcome
 from palm.client.middleware import ClientCall as ClientCall

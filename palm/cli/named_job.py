@@ -15,7 +15,7 @@ from palm.cli.cluster import as_json, open_client, print_error, stages
 from palm.cli.jobs import MAX_LISTED_FAILURES, add_journal_option, failure_entry
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
-from palm.client.durable.connector import Unreadable
+from palm.client.durable.unreadable import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest, PalmError

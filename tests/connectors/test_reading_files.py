@@ -28,7 +28,7 @@ from hypothesis import strategies as st
 from palm import Files
 from palm.client.connectors import file_source, readers, text
 from palm.client.connectors.locations import Location
-from palm.client.durable.connector import Unreadable
+from palm.client.durable.unreadable import Unreadable
 from palm.errors import BadRequest, ConnectorError, JobChanged
 
 SALES = 'id,name,amount\n1,Zoë,12.50\n2,"Smith, J",7\n3,"two\nlines",0.5\n'

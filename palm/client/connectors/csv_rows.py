@@ -19,7 +19,7 @@ from palm.client.connectors.csv_cells import NUMBER_KINDS, OMITTED, THREE_DECIMA
 from palm.client.connectors.csv_writer import CsvWriter, mark_nulls, without_formula_escape
 from palm.client.connectors.read_options import ReadOptions
 from palm.client.connectors.text import BLANK, TextFile
-from palm.client.durable.connector import Unreadable
+from palm.client.durable.unreadable import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, did_you_mean
 from palm.wire.column_types import ColumnType, Field, kind_of, type_of_hint

@@ -20,9 +20,10 @@ from palm.client.connectors.parquet import ParquetRows
 from palm.client.connectors.partitions import Partitions, add_columns
 from palm.client.connectors.read_options import Format, ReadOptions
 from palm.client.connectors.readers import Reader, open_reader
-from palm.client.durable.connector import Batch, RecordBatch, Unreadable
+from palm.client.durable.connector import Batch, RecordBatch
 from palm.client.durable.job_types import JobTypes
 from palm.client.durable.row_values import as_text
+from palm.client.durable.unreadable import Unreadable
 from palm.errors import BadRequest, ConnectorError, JobChanged
 from palm.wire.column_types import Field
 from palm.wire.source_record import Record

@@ -6,7 +6,8 @@ import time
 from typing import Any, Iterator, Mapping
 
 from palm.client.connectors.kafka_topic import Topic, library, log
-from palm.client.durable.connector import RecordBatch, Unreadable
+from palm.client.durable.connector import RecordBatch
+from palm.client.durable.unreadable import Unreadable
 from palm.errors import ConnectorError, JobChanged
 from palm.wire.source_record import Record
 

@@ -12,8 +12,8 @@ from typing import Any, BinaryIO, Callable, Iterable, Iterator, Mapping
 import msgspec
 
 from palm.client.connectors.csv_writer import Rows
-from palm.client.durable.connector import Unreadable
 from palm.client.durable.row_values import as_text, encode_exactly, typed_value
+from palm.client.durable.unreadable import Unreadable
 from palm.errors import BadRequest
 from palm.wire.column_types import ColumnType, kind_of, scalars_in
 

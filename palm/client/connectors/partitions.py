@@ -11,7 +11,7 @@ import msgspec
 
 from palm.client.connectors.csv_cells import OMITTED, CellParser
 from palm.client.connectors.read_options import Format, ReadOptions
-from palm.client.durable.connector import Unreadable
+from palm.client.durable.unreadable import Unreadable
 from palm.wire.column_types import Field, type_of_hint
 
 _FOLDER = re.compile(r"([^/=]+)=([^/]*)/")

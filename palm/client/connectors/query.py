@@ -8,8 +8,9 @@ from typing import Any, ContextManager, Sequence
 
 from palm.client.connectors.column_mapping import type_of_postgres, type_of_sqlite
 from palm.client.connectors.sql import UserDatabase, column_names, database_error_text, quoted
-from palm.client.durable.connector import Batch, Connector, JobContext, Unreadable
+from palm.client.durable.connector import Batch, Connector, JobContext
 from palm.client.durable.job_types import JobTypes
+from palm.client.durable.unreadable import Unreadable
 from palm.errors import BadRequest, ConnectorError, JournalError, did_you_mean
 from palm.journal.sql_tokens import SQL_TOKEN
 from palm.ports.journal import Journal, Row, Transaction

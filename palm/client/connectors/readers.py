@@ -19,8 +19,8 @@ from palm.client.connectors.locations import Location
 from palm.client.connectors.parquet import ParquetRows
 from palm.client.connectors.read_options import Format, ReadOptions
 from palm.client.connectors.text import BLANK, SAMPLE_BYTES, TextFile
-from palm.client.durable.connector import Unreadable
 from palm.client.durable.job_types import JobTypes
+from palm.client.durable.unreadable import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
 from palm.wire.column_types import Field, with_base64

@@ -9,7 +9,7 @@ import re
 from contextlib import suppress
 from typing import Any, BinaryIO, Iterator
 
-from palm.client.durable.connector import Unreadable
+from palm.client.durable.unreadable import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest
 

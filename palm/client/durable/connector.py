@@ -88,20 +88,6 @@ class RecordBatch(Batch):
         return batch
 
 
-@dataclass(frozen=True, slots=True)
-class Unreadable:
-    """A placeholder for a record that the source could not parse. The job counts the record as a failed message and
-    continues.
-
-    Attributes:
-        reason: The error message, which should say where the record is in the source.
-        raw: The unparsed record, which is reported as the payload of the failed outcome.
-    """
-
-    reason: str
-    raw: bytes = b""
-
-
 class Sink(Protocol):
     """A destination for the results of a named job. Any object with a `write` method is a sink."""
 

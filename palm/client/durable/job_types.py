@@ -10,9 +10,9 @@ from typing import Any, Callable, Sequence
 import msgspec
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.connector import Unreadable
 from palm.client.durable.row_values import recode_row
 from palm.client.durable.streams.tables import StateTable
+from palm.client.durable.unreadable import Unreadable
 from palm.client.jobs.results import run_steps
 from palm.client.options import CallSpec
 from palm.core.route import Route, Stage, branches_after, stage_after

@@ -12,9 +12,9 @@ from typing import Any, Iterator, NamedTuple, Sequence, overload
 import msgspec
 
 from palm import errors
-from palm.client.durable.connector import Unreadable
 from palm.client.durable.sender_context import Ending, Inputs
 from palm.client.durable.source_records import Records, select_records
+from palm.client.durable.unreadable import Unreadable
 from palm.client.payloads import encoded_payload
 from palm.errors import DeadLettered, DeadlineExpired, MessageFailed, PalmError, PayloadTooLarge
 from palm.ports.journal import Transaction
