@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from contextlib import contextmanager
-from typing import Iterator
+from typing import Any, Iterator
 
 from django.core.cache import caches
 from django.db import close_old_connections, connections, reset_queries
@@ -12,6 +12,8 @@ from django.db.transaction import TransactionManagementError
 
 from palm.runtime.user_code.middleware import ServerCall, middleware
 from palm.server.servers import RegisteredServer
+
+_POSTGRES_IN_TRANSACTION, _POSTGRES_IN_FAILED_TRANSACTION = 2, 3  # libpq's values, in psycopg 2 and 3
 
 _thread = threading.local()
 
@@ -40,16 +42,41 @@ class Server(RegisteredServer):
 
 @contextmanager
 def forbid_open_transactions() -> Iterator[None]:
-    """Roll back each `atomic` block that is entered but not exited, and raise so that its lost writes are noticed."""
+    """Roll back each transaction that is left open, and raise if that may lose writes."""
     outer = [connection for connection in connections.all(initialized_only=True) if connection.in_atomic_block]
     try:
         yield
+        for connection in _in_transaction(outer):
+            if _may_have_written(connection):
+                raise TransactionManagementError(
+                    f"the function left a transaction open on the database {connection.alias!r}, so it was rolled back"
+                )
     finally:
-        left_open = [one for one in connections.all(initialized_only=True) if one.in_atomic_block and one not in outer]
-        for connection in left_open:
+        for connection in _in_transaction(outer):
             connection.close()
             del connections[connection.alias]  # Django never reopens a connection that was closed in an atomic block
-    if left_open:
-        raise TransactionManagementError(
-            f"the function left an atomic block open on the database {left_open[0].alias!r}, so it was rolled back"
-        )
+
+
+def _in_transaction(ignored: list[Any]) -> Iterator[Any]:
+    """Yield the connections with an open transaction. Django knows only of `atomic` blocks, so ask the driver too."""
+    for connection in connections.all(initialized_only=True):
+        if connection not in ignored and (
+            connection.in_atomic_block
+            or getattr(connection.connection, "in_transaction", False)  # SQLite
+            or _postgres_status(connection) in (_POSTGRES_IN_TRANSACTION, _POSTGRES_IN_FAILED_TRANSACTION)
+        ):
+            yield connection
+
+
+def _may_have_written(connection: Any) -> bool:
+    """Return False for a transaction that has only read, as psycopg begins for any query when autocommit is off."""
+    if connection.in_atomic_block or _postgres_status(connection) != _POSTGRES_IN_TRANSACTION:
+        return True
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT txid_current_if_assigned()")
+        return cursor.fetchone()[0] is not None
+
+
+def _postgres_status(connection: Any) -> int | None:
+    is_open = connection.vendor == "postgresql" and connection.connection is not None
+    return connection.connection.info.transaction_status if is_open else None

@@ -160,13 +160,21 @@ def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected
 
 
 @pytest.mark.parametrize(
-    ("how", "expected"), [("atomic", transaction.TransactionManagementError), ("atomic, then raise", jobs.OutOfStock)]
+    ("how", "expected"),
+    [
+        *((how, transaction.TransactionManagementError) for how in ("atomic", "BEGIN", "no autocommit")),
+        ("atomic, then raise", jobs.OutOfStock),
+    ],
 )
 def test_task_that_leaves_a_transaction_open_fails_and_does_not_affect_the_next(worker, client, how, expected):
     result = finished(jobs.fail.enqueue(how))
     assert [error.exception_class for error in result.errors] == [expected] and len(client.tasks()) == 1
     assert finished(jobs.events.enqueue(result.id)).return_value[1] == ["Backend", "FAILED", True]
     assert finished(jobs.query.enqueue()).return_value == 1
+
+
+def test_task_that_only_reads_without_autocommit_succeeds(worker):
+    assert finished(jobs.query.enqueue(autocommit=False)).return_value == 1
 
 
 def test_retries_are_attempts_and_only_the_last_one_finishes_the_task(worker):

@@ -42,7 +42,10 @@ def fail(how):
     if how.startswith("atomic"):
         transaction.atomic().__enter__()
         echo.enqueue("rolled back")
-    if how == "atomic":
+    if how in ("BEGIN", "no autocommit"):
+        connection.cursor().execute(how) if how == "BEGIN" else transaction.set_autocommit(False)
+        connection.cursor().execute("DELETE FROM palm_tasks")
+    if how in ("atomic", "BEGIN", "no autocommit"):
         return None
     if how == "result":
         return {1, 2}
@@ -67,7 +70,8 @@ def flaky(context):
 
 
 @task
-def query():
+def query(autocommit=True):
+    transaction.set_autocommit(autocommit)
     with connection.cursor() as cursor:
         cursor.execute("SELECT 1")
         return cursor.fetchone()[0]
