@@ -141,6 +141,7 @@ class PooledJournal:
         self._release(connection)
 
     def _begin(self, read_only: bool) -> Connection:
+        deadline = time.monotonic() + TIMEOUT_S.get()
         while True:
             try:
                 connection, is_new = self._idle[os.getpid()].pop(), False
@@ -153,6 +154,9 @@ class PooledJournal:
                 connection.close()
                 # Otherwise try another connection, because the server or a fork may have closed this idle one.
                 if is_new or (self.dialect == "sqlite" and error.reason == "unavailable"):
+                    raise
+                if time.monotonic() >= deadline:
+                    self._trim(keep=0)  # they probably lead to the same frozen server
                     raise
 
     def _release(self, connection: Connection) -> None:

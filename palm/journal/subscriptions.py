@@ -12,6 +12,8 @@ from typing import Callable, Protocol
 from palm.errors import JournalError
 
 RECONNECT_DELAY_S = 1.0
+CHECK_INTERVAL_S = 5.0
+"""How long a listener may be silent before it checks its connection."""
 
 
 class Listener(Protocol):
@@ -20,7 +22,7 @@ class Listener(Protocol):
     def fileno(self) -> int: ...
 
     def receive(self) -> list[str]:
-        """Return the notifications that have arrived, without waiting."""
+        """Return the notifications that have arrived. If there are none, check that more can still arrive."""
         ...
 
     def close(self) -> None: ...
@@ -79,7 +81,7 @@ class Subscriptions:
                 for text in dict.fromkeys(texts):
                     for callback in list(self._callbacks.values()):
                         callback(text)
-                if any(key.fd == self._stop_read_fd for key, _ in selector.select()):
+                if any(key.fd == self._stop_read_fd for key, _ in selector.select(CHECK_INTERVAL_S)):
                     return
                 texts = listener.receive()
         finally:

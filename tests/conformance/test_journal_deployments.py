@@ -21,6 +21,7 @@ from palm.client.dead_letters.journal_store import JournalDeadLetterStore
 from palm.errors import BadRequest
 from palm.journal import pool
 from palm.journal.schema import MIGRATIONS
+from palm.journal.subscriptions import channel_id
 from palm.journal.urls import database_at, open_journal
 from palm.ports.journal import journal_timeout
 from tests.support.aio import in_loop
@@ -98,11 +99,19 @@ def test_sqlite_keeps_the_commits_of_a_forked_child_after_the_parent_has_closed(
 # -- failover and poolers ----------------------------------------------------------------------------------------------
 
 
-def test_clients_follow_a_failover_to_a_real_standby(replicated_postgres: tuple[int, int]) -> None:
+def test_clients_follow_a_failover_to_a_real_standby(replicated_postgres: tuple[int, int], monkeypatch) -> None:
+    monkeypatch.setattr("palm.journal.subscriptions.CHECK_INTERVAL_S", 0.05)
     primary, standby = (f"postgresql://palm@127.0.0.1:{port}/postgres" for port in replicated_postgres)
     both = "host=127.0.0.1,127.0.0.1 port={1},{0} user=palm dbname=postgres".format(*replicated_postgres)
-    with closing(Client(journal=both)) as by_list, closing(Client(journal=standby)) as by_address:
+    with ExitStack() as stack:
+        by_list, reader, early_reader, by_address = (
+            stack.enter_context(closing(Client(journal=url))) for url in (both, both, both, standby)
+        )
         by_list.enqueue("mail.send", id="before")
+        assert reader.tasks() and early_reader.tasks()
+        notifications: list[str] = []
+        stack.enter_context(closing(open_journal(both))).subscribe("news", notifications.append)
+        wait_until(lambda: notifications, 30, lambda: "the listener has not connected")
         wait_until(lambda: sql(standby, "SELECT 1 FROM pg_tables WHERE tablename = 'palm_tasks'"), 30, str)
         wait_until(by_address.tasks, 30, lambda: "the standby is not replicating")
         with pytest.raises(JournalError, match="read-only") as caught:
@@ -113,12 +122,17 @@ def test_clients_follow_a_failover_to_a_real_standby(replicated_postgres: tuple[
         sql(primary, "ALTER SYSTEM SET default_transaction_read_only = on")
         sql(primary, "SELECT pg_reload_conf()")
         wait_until(lambda: sql(primary, "SHOW transaction_read_only") == [("on",)], 30, str)
-        assert [task.id for task in by_list.tasks()] == ["before"]
+        assert [task.id for task in early_reader.tasks()] == ["before"]
         sql(standby, "SELECT pg_promote()")
         with pytest.raises(JournalError, match="read-only"):
             by_list.enqueue("mail.send")
         by_list.enqueue("mail.send", id="by list")
         by_address.enqueue("mail.send", id="by address")
+        assert reader.task("by list").state == "waiting"
+        notify = f"NOTIFY {channel_id('news')}, 'promoted'"
+        wait_until(
+            lambda: sql(standby, notify) or "promoted" in notifications, 30, lambda: "the listener has not moved"
+        )
     assert ids(standby) == ["before", "by address", "by list"]
 
 
@@ -217,6 +231,10 @@ def test_timeout_holds_while_the_server_is_frozen(postgres_url: str, short_timeo
                 tx.execute("SELECT 1")
         with journal.transaction() as tx:
             assert tx.execute("SELECT 1") == [(1,)]
+        proxy.stall(new_too=False)
+        with pytest.raises(JournalError, match="has not answered"), journal_timeout(0.2):
+            with journal.transaction(read_only=True):
+                pass
 
 
 def test_timeout_holds_while_sqlite_is_locked(tmp_path: Path, short_timeouts: None, monkeypatch) -> None:
