@@ -146,6 +146,7 @@ class TestJavaServer:
         assert client.call("shop.anything", untyped).split(b",") == encode_value(untyped).split(b",")
         assert list(client.map(["tar", ""], "shop.nonEmpty")) == [b"tar"]
         assert client.call("shop.scalars", scalars) == encode_value(scalars)
+        assert client.call("shop.scalars", {**scalars, "raw": r"\xff00"}) == encode_value(scalars)  # from PostgreSQL
         # pydantic and Java write bytes differently, and each reads the other's.
         model = pydantic.create_model("Scalars", **{name: (type(value), ...) for name, value in scalars.items()})
         sent = model(**{**scalars, "raw": b"abcd"})

@@ -19,6 +19,7 @@ import java.util.Arrays;
 import java.util.Base64;
 import java.util.Collection;
 import java.util.HashMap;
+import java.util.HexFormat;
 import java.util.LinkedHashMap;
 import java.util.LinkedHashSet;
 import java.util.List;
@@ -192,7 +193,11 @@ interface JsonDecoder {
         }
 
         /** Also reads the URL-safe alphabet, which pydantic writes. */
+        /** Also reads the hexadecimal form in which a query on PostgreSQL sends {@code bytea}. */
         private static byte[] fromBase64(String text) {
+            if (text.startsWith("\\x")) {
+                return HexFormat.of().parseHex(text, 2, text.length());
+            }
             return Base64.getDecoder().decode(text.replace('-', '+').replace('_', '/'));
         }
 
