@@ -1,6 +1,9 @@
-"""The servers of the manual's Kafka examples, taken from its pages."""
+"""The servers of the manual's Kafka examples, taken from its pages, and one for typed rows."""
 
 import re
+from dataclasses import dataclass
+from datetime import datetime
+from decimal import Decimal
 from pathlib import Path
 
 from palm import Kafka, KeyedServer, Window, WindowedServer  # noqa: F401  # the examples use them
@@ -9,3 +12,19 @@ DOCS = Path(__file__).parents[2] / "docs"
 
 exec(re.search(r"```python\n(.*?)\nclicks = ", (DOCS / "streams.md").read_text(), re.DOTALL)[1])
 exec(re.search(r"```py\n(class Relay.*?)```", (DOCS / "sources-and-sinks.md").read_text(), re.DOTALL)[1])
+
+
+@dataclass
+class Payment:
+    account: bytes
+    amount: Decimal
+    count: int
+    at: datetime
+
+
+class Payments(KeyedServer):
+    def key(self, payment: Payment) -> bytes:
+        return payment.account
+
+    def copy(self, state: None, payment: Payment) -> tuple[None, Payment]:
+        return None, payment

@@ -7,10 +7,14 @@ import re
 import time
 import uuid
 from collections.abc import Iterator
+from datetime import UTC, datetime
+from decimal import Decimal
 from functools import cache
 from pathlib import Path
 from typing import Any
 
+import msgspec
+import pyarrow.parquet
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
@@ -95,7 +99,7 @@ def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def served(letters: Cluster) -> None:
-    for server in ("Users", "Minutes", "Relay"):
+    for server in ("Users", "Minutes", "Relay", "Payments"):
         letters.serve(script=f"{stream_servers.__file__}:{server}")
 
 
@@ -266,6 +270,19 @@ def test_a_record_above_the_topics_limit_repeats_no_other(broker, client, config
     run = client.run("job", [*numbers(0, 10), b"x" * 5000, *numbers(10, 20)], "letters.echo", into=into)
     assert [outcome.sequence for outcome in run.failures()] == [10]
     assert sorted(record.value() for record in broker.records(sink)) == sorted(numbers(0, 20))
+
+
+def test_typed_values_pass_from_a_topic_to_a_topic_and_to_parquet(broker, client, served, tmp_path) -> None:
+    row = b'{"account": "/wA=", "amount": 99999999999999.90, "count": 18446744073709551617, "at": "%b"}'
+    source, sink = broker.topic([row % b"2024-02-29T01:02:03.000004+02:00", row % b"soon"]), broker.topic([])
+    into = [Kafka(broker.servers, sink), Files(tmp_path / "out.parquet")]
+    run = client.run("job", Kafka(broker.servers, source, follow=False), "payments.copy", into=into)
+
+    at = datetime(2024, 2, 28, 23, 2, 3, 4, UTC)
+    expected = stream_servers.Payment(b"\xff\x00", Decimal("99999999999999.90"), 2**64 + 1, at)
+    assert [msgspec.json.decode(one.value(), type=type(expected)) for one in broker.records(sink)] == [expected]
+    assert pyarrow.parquet.read_table(tmp_path / "out.parquet").to_pylist() == [vars(expected)]
+    assert ["$.at" in str(outcome.error) for outcome in run.failures()] == [True]
 
 
 class StopAfter:
