@@ -10,7 +10,7 @@ from typing import Any, Callable, Sequence
 import msgspec
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.row_values import recode_row
+from palm.client.durable.row_values import TRAILING_ZERO, has_long_number, recode_row
 from palm.client.durable.streams.tables import StateTable
 from palm.client.durable.unreadable import Unreadable
 from palm.client.jobs.results import run_steps
@@ -94,8 +94,16 @@ class JobTypes:
 
     def has_untyped_results(self) -> bool:
         """Whether the results may have columns whose types the last function does not declare."""
-        declared = self._declared
-        return not isinstance(declared, dict) or None in declared.values() or "json" in scalars_in(declared)
+        return _is_untyped(self._declared)
+
+    def is_untyped_stage(self, index: int, *, is_windowed: bool) -> bool:
+        """Whether the job has sinks, and the function at `index` does not declare the types of all its columns."""
+        result = (self._columns.get(index) or FunctionColumns()).result
+        return self._has_sinks and _is_untyped(result and result["value"] if is_windowed else result)
+
+    def may_lose_digits(self, payload: bytes) -> bool:
+        """Whether the payload may have a number that a float would round, or a decimal with trailing zeros."""
+        return has_long_number(payload) or bool(TRAILING_ZERO.search(payload) and "decimal" in scalars_in(self.source))
 
     def fetch_result(self) -> None:
         """Ask the route's servers for the types that `result` needs. Only a job with sinks calls this."""
@@ -223,6 +231,10 @@ def _columns_in_schema(function: dict[str, Any]) -> dict[str, Any]:
             # Only pydantic gives its fields titles. It parses strings itself, possibly with its own validators.
             fields[name] = Field("string" if "title" in field or "string" in names else found, "null" in names)
     return {"payload": fields}
+
+
+def _is_untyped(declared: ColumnType) -> bool:
+    return not isinstance(declared, dict) or None in declared.values() or "json" in scalars_in(declared)
 
 
 def _merge(earlier: ColumnType, later: ColumnType) -> ColumnType:

@@ -289,6 +289,10 @@ class JobSender:
                 shared, options, route, can_rotate, keeps_digits=bool(sinks) and shared.types.has_untyped_results()
             )
 
+    @property
+    def types(self) -> JobTypes:
+        return self._shared.types
+
     def instances(self) -> list[Instance]:
         return self._instances
 

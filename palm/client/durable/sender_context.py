@@ -76,6 +76,14 @@ class CaughtUp(NamedTuple):
     """The monotonic time at which the job reached the end."""
 
 
+class StageTypes(Protocol):
+    """The part of `JobTypes` that tells a sender when to undo the rounding of numbers."""
+
+    def is_untyped_stage(self, index: int, *, is_windowed: bool) -> bool: ...
+
+    def may_lose_digits(self, payload: bytes) -> bool: ...
+
+
 class SenderContext(Protocol):
     """The operations that a running named job offers to the code that sends its messages.
 
@@ -90,6 +98,11 @@ class SenderContext(Protocol):
     """
     route: Route
     journal: Journal
+
+    @property
+    def types(self) -> StageTypes:
+        """The job's column types."""
+        ...
 
     def instances(self) -> list[Instance]:
         """Return one server instance for each stage of the route, as registered when the run began."""

@@ -17,6 +17,7 @@ from typing import Callable, Sequence, TypeVar
 import msgspec
 
 from palm.client.durable.records import pack, results_of, unpack
+from palm.client.durable.row_values import has_long_number, restore_numbers
 from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
 from palm.client.durable.streams.partitions import Event, PartitionedSender, StateKey
 from palm.client.durable.streams.tables import StateTable
@@ -69,6 +70,7 @@ class StatelessStages:
         for event, ending in zip(events, endings, strict=True):
             event.error = ending if isinstance(ending, PalmError) else None
             event.results = results_of(ending)
+        _restore_digits(self._job, self.index + len(self._route) - 1, events)
         return _results_of(events)
 
 
@@ -78,6 +80,7 @@ class KeyedStage:
     def __init__(self, job: SenderContext, index: int, description: Description) -> None:
         self.index = index
         self.gives = description.gives
+        self._job = job
         self._server = _StatefulServer(job, index, description)
         job.read(partial(self._server.check_shape, NO_WINDOW))
 
@@ -87,6 +90,7 @@ class KeyedStage:
             event.state_keys = ((0, event.key),)
         self._server.apply(events, changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
+        _restore_digits(self._job, self.index, events)
         return _results_of(events)
 
 
@@ -277,6 +281,7 @@ class _StatefulServer:
         self._job = job
         self._index = index
         self._takes = description.takes
+        self._has_json_windows = description.window is not None and description.value_encoding == "json"
         self._sender = PartitionedSender(self._send)
         self._uncommitted_states: dict[StateKey, bytes | None] = {}
         """The states that the previous batch changed. The commit of that batch may still be in progress."""
@@ -299,6 +304,8 @@ class _StatefulServer:
             before |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
         states = dict(before)
         self._sender.apply(events, states)
+        if self._has_json_windows and self._job.types.is_untyped_stage(self._index, is_windowed=True):
+            self._restore_window_digits(events, before, states)
         changed: dict[StateKey, bytes | None] = {
             state_key: new for state_key, new in states.items() if new != before.get(state_key)
         }
@@ -323,6 +330,18 @@ class _StatefulServer:
             [self._job.id, self._index, shape, NO_WATERMARK],
         )
 
+    def _restore_window_digits(
+        self, events: list[Event], before: dict[StateKey, bytes | None], states: dict[StateKey, bytes | None]
+    ) -> None:
+        """Undo the rounding of numbers that each window has taken from its events or from its previous value."""
+        originals = {state_key: [value] for state_key, value in before.items() if value}
+        for event in events:
+            for state_key in event.state_keys if event.error is None else ():
+                originals.setdefault(state_key, []).append(event.payload)
+        for state_key, payloads in originals.items():
+            if (value := states.get(state_key)) and has_long_number(joined := b",".join(payloads)):
+                states[state_key] = restore_numbers(value, b"[%b]" % joined)
+
     def _load(self, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
         uncommitted = {
             state_key: self._uncommitted_states[state_key] for state_key in self._uncommitted_states.keys() & state_keys
@@ -331,6 +350,13 @@ class _StatefulServer:
 
     def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
+
+
+def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None:
+    """Undo the rounding of numbers that the function at `index` has passed from its events to its results as floats."""
+    for event in events if job.types.is_untyped_stage(index, is_windowed=False) else ():
+        if event.payload.startswith(b"{") and job.types.may_lose_digits(event.payload):
+            event.results = tuple(restore_numbers(result, event.payload) for result in event.results)
 
 
 def _results_of(events: list[Event]) -> list[Event]:

@@ -22,6 +22,8 @@ from palm.wire.pydantic_payloads import wants_pydantic
 Json = dict[str, Any]
 
 _BINARY = {"application/octet-stream": {"schema": {"type": "string", "format": "binary"}}}
+_KEY_TYPES = ("binary", "decimal", "date32", "time64", "timestamp", "duration", "uuid")
+"""The types of a window's key that a sink cannot infer from its JSON."""
 
 
 def describe_functions(server: str, signatures: Mapping[str, Signature], traits: Traits) -> Json:
@@ -50,7 +52,9 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         }
     result_type = type_of_hint(result.type) if is_json(*result) else None
     if traits.window is not None:
-        result_type = {"key": None, "start": "double", "end": "double", "value": result_type}
+        key = traits.key and type_of_hint(hints_of(traits.key, "key", payload.codec_name)[1])
+        key = key if key in _KEY_TYPES else None
+        result_type = {"key": key, "start": "double", "end": "double", "value": result_type}
     return {"payload": fields, "result": None if result_type == "json" else result_type}
 
 
