@@ -9,6 +9,7 @@ from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache, partial
+from operator import is_
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
@@ -40,6 +41,17 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
             if name not in skipped and name[-2:] != "__" and type(value) is not ModuleType
         }
 
+    everything: Contents = ()
+    filtered: Contents = ()
+
+    def read() -> Contents:
+        nonlocal everything, filtered
+        # This runs at every switch between processes, and comparing is several times as fast as filtering.
+        names = vars(holder)
+        if not is_same(current := (*names, *names.values()), everything):
+            everything, filtered = current, _read_dict(dict, variables())
+        return filtered
+
     def write(contents: Contents) -> None:
         before, after = variables(), dict(_pairs(contents))
         for name in before.keys() - after.keys():
@@ -48,7 +60,11 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
             if name not in before or before[name] is not value:
                 setattr(holder, name, value)
 
-    return Part(lambda: _read_dict(dict, variables()), write)
+    return Part(read, write)
+
+
+def is_same(contents: Contents, other: Contents) -> bool:
+    return contents is other or (len(contents) == len(other) and all(map(is_, contents, other)))
 
 
 def is_opaque(value: object) -> bool:

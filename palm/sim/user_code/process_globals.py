@@ -11,12 +11,11 @@ from __future__ import annotations
 import sys
 from abc import ABCMeta
 from collections.abc import Callable, Collection, Iterable
-from operator import is_
 from types import ModuleType
 from typing import Any, NamedTuple
 
 from palm.sim.user_code.forking import Copies, engine_class, is_cache, replace_pool
-from palm.sim.user_code.mutable_parts import Contents, Part, is_opaque, library_globals, namespace, parts_of
+from palm.sim.user_code.mutable_parts import Contents, Part, is_opaque, is_same, library_globals, namespace, parts_of
 from palm.sim.user_code.unwinding import user_code_allowed
 from palm.sim.user_code.user_files import has_users_class, package_of
 
@@ -121,7 +120,7 @@ class ProcessGlobals:
         """Forget all processes, and restore the state that the modules had when they were first watched."""
         self.switch_to(None)
         for part, contents in self._initial:
-            if not _is_same(part.read(), contents):
+            if not is_same(part.read(), contents):
                 part.write(contents)
         for cache in self._caches:
             cache.cache_clear()
@@ -131,7 +130,7 @@ class ProcessGlobals:
         saved = self._saved[self._current]
         for index, part in enumerate(self.parts):
             contents = part.read()
-            if not _is_same(contents, saved[index]):
+            if not is_same(contents, saved[index]):
                 saved[index] = contents
         return saved
 
@@ -175,10 +174,6 @@ class ProcessGlobals:
                     self._seen.popitem()
                 return []
         return found
-
-
-def _is_same(contents: Contents, other: Contents) -> bool:
-    return len(contents) == len(other) and all(map(is_, contents, other))
 
 
 def _classes_of(module: ModuleType) -> list[type]:
