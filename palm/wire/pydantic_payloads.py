@@ -64,6 +64,10 @@ def has_validators(hint: Any) -> bool:
     return traits_of(_adapter(hint).core_schema).has_validators
 
 
+class ValidationError(ValueError):
+    """pydantic's error without the values that it quotes. Callers see this name as the `kind` of a `HandlerFailed`."""
+
+
 def pydantic_check(hint: Any, *, strict: bool = True) -> Callable[[Any], Any]:
     """Return a function that validates a Python value against the hint and raises ValueError if it does not match."""
     adapter = _adapter(hint)
@@ -72,7 +76,7 @@ def pydantic_check(hint: Any, *, strict: bool = True) -> Callable[[Any], Any]:
         try:
             return adapter.validate_python(value, strict=strict)
         except ValueError as error:
-            raise ValueError(describe_error(error)) from None
+            raise ValidationError(describe_error(error)) from None
 
     return check
 
