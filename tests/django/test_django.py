@@ -34,6 +34,12 @@ def test_bank_example_and_simulated_services_work_under_pytest_django() -> None:
     run_pytest(EXAMPLE.parent / "testing/django_bank", "-p", "palm.pytest_plugin", "-c", "pytest.ini", "bank", more)
 
 
+def test_explore_works_with_the_django_db_mark(postgres_url: str) -> None:
+    url, tests = urlsplit(postgres_url), str(Path(__file__).with_name("marked_tests.py"))
+    options = "-p", "palm.pytest_plugin", "-c", "pytest.ini", tests
+    run_pytest(EXAMPLE.parent / "testing/django_bank", *options, PGPORT=str(url.port), PGUSER=str(url.username))
+
+
 @pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])
 @pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
 def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:
