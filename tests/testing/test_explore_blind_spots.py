@@ -7,10 +7,12 @@ import email.utils
 import os
 import platform
 import re
+import shutil
 import socket
 import sqlite3
 import sys
 import threading
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -91,6 +93,50 @@ def test_coverage_is_not_full_if_a_write_was_not_simulated(tmp_path, capsys):
     ):
         explore(budget_s=0.01)(calling(lambda: file.write(b"x"))[1])()
     assert "covered an unknown share" in capsys.readouterr().out
+
+
+def writing(write):
+    def test(sim):
+        calling(partial(write, sim.folder))[1](sim)
+
+    return explore(budget_s=0.01)(test)
+
+
+def test_coverage_is_not_full_if_c_code_wrote_a_file_and_closed_it(tmp_path, capsys):
+    frame, parquet = pytest.importorskip("pandas").DataFrame({"a": [1]}), pytest.importorskip("pyarrow.parquet")
+    table = pytest.importorskip("pyarrow").table(frame)
+
+    def write_and_rename(folder):
+        parquet.write_table(table, folder / "new.parquet")
+        (folder / "new.parquet").replace(folder / "out.parquet")
+
+    for write in (
+        lambda folder: frame.to_parquet(folder / "out.parquet"),
+        lambda folder: frame.to_parquet(tmp_path / "out.parquet"),
+        lambda folder: frame.to_parquet(tmp_path / "out.parquet"),  # it exists now, and keeps its size
+        write_and_rename,
+    ):
+        with pytest.warns(WeakTestWarning, match=r"wrote to .*\.parquet"):
+            writing(write)()
+        assert "covered an unknown share" in capsys.readouterr().out
+
+
+def test_simulated_writes_do_not_count_as_writes_from_c(tmp_path, capsys):
+    (tmp_path / "old").write_text("old")
+
+    def write(folder):
+        with open(tmp_path / "old", "ab", buffering=0) as file:
+            file.write(b"new")
+        os.truncate(tmp_path / "old", 4)
+        with open(tmp_path / "old", "r+") as file:
+            file.write("ab")
+            file.truncate()
+        shutil.copy2(tmp_path / "old", folder / "copy")
+        (folder / "copy").replace(folder / "moved")
+        sqlite3.connect(folder / "shop").execute("CREATE TABLE IF NOT EXISTS items (name)")
+
+    writing(write)()
+    assert re.search(r"covered \d+ of", capsys.readouterr().out)
 
 
 def test_coverage_is_not_full_if_a_real_thread_is_running():
@@ -231,3 +277,25 @@ def test_a_thread_that_repeats_a_write_is_explained():
         assert (sim.folder / "sent").read_text() == "x"
 
     assert re.search(r"The background work at .* ran twice", failure_of(test, faults=["kill"]))
+
+
+def test_a_race_is_blamed_on_the_shared_row_and_not_on_the_start_of_the_transaction():
+    psycopg = pytest.importorskip("psycopg")
+
+    class Shop(RegisteredServer):
+        def order(self, name: str) -> str:
+            with psycopg.connect(os.environ["DATABASE_URL"]) as database:
+                database.execute("INSERT INTO orders VALUES (%s)", [name])
+                [[left]] = database.execute("SELECT items FROM stock")
+                database.execute("UPDATE stock SET items = %s", [left - 1])
+            return name
+
+    def test(sim):
+        os.environ["DATABASE_URL"] = url = sim.postgres()
+        with psycopg.connect(url, autocommit=True) as database:
+            database.execute("CREATE TABLE orders (name text); CREATE TABLE stock AS SELECT 2 AS items")
+            sim.serve(Shop, name="shop", instances=2)
+            list(sim.client().map(["a", "b"], "shop.order"))
+            assert database.execute("SELECT items FROM stock").fetchone() == (0,)
+
+    assert re.search(r"read at .*SELECT items.* In between, .* did `UPDATE stock", failure_of(test))

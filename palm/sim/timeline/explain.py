@@ -28,6 +28,7 @@ are searched first. The number of calls is limited because the search for races 
 """
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
+_TRANSACTION_CONTROL = ("BEGIN", "SAVEPOINT", "RELEASE", "ROLLBACK")
 
 Fact = tuple[str, Sequence[Execution]]
 """One sentence of an explanation, paired with the function calls that the sentence describes."""
@@ -176,7 +177,7 @@ def _races(executions: list[Execution]) -> Iterator[Fact]:
     """
     for call in executions:
         for read, write in combinations(call.effects[:20], 2):
-            if read.writes or not write.writes:
+            if read.writes or not write.writes or read.description.startswith(_TRANSACTION_CONTROL):
                 continue
             for other in executions:
                 # SQL statements and files have no key, so two calls count as sharing data only if they made the same

@@ -14,6 +14,7 @@ import builtins
 import fcntl
 import io
 import os
+import shutil
 import sys
 import weakref
 from collections import deque
@@ -70,6 +71,9 @@ def install(patches: Patches) -> None:
     patches.wrap(os, "close", _os_close)
     patches.wrap(os, "write", _os_write)
     patches.wrap(os, "fsync", _fsync)
+    patches.wrap(os, "utime", _accepting)
+    patches.wrap(os.path, "expanduser", _expanduser)
+    patches.set(shutil, "_USE_CP_SENDFILE", False)  # copy with writes that are reported
     for name, changed in _PATH_OPERATIONS.items():
         patches.wrap(os, name, partial(_path_operation, name, changed))
     # POSIX record locks never conflict within one real process, so `lockf` locks the whole file as `flock` does.
@@ -87,11 +91,24 @@ def prepare_change(path: Any, *, follows_links: bool = True) -> str:
     absolute = os.path.abspath(name)
     if RealIO.active is not None:
         RealIO.active.simulated_paths.add(os.path.realpath(absolute))
+        RealIO.active.versions.watch(absolute)
     if (relative := name_in_run_folder(absolute)) is not None:
         return relative
     is_device = absolute.startswith("/dev/")  # /dev/stdout may be a link to a regular file
     file_backups.before_change(os.path.realpath(absolute) if follows_links and not is_device else absolute)
     return name
+
+
+def _expanduser(real: Callable[[Any], Any]) -> Callable[[Any], Any]:
+    """Watch the paths that pandas and pyarrow expand before they pass them to C code."""
+
+    def expanduser(path: Any) -> Any:
+        expanded = real(path)
+        if RealIO.active is not None and current_process() is not None:
+            RealIO.active.versions.watch(os.path.abspath(os.fsdecode(expanded)))
+        return expanded
+
+    return expanduser
 
 
 def _is_path(value: object) -> bool:
@@ -136,12 +153,11 @@ def _watched(opened: Any, name: str, buffering: int, newline: str | None) -> Any
 def _reporting_writes(opened: Any, name: str, buffering: int, newline: str | None) -> Any:
     if isinstance(opened, io.FileIO):
         # Weak, so that the file still closes as soon as user code drops it.
-        vars(opened)["write"] = partial(
-            _write, lambda raw, data: io.FileIO.write(raw(), data), name, weakref.ref(opened)
-        )
+        vars(opened)["write"] = partial(_write_weakly, name, weakref.ref(opened))
         return opened
     raw = getattr(opened, "buffer", opened).detach()
     raw.write = partial(_write, io.FileIO.write, name, raw)
+    raw.truncate = partial(_accepting(io.FileIO.truncate), raw)
     kind = _BufferedRandom if raw.readable() else _BufferedWriter
     buffer = kind(raw, buffering if buffering > 1 else io.DEFAULT_BUFFER_SIZE)
     vars(buffer)["_lock"] = RLock(allocate(), current_environment)
@@ -177,7 +193,23 @@ def _write(real: Callable[[Any, Any], Any], name: str, file: Any, data: Any) -> 
     view = memoryview(data).cast("B")
     preview = f"{bytes(view[:_MAX_SHOWN_BYTES])!r}{'...' if len(view) > _MAX_SHOWN_BYTES else ''}"
     with effects.effect("file", f"write {name} {preview}", takes_time=True):
-        return real(file, data)
+        return _accepting(real)(file, data)
+
+
+def _accepting(real: Callable[..., Any]) -> Callable[..., Any]:
+    """Wrap a function that changes the file in its first argument, so that the change is not blamed on C code."""
+
+    def change(path: Any, *args: Any, **kwargs: Any) -> Any:
+        result = real(path, *args, **kwargs)
+        if RealIO.active is not None:
+            RealIO.active.versions.accept(path)
+        return result
+
+    return change
+
+
+def _write_weakly(name: str, file: weakref.ref[Any], data: Any) -> Any:
+    return _write(io.FileIO.write, name, file(), data)
 
 
 def _os_open(real: Callable[..., int]) -> Callable[..., int]:
@@ -233,7 +265,7 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
         if len(paths) == 2:
             file_backups.before_rename(*map(os.path.abspath, paths))
         with effects.effect("file", f"{operation_name} {' to '.join(names)}", takes_time=True):
-            return real(*args, **kwargs)
+            return (_accepting(real) if operation_name == "truncate" else real)(*args, **kwargs)
 
     return operation
 

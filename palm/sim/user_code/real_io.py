@@ -1,7 +1,8 @@
 """Detects I/O of server code that bypasses the sandbox, because it happens in C or on a connection opened earlier.
 
 The sandbox cannot intercept such I/O, so it watches the real process's file descriptors instead, which works on Linux.
-Whatever happens to a descriptor while a server's code is running is attributed to that code.
+Whatever happens to a descriptor while a server's code is running is attributed to that code. A file that C code
+closes again at once is noticed by its size and modification time.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from typing import Any, NamedTuple
 
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, outside_user_code
+from palm.sim.user_code.file_versions import FileVersions
 from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.references import instances_of
 from palm.sim.user_code.refusals import KAFKA_CLIENT
@@ -54,6 +56,8 @@ class RealIO:
     def __init__(self) -> None:
         self.found: dict[str, UnseenEffect] = {}
         self.simulated_paths: set[str] = set()
+        self.versions = FileVersions()
+        self._compares_versions = False
         self._events_left = 0
         self._is_in_server = False
         self._poller: Any = None
@@ -82,7 +86,12 @@ class RealIO:
             self.follow_calls()
 
     def follow_calls(self) -> None:
-        """Also check the descriptors after each call that user code makes, which slows Python code down."""
+        """Also check the descriptors after each call that user code makes, and compare the versions of files, which
+        slows Python code down.
+        """
+        if not self._compares_versions:
+            self._compares_versions = True
+            self.versions.find_changed()
         self._events_left = MAX_PROFILE_EVENTS
         if self._is_in_server:
             self._set_profiler()
@@ -99,6 +108,10 @@ class RealIO:
         if self._poller is not None and (is_in_server or self._is_in_server):
             self._check(sys._getframe() if self._is_in_server else None)
             self._set_profiler()
+        if self._compares_versions and (is_in_server or self._is_in_server):
+            for path in self.versions.find_changed():
+                if self._is_in_server and not _IGNORED.search(path):
+                    self.found.setdefault(path, UnseenEffect(f"a library wrote to {path} from C", is_external=False))
         self._is_in_server = is_in_server
 
     def record(self, frame: FrameType, action: str, library: str = "", *, is_external: bool = True) -> None:

@@ -24,7 +24,7 @@ from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.files import prepare_change
 from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.real_io import watch_sqlite
+from palm.sim.user_code.real_io import RealIO, watch_sqlite
 from palm.sim.user_code.run_folder import name_in_run_folder
 from palm.sim.user_code.user_files import is_palm_file
 
@@ -66,6 +66,8 @@ def _connect(real: Callable[..., Any]) -> Callable[..., Any]:
         if path:
             for suffix in ("", "-journal", "-wal", "-shm"):
                 prepare_change(path + suffix)
+                if RealIO.active is not None:
+                    RealIO.active.versions.ignore(path + suffix)
         factory = _simulated(_Connection, options.get("factory") or sqlite3.Connection)
         connection = real(database, **options | {"timeout": 0, "factory": factory})
         try:  # power failures are not simulated, and waiting for the disk would take most of a run's time
