@@ -180,7 +180,7 @@ def test_each_message_and_part_has_its_own_id() -> None:
         client = sim.client()
         by_default = list(client.map([[]] * 3, ["plain.twice", "plain.id"], returns=str))
         consecutive = client.job([[]] * 2, ["plain.twice", "plain.id"], returns=str, ordered=True)
-        runner_of(consecutive).metadata = encode_metadata(id="line-", id_offset=7)
+        runner_of(consecutive).spec.metadata = encode_metadata(id="line-", id_offset=7)
         arbitrary = client.job([[]] * 100, ["plain.stamp", "plain.id"], returns=str, ordered=True)
         runner_of(arbitrary).message_metadata = lambda sequences: [encode_metadata(id=f"{n * n}") for n in sequences]
         assert len(set(by_default)) == 6

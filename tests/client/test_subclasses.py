@@ -44,7 +44,7 @@ def own_names(kind):
 def test_private_names_cannot_collide(kind):
     with Simulation() as sim:
         private = {name for name in dir(connected(kind, sim)) if name.startswith("_") and "__" not in name}
-    assert {name for name in private if not name.startswith("_palm_")} == {"_repr_html_"}
+    assert {name for name in private if not name.startswith("_palm_")} == {"_core", "_repr_html_"}
 
 
 def test_client_works_when_a_subclass_takes_every_newer_name():

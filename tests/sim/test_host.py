@@ -16,6 +16,7 @@ from palm.sim.draws import ZERO, Distribution, Fixed, LogNormal
 from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
+from palm.wire.etcd import LeaseLeasesRequest
 
 S = NANOSECONDS
 
@@ -123,7 +124,7 @@ def test_crashed_process_has_no_further_effects() -> None:
     one.call_at(50 * S, lambda: seen.append("a timer of the dead"))
     world.kernel.call_at(2 * S, one.crash)
     world.kernel.run(4 * S)
-    assert world.registry.etcd.leases(world.kernel.now).ids, "a crash must not revoke the lease"
+    assert world.registry.etcd.call(LeaseLeasesRequest(), world.kernel.now).leases, "a crash must not revoke the lease"
     world.kernel.run(200 * S)
     assert seen == ["finally"]
 

@@ -10,6 +10,7 @@ from palm import ButterflyServer, FateUnknown, NoSuchServer, ReduceServer, Scatt
 from palm.sim.history import EntryKind
 from palm.testing import simulate
 from palm.testing.simulate import Simulation
+from palm.wire.etcd import LeaseLeasesRequest
 from tests.support.planted import planted
 
 
@@ -143,7 +144,7 @@ def leaders_before_and_after_a_loss(seed: int) -> tuple[str, str]:
         registry, before = sim.cluster.registry, leader(sim)
         sim.registry_down(seconds=10)
         sim.run(10.01)
-        for lease in registry.etcd.leases(registry.kernel.now).ids:
+        for lease in [one.id for one in registry.etcd.call(LeaseLeasesRequest(), registry.kernel.now).leases]:
             registry.expire(lease)
         sim.run(12)
         return before, leader(sim)
