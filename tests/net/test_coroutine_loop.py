@@ -13,19 +13,27 @@ from palm.net.threads.executor import ThreadExecutor
 MARK = ContextVar("mark", default=None)
 
 
-def outcomes_of(run, count: int, within: int | None = None) -> list:
+def outcomes_of(run, count: int, within: int | None = None, task_factory=None) -> list:
     async def main():
         executor, outcomes, over = ThreadExecutor(asyncio.get_running_loop(), "test"), {}, asyncio.Event()
+        reported = []
+
+        async def configure(_):
+            asyncio.get_running_loop().set_task_factory(task_factory)
 
         def done(index, outcome):
-            assert index not in outcomes
+            reported.append(index)
             outcomes[index] = outcome
             if len(outcomes) == count:
                 over.set()
 
+        configured = asyncio.Event()
+        executor.execute_async(configure, [None], lambda *_: configured.set())
+        await configured.wait()
         executor.execute_async(run, range(count), done, within)
         await over.wait()
         assert await executor.aclose(60)
+        assert sorted(reported) == list(range(count))
         return [outcomes[index] for index in range(count)]
 
     return asyncio.run(main())
@@ -34,7 +42,7 @@ def outcomes_of(run, count: int, within: int | None = None) -> list:
 def test_coroutines_that_do_not_wait_share_one_task() -> None:
     async def run(index):
         async with asyncio.timeout(60), asyncio.TaskGroup():
-            return asyncio.current_task().get_name()
+            return id(asyncio.current_task())
 
     assert len(set(outcomes_of(run, 50))) == 1
 
@@ -83,14 +91,23 @@ def test_timeout_and_task_group_cancel_only_their_own_coroutine() -> None:
     assert outcomes_of(lambda index: run(2 * index), 3) == ["done", (2,), "timed out"]
 
 
-@pytest.mark.parametrize("use", [lambda task: task, weakref.ref, asyncio.Task.cancel], ids=["keep", "weak", "cancel"])
-def test_task_that_a_coroutine_keeps_or_cancels_is_not_reused(use) -> None:
+USES = {
+    "keep": lambda task: task,
+    "weak": weakref.ref,
+    "cancel": asyncio.Task.cancel,
+    "attribute": lambda task: setattr(task, "user", "ann"),
+    "callback": lambda task: task.add_done_callback(lambda _: None),
+}
+
+
+@pytest.mark.parametrize("use", USES.values(), ids=USES)
+def test_task_that_a_coroutine_keeps_or_changes_is_not_reused(use) -> None:
     kept = []
 
     async def run(index):
         if index == 1:
             kept.append(use(asyncio.current_task()))
-        return asyncio.current_task().get_name()
+        return id(asyncio.current_task())
 
     first, second, third = outcomes_of(run, 3)
     assert first == second != third
@@ -104,3 +121,37 @@ def test_time_limit_applies_to_each_coroutine() -> None:
             return "cancelled"
 
     assert outcomes_of(run, 3, within=1_000) == [0, "cancelled", "cancelled"]
+
+
+def test_each_coroutine_has_its_own_task_name() -> None:
+    async def run(index):
+        name = asyncio.current_task().get_name()
+        asyncio.current_task().set_name("ann")
+        return name
+
+    assert len({"ann", *outcomes_of(run, 5)}) == 6
+
+
+def test_task_factory_isolates_each_coroutine() -> None:
+    def isolate(loop, coroutine, **options):
+        async def isolated():
+            MARK.set([])
+            return await coroutine
+
+        return asyncio.Task(isolated(), loop=loop, **options)
+
+    async def run(index):
+        MARK.get().append(index)
+        return MARK.get()
+
+    assert outcomes_of(run, 3, task_factory=isolate) == [[0], [1], [2]]
+
+
+@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
+def test_eager_tasks_report_each_outcome_once() -> None:
+    async def run(index):
+        for _ in range(5 * index):
+            await asyncio.sleep(0)
+        return index
+
+    assert outcomes_of(run, 4, task_factory=asyncio.eager_task_factory) == [0, 1, 2, 3]

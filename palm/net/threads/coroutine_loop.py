@@ -1,13 +1,15 @@
 """The event loop on which a server's `async def` functions run.
 
 Creating a task costs more than all the rest of a short coroutine's handling, so the coroutines of a batch share one
-task for as long as each finishes without waiting. The first coroutine that waits, or that keeps or cancels the task,
-is the last to use it, and each remaining coroutine gets a new one. Every coroutine has its own context variables.
+task for as long as each finishes without waiting. The first coroutine that waits, or that keeps or changes the task,
+is the last to use it, and each remaining coroutine gets a new one. Every coroutine has its own context variables and
+task name. Tasks are not shared if the loop has a task factory, which may set up state for each task, as Sentry's does.
 """
 
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import sys
 import threading
@@ -16,9 +18,12 @@ import weakref
 from contextlib import suppress
 from contextvars import Context, copy_context
 from functools import partial
+from itertools import count
 from typing import Any, Awaitable, Callable, Generator, Sequence
 
 from palm.net.system import forks
+
+_TASK_NAMES = map("palm-{}".format, count(1))
 
 
 class CoroutineLoop:
@@ -100,7 +105,7 @@ class _Batch:
         """Start one task for these items."""
         task = asyncio.create_task(self._run_items(indices))
         task.add_done_callback(self._on_task_done)
-        self.tasks[task] = indices
+        self.tasks.setdefault(task, indices)  # an eager task has already started
         self._active.add(self)
 
     def cancel(self) -> None:
@@ -120,8 +125,12 @@ class _Batch:
         if len(indices) == 1:
             self._report(indices[0], await self._run(self._items[indices[0]]))
             return
+        if task.get_loop().get_task_factory() is not None:
+            self._start_each(indices)
+            return
         untouched = _traces_on(task)
         for index in indices:
+            task.set_name(next(_TASK_NAMES))
             context, steps = copy_context(), self._run(self._items[index]).__await__()
             try:
                 future = context.run(steps.send, None)
@@ -145,11 +154,11 @@ async def _run_within(run: Callable[[Any], Awaitable[Any]], within: int, item: A
         return await run(item)
 
 
-def _traces_on(task: asyncio.Task[None]) -> tuple[int, int, int]:
-    """Return a value that changes if user code cancels the task or keeps a reference to it, for example as the key of
-    per-task state.
+def _traces_on(task: asyncio.Task[None]) -> tuple[int, int, int, int]:
+    """Return a value that changes if user code cancels the task, adds an attribute or a done callback to it, or keeps a
+    reference to it, for example as the key of per-task state.
     """
-    return task.cancelling(), sys.getrefcount(task), weakref.getweakrefcount(task)
+    return task.cancelling(), len(gc.get_referents(task)), sys.getrefcount(task), weakref.getweakrefcount(task)
 
 
 @types.coroutine
