@@ -106,6 +106,9 @@ def fault_scripts(
     two faults in a list take a server instance out of the cluster. The reason is that PALM stops retrying a message
     once three instances have been lost while holding that message.
 
+    Use it with `@given`: create a simulation in the test, and pass it to `inject_faults` with the generated list. Set
+    `deadline=None` in Hypothesis's settings.
+
     Args:
         instances: The names of the instances that faults may affect, such as `["words[0]", "words[1]"]`.
         max_faults: The maximum number of faults, 5 by default.
