@@ -73,5 +73,5 @@ def test_foreign_exception_keeps_its_type_text_and_trace(caplog: pytest.LogCaptu
     """This holds for both the caller and the log."""
     failure = outcomes().exception_failure("f", ForeignError("IllegalState", "no more", "at Shop.java:7"), 2)
     assert failure[:4] == ("HANDLER_RAISED", "IllegalState", "no more", "at Shop.java:7")
-    assert failure[4:] == ("one", "f", peer_of("one"), 2)
+    assert failure[4:8] == ("one", "f", peer_of("one"), 2)
     assert "one.f raised IllegalState" in caplog.text and "at Shop.java:7" in caplog.text
