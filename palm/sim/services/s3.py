@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
-from typing import Any
+from typing import Any, cast
 
 from palm.sim.user_code.environment import current_environment
 
@@ -39,5 +39,8 @@ def transfer_without_real_threads() -> Callable[[], None]:
 
 @cache
 def _app() -> Callable[..., Any]:
-    app: Callable[..., Any] = import_module("moto.server").create_backend_app("s3")
-    return app
+    app = import_module("moto.server").create_backend_app("s3")
+    # Flask would consume the body of a PUT that has a form's content type, which is urllib's default.
+    is_form = property(lambda request: request.method == "POST")
+    app.request_class = type("Request", (app.request_class,), {"want_form_data_parsed": is_form})
+    return cast("Callable[..., Any]", app)

@@ -64,7 +64,7 @@ class SmtpSession:
         if verb == b"MAIL":
             self._recipients = []
         elif verb == b"RCPT":
-            self._recipients.append(line.partition(b"<")[2].partition(b">")[0].decode(errors="replace"))
+            self._recipients.append(line.partition(b"<")[2].rpartition(b">")[0].decode(errors="replace"))
         return Request("", False, partial(self._client.reply, _REPLIES.get(verb, b"502 not implemented") + b"\r\n", ""))
 
     def _message(self, text: bytes) -> Request:
