@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import io
 import smtplib
+import socket
 from email.message import EmailMessage
 
 import boto3
 import pytest
 
 from palm import RegisteredServer
-from palm.errors import BadRequest
+from palm.errors import BadRequest, HandlerFailed
 from palm.sim.user_code.effects import LoseReply
 from palm.testing import Simulation
 
@@ -75,3 +76,29 @@ def test_each_simulation_has_an_empty_s3_that_the_test_shares_with_its_servers()
             assert s3.get_object(Bucket="files", Key="copy")["Body"].read() == b"\0data"
             steps = [step.description.split()[0] for step in sim.timeline.steps if step.kind == "http"]
             assert steps == ["GET", "PUT"]
+
+
+def test_s3_stores_keys_and_bodies_unchanged():
+    keys = ["a#b", "a%2Fb", "a+b c", "a/b", "a?b", "é"]
+    with Simulation() as sim:
+        s3 = connect(sim.s3())
+        s3.create_bucket(Bucket="files")
+        for key in keys:
+            s3.put_object(Bucket="files", Key=key, Body=key.encode(), ContentType="application/x-www-form-urlencoded")
+        assert [entry["Key"] for entry in s3.list_objects_v2(Bucket="files")["Contents"]] == keys
+        assert [s3.get_object(Bucket="files", Key=key)["Body"].read().decode() for key in keys] == keys
+
+
+def test_a_datagram_from_a_socket_that_was_opened_earlier_is_refused():
+    with socket.socket(type=socket.SOCK_DGRAM) as statsd:
+        statsd.bind(("127.0.0.1", 0))
+
+        class Metrics(RegisteredServer):
+            def count(self, name: bytes) -> None:
+                statsd.sendto(name, statsd.getsockname())
+
+        with pytest.raises(HandlerFailed, match="HarnessError: a socket"), Simulation() as sim:
+            sim.serve(Metrics, name="metrics")
+            sim.client().call("metrics.count", b"orders")
+        with pytest.raises(BlockingIOError):
+            statsd.recv(10, socket.MSG_DONTWAIT)

@@ -53,6 +53,7 @@ REFUSED: tuple[tuple[str, str, str], ...] = (
     ("_thread", "start_new_thread", THREAD),
     ("_thread", "start_new", THREAD),
     ("socket", "socketpair", SOCKET),
+    ("socket", "socket.sendto", SOCKET),  # a UDP socket that was opened earlier has no peer to watch
     ("socket", "gethostbyname_ex", SOCKET),
     ("socket", "gethostbyaddr", SOCKET),
     ("socket", "getnameinfo", SOCKET),
