@@ -216,13 +216,13 @@ def test_closing_a_connection_releases_its_advisory_lock(sim):
 def test_clocks_show_simulated_time(sim):
     def body(url):
         with psycopg.connect(url) as db:
-            db.execute("SELECT pg_sleep(30)")
+            db.execute("SELECT pg_sleep(10), pg_sleep_for('10 s'), pg_sleep_until(now() + '30 s')")
             db.execute("INSERT INTO accounts VALUES (3, 0)")
             times = "at, now(), CURRENT_TIMESTAMP, CURRENT_TIMESTAMP(3), statement_timestamp(), clock_timestamp()"
-            return db.execute(f"SELECT {times} FROM accounts WHERE id = 3").fetchone()
+            return db.execute(f"SELECT {times}, timeofday()::timestamptz FROM accounts WHERE id = 3").fetchone()
 
     start = datetime.fromtimestamp(1_700_000_000, UTC)
-    assert [round((at - start).total_seconds()) for at in run(sim, body)[0]] == [0, 0, 0, 0, 30, 30]
+    assert [round((at - start).total_seconds()) for at in run(sim, body)[0]] == [0, 0, 0, 0, 30, 30, 30]
 
 
 def test_timeouts_expire_in_simulated_time(sim):
