@@ -8,12 +8,15 @@ import sys
 import pytest
 
 STATE = """
-import asyncio, functools, itertools, queue, sqlite3, threading
+import asyncio, functools, itertools, queue, random, sqlite3, threading
 import cachetools, numpy, sqlalchemy
 
 MISSING = object()
 folder = None
 numbers = itertools.count(1)
+next_number = itertools.count(1).__next__
+turns = itertools.cycle([1, 2, 3])
+dice = random.Random(5)
 waiting = queue.Queue()
 alock = asyncio.Lock()
 lock = threading.Lock()
@@ -35,6 +38,16 @@ class Counter:
 counter = Counter()
 
 class Singleton:
+    @staticmethod
+    @functools.cache
+    def static():
+        return []
+
+    @classmethod
+    @functools.cache
+    def instance(cls):
+        return []
+
     def __hash__(self):
         return 1
 
@@ -89,12 +102,18 @@ class Shop(RegisteredServer):
         notes.execute("INSERT INTO notes VALUES (1)")
         for items in (cached(), cached_by_library(), PLUGINS["plugin"], plugin.CALLS):
             items.append(1)
+        Singleton.static().append(1)
+        Singleton.instance().append(1)
         return [
+            len(Singleton.static()), len(Singleton.instance()), next_number(), next(turns),
             state.folder, counter.value, Shop.calls, Singleton.uses, waiting.qsize(), next(numbers),
             closure(), default(), int(totals[0]),
             *map(len, (cached(), cached_by_library(), PLUGINS["plugin"], plugin.CALLS)),
             *notes.execute("SELECT count(*) FROM notes").fetchone(),
         ]
+
+    def roll(self, _: str) -> float:
+        return dice.random()
 
     async def locked(self, _: str) -> float:
         keys.add(Singleton())
@@ -112,6 +131,7 @@ class Shop(RegisteredServer):
         return name
 """
 TESTS = """
+import random
 from palm.testing import explore
 from shop import Shop
 from state import SEEN, engine, sent
@@ -124,6 +144,11 @@ def test_private(sim):
     assert [counts("one"), counts("two"), counts("one")] == [{1}, {1}, {2}]
     sim.restart("one[0]")
     assert [counts("one"), counts("two")] == [{1}, {2}]
+
+@explore(budget_s=0.3, faults=["delay"])
+def test_generator(sim):
+    sim.serve(Shop, name="shop")
+    assert sim.client().call("shop.roll", "", returns=float) == random.Random(5).random()
 
 @explore(budget_s=0.01, faults=[])
 def test_locks(sim):
@@ -145,7 +170,7 @@ PLUGIN = "import state\nCALLS = []\nstate.PLUGINS['plugin'] = []\n"
 
 
 @pytest.mark.filterwarnings("ignore:no fault touched a message")
-@pytest.mark.parametrize("test", ["test_private", "test_locks", "test_shared"])
+@pytest.mark.parametrize("test", ["test_private", "test_generator", "test_locks", "test_shared"])
 def test_module_state(test, tmp_path, monkeypatch):
     sources = {"state": STATE, "shop": SHOP, "plugin": PLUGIN, "shop_tests": TESTS}
     for name, source in sources.items():

@@ -7,10 +7,11 @@ import itertools
 import queue
 import sqlite3
 import sys
-from collections.abc import Container
+from collections.abc import Container, Iterator
+from copy import copy
 from functools import cache, lru_cache
 from operator import is_
-from types import BuiltinMethodType, MethodType
+from types import BuiltinMethodType, MethodType, MethodWrapperType
 from typing import Any, NoReturn
 
 from palm.sim.user_code.environment import current_environment, outside_user_code
@@ -25,7 +26,8 @@ MAX_ARRAY_BYTES = 1 << 20
 _Cache = type(cache(int))
 _NativeQueue = queue.SimpleQueue
 _LOCKS = {**SIMULATED, Lock: Lock, RLock: RLock}
-_COPIED = frozenset({*_LOCKS, _Cache, _NativeQueue, itertools.count, sqlite3.Connection, sqlite3.Cursor})
+_COPIED = {*_LOCKS, _Cache, _NativeQueue, itertools.count, itertools.cycle, sqlite3.Connection, sqlite3.Cursor}
+_BOUND_METHODS = (BuiltinMethodType, MethodType, MethodWrapperType)
 
 
 class Copies:
@@ -42,8 +44,10 @@ class Copies:
 
     def _own(self, value: Any) -> Any:
         kind = type(value)
-        if kind in (BuiltinMethodType, MethodType) and type(value.__self__) in _COPIED:  # such as `Condition.acquire`
+        if kind in _BOUND_METHODS and type(value.__self__) in _COPIED:  # such as `Condition.acquire`
             return getattr(self._own(value.__self__), value.__name__)
+        if kind in (staticmethod, classmethod) and is_cache(value.__func__):
+            return kind(self._own(value.__func__))
         is_copied = kind in _COPIED or kind.__module__ == "cimpl" or _is_small_array(value)
         if not is_copied or id(value) in self._shared or id(value) in self._in_libraries:
             return value
@@ -65,6 +69,8 @@ class Copies:
             return queue.SimpleQueue()
         if kind is itertools.count:
             return itertools.count(*ast.literal_eval(f"[{repr(value)[6:-1]}]"))
+        if kind is itertools.cycle:
+            return copy(_start_of(value))
         try:
             return self._own(value.connection).cursor() if kind is sqlite3.Cursor else _reopen(value)
         except sqlite3.ProgrammingError:  # it is closed
@@ -77,6 +83,12 @@ class _KafkaClient:
     def __getattr__(self, name: str) -> NoReturn:
         environment = current_environment()
         raise refusal(KAFKA_CLIENT, environment and environment.world)
+
+
+@cache
+def _start_of(iterator: Iterator[Any]) -> Iterator[Any]:
+    """Return an iterator that is never advanced, so that each copy of it yields the same items."""
+    return itertools.tee(iterator, 1)[0]
 
 
 def _is_small_array(value: Any) -> bool:

@@ -11,6 +11,7 @@ from __future__ import annotations
 import sys
 from abc import ABCMeta
 from collections.abc import Callable, Collection, Iterable
+from random import Random
 from types import ModuleType
 from typing import Any, NamedTuple
 
@@ -164,6 +165,9 @@ class ProcessGlobals:
                 found += self._search([value], is_in_library=True)
                 continue
             self._seen[id(value)] = value
+            if type(value) is Random:
+                # It stays shared, because copies of an unseeded generator would give all processes the same numbers.
+                self._initial.append((Part(value.getstate, value.setstate), value.getstate()))
             if type(value) is engine and value not in self._engines:
                 self._engines.append(value)
             parts, referents = parts_of(value)
