@@ -14,6 +14,7 @@ import pytest
 
 from palm import Client, JobCancelled, PalmError, WaitTimeout
 from palm.errors import ClientClosed
+from palm.net.threads import blocking_call
 from palm.net.zmq.channel import ZmqChannel
 from palm.runtime.registry.registration import LEASE_TTL_S
 from tests.support.cluster import Cluster, cluster
@@ -71,6 +72,8 @@ def test_exception_from_a_signal_handler_during_a_send_does_not_disturb_later_ca
         return is_sent
 
     monkeypatch.setattr(ZmqChannel, "try_send_small", send_and_raise)
+    # The calling thread sends only if the program has no handlers of its own, and `nohup` makes the tests install one.
+    monkeypatch.setattr(blocking_call, "active_handlers", lambda: blocking_call.ONLY_CTRL_C)
     for number in range(5):
         with pytest.raises(SystemExit):
             for _ in range(100):  # a call that has to wait is sent by the I/O thread

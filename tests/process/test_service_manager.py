@@ -105,6 +105,7 @@ def test_server_drains_on_sighup(made: Cluster, script: str, workers: int, tmp_p
 
 def test_sighup_is_left_alone_if_ignored_or_handled(monkeypatch: pytest.MonkeyPatch) -> None:
     """`nohup` ignores it, and a program may use it to reload its settings."""
+    monkeypatch.setattr(signal, "getsignal", lambda number: signal.SIG_DFL)
     assert signal.SIGHUP in stop_signals()
     for handler in (signal.SIG_IGN, print):
         monkeypatch.setattr(signal, "getsignal", lambda number, handler=handler: handler)

@@ -61,7 +61,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 
 @asynccontextmanager
-async def supervised(folder: Path, names: str) -> AsyncIterator[Pool]:
+async def supervised(folder: Path, names: str, exit_codes: tuple[int, ...] = (0,)) -> AsyncIterator[Pool]:
     """Run a slot for each letter of `names`. At the end, SIGTERM must stop every worker, even a replaced one."""
     pool, launch = Pool(folder), Launch((sys.executable, "-IS", "-c", WORKER), str(folder), {})
     slots = [_Slot(name, launch.with_arguments(name)) for name in names]
@@ -72,7 +72,7 @@ async def supervised(folder: Path, names: str) -> AsyncIterator[Pool]:
     finally:
         signal.raise_signal(signal.SIGTERM)
         code = await asyncio.wait_for(running, 60)
-    assert code == 0 and not any(is_alive(pid) for _, pid in pool.started())
+    assert code in exit_codes and not any(is_alive(pid) for _, pid in pool.started())
 
 
 @in_loop
@@ -135,7 +135,8 @@ async def test_replaced_worker_is_killed_once_it_stops_reporting(
 ) -> None:
     monkeypatch.setattr(supervisor, "EXIT_WAIT_S", 600)
     monkeypatch.setattr(worker, "EXIT_TIMEOUT_S", 1.0)
-    async with supervised(tmp_path, "a") as pool:
+    # The exit code is 1 if the supervisor learns of the killed worker only after it has been told to stop.
+    async with supervised(tmp_path, "a", exit_codes=(0, 1)) as pool:
         [(_, old)] = pool.started()
         pool.touch("busy-a", "recycle-a")
         await until((tmp_path / "draining").exists)
