@@ -7,6 +7,7 @@ import os
 import time
 from collections import Counter
 from collections.abc import Iterator
+from contextvars import ContextVar
 
 import pytest
 
@@ -78,6 +79,31 @@ def test_failing_event_fails_alone_and_leaves_the_state_unchanged() -> None:
     ]
     assert isinstance(errors[50], HandlerFailed) and "seen.update raised ValueError: not a50" in str(errors[50])
     assert "in key" in errors[100].remote_traceback and "not UTF-8" in str(errors[101])
+
+
+@pytest.mark.parametrize("function", ["plain", "coroutine"])
+def test_context_variables_end_with_their_event(function) -> None:
+    user = ContextVar("user", default=())
+
+    class Users(KeyedServer):
+        def key(self, number: int) -> int:
+            user.set((*user.get(), number))
+            return len(user.get())
+
+        def plain(self, count: int | None, number: int) -> tuple[int, list[int]]:
+            user.set((*user.get(), number))
+            return (count or 0) + 1, list(user.get())
+
+        async def coroutine(self, count: int | None, number: int) -> tuple[int, list[int]]:
+            user.set((*user.get(), number))
+            if number % 2:
+                await asyncio.sleep(0.001)
+            return (count or 0) + 1, list(user.get())
+
+    with simulate(Users, name="users") as sim:
+        run = sim.client().run("numbers", range(30), f"users.{function}", returns=int)
+        assert results(run) == [[number] for number in range(30)]
+        assert dict(run.stream.states(returns=int)) == {1: 30}
 
 
 def test_event_that_kills_its_instances_fails_alone() -> None:

@@ -43,7 +43,7 @@ class Scope:
         started, and return the exception.
         """
         entering = self._enter(middleware, call)
-        return await (entering if self.context is None else _within(self.context, entering))
+        return await (entering if self.context is None else await_in_context(self.context, entering))
 
     async def leave(self, error: BaseException | None) -> BaseException | None:
         """Finish the middleware in reverse order, and return the exception with which the call ends, if any.
@@ -52,7 +52,7 @@ class Scope:
         with another exception, but cannot suppress it.
         """
         leaving = self._leave(error)
-        return await (leaving if self.context is None else _within(self.context, leaving))
+        return await (leaving if self.context is None else await_in_context(self.context, leaving))
 
     async def _enter(self, middleware: Iterable[Middleware], call: object) -> BaseException | None:
         for method in middleware:
@@ -158,7 +158,7 @@ async def _entering_async(manager: AbstractAsyncContextManager[object]) -> Async
 
 
 @coroutine
-def _within(context: Context, step: Coroutine[Any, Any, Value]) -> Generator[Any, None, Value]:
+def await_in_context(context: Context, step: Coroutine[Any, Any, Value]) -> Generator[Any, None, Value]:
     """Await a coroutine in the current task, but run its code in the given `contextvars.Context`."""
     error: BaseException | None = None
     while True:

@@ -3,7 +3,7 @@ a batch of events.
 
 The user's state is decoded before each event and encoded again after the event. As a result, the output does not depend
 on how events are grouped into requests. Also, if a function modifies its decoded copy of the state and then raises an
-exception, the stored state is unchanged.
+exception, the stored state is unchanged. Each event also has its own copy of the context variables.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from __future__ import annotations
 import inspect
 import types
 from collections.abc import Callable, Iterator
+from contextvars import copy_context
 from functools import reduce, wraps
 from itertools import repeat
 from operator import or_
@@ -25,6 +26,7 @@ from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
 from palm.runtime.user_code.envelope import CURRENT
 from palm.runtime.user_code.results.routing import RefusedResult
+from palm.runtime.user_code.scope import await_in_context
 from palm.wire import streams
 from palm.wire.declared import StringForm
 from palm.wire.json_payloads import encode_json
@@ -76,9 +78,9 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         with call:
             for index in call.events():
                 if call.request.operation == "classify":
-                    stage.classify(call.request.events[index], call.reply)
+                    copy_context().run(stage.classify, call.request.events[index], call.reply)
                 else:
-                    stage.apply(call, index)
+                    copy_context().run(stage.apply, call, index)
         return streams.encode(call.reply)
 
     @wraps(function)
@@ -89,7 +91,7 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
             return answer(payload)
         with call:
             for index in call.events():
-                stage.store(call, index, await function(*stage.arguments(call, index)))
+                await await_in_context(copy_context(), stage.apply_async(call, index))
         return streams.encode(call.reply)
 
     return answer_async if is_async else answer
@@ -159,6 +161,9 @@ class _KeyedStage:
 
     def apply(self, call: _Call, index: int) -> None:
         self.store(call, index, self._function(*self.arguments(call, index)))
+
+    async def apply_async(self, call: _Call, index: int) -> None:
+        self.store(call, index, await self._function(*self.arguments(call, index)))
 
     def arguments(self, call: _Call, index: int) -> tuple[Any, Any]:
         state = call.reply.states[call.request.slots[index]]
