@@ -155,3 +155,26 @@ def test_eager_tasks_report_each_outcome_once() -> None:
         return index
 
     assert outcomes_of(run, 4, task_factory=asyncio.eager_task_factory) == [0, 1, 2, 3]
+
+
+def test_coroutine_started_by_the_end_of_another_does_not_inherit_its_context() -> None:
+    """This is how a function with `concurrency` starts the next waiting message."""
+
+    async def run(name):
+        before = MARK.get()
+        MARK.set(name)
+        return before
+
+    async def main():
+        loop = asyncio.get_running_loop()
+        executor, second = ThreadExecutor(loop, "test"), loop.create_future()
+
+        def start_second(*_):
+            executor.execute_async(run, ["bob"], lambda _, outcome: second.set_result(outcome))
+
+        executor.execute_async(run, ["ann"], start_second)
+        await second
+        assert await executor.aclose(60)
+        return second.result()
+
+    assert asyncio.run(main()) is None

@@ -63,7 +63,8 @@ class CoroutineLoop:
     ) -> Callable[[], None]:
         """Do as `Executor.execute_async` does, but call `report` on this loop's thread. May be called on any thread."""
         batch = _Batch(run, items, report, within, self._batches)
-        self._loop.call_soon_threadsafe(batch.start, range(len(items)))
+        # The caller may be handling an earlier coroutine's outcome, in a copy of that coroutine's context.
+        self._loop.call_soon_threadsafe(batch.start, range(len(items)), context=Context())
 
         def cancel() -> None:
             with suppress(RuntimeError):  # the loop is closed, so there is nothing to cancel
