@@ -21,7 +21,7 @@ _LEAVES = {*_SCALARS, bool, bytes, type(None)}
 
 
 class Field(NamedTuple):
-    """What a codec needs to know about one field of a model or dataclass.
+    """One field of a model or dataclass, as a codec sees it.
 
     Attributes:
         name: The attribute name.

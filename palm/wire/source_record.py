@@ -14,7 +14,7 @@ _TOO_LARGE = msgspec.msgpack.encode(None)
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True, gc=False):
-    """What the source of a named job knows about a message, apart from its payload. See `self.message.record`.
+    """The metadata that the source of a named job has for a message. See `self.message.record`.
 
     Attributes:
         key: The key of a Kafka record.

@@ -107,8 +107,8 @@ class Envelope:
 
     @property
     def record(self) -> Record:
-        """Where a named job read the message: the key, headers and timestamp of a Kafka record, or the file and line of
-        a row. The attributes that the source does not have are None or empty.
+        """The origin of a named job's message: the key, headers and timestamp of a Kafka record, or the file and line
+        of a row. The attributes that the source does not have are None or empty.
         """
         if self._work.event_id:
             return self._work.event_record
