@@ -12,9 +12,10 @@ import math
 import os
 import re
 from base64 import b64encode
+from collections.abc import Set
 from dataclasses import fields, is_dataclass
 from functools import lru_cache
-from typing import Any, get_type_hints
+from typing import Any, get_origin, get_type_hints
 
 import msgspec
 import msgspec.inspect
@@ -25,6 +26,7 @@ from palm.wire.pydantic_payloads import is_model, model_encoder, wants_pydantic
 from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
 
 _SCALARS = frozenset((bool, int, float, str, type(None)))
+_SETS = frozenset((set, frozenset, Set))
 _BINARY = (bytes, bytearray, memoryview)
 _DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 
@@ -50,6 +52,8 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     defaults, count = (_class_defaults(hint), len(_field_names(hint))) if is_row else ({}, 0)
     # Equality proves nothing about bytes, which need a mark, or about a default that is missing from an instance.
     can_compare = not has_bytes and (is_row or not with_defaults)
+    if role == "key":  # its sets must be sorted
+        can_compare &= _SETS.isdisjoint([*classes, *map(get_origin, nested_hints(hint, into_records=True))])
 
     def decode(payload: bytes) -> Any:
         try:
@@ -126,7 +130,12 @@ def _prepare(value: Any, role: Role) -> Any:
     if names := _field_names(kind):
         return _prepare_object(value, names, role)
     if isinstance(value, dict):
+        if len(set(map(type, value))) > 1 and len(_read_plain(_ENCODER.encode(dict.fromkeys(value)))) < len(value):
+            raise ValueError("two keys of a dict would become the same string: use keys of one type")
         return {key: item if type(item) in _SCALARS else _prepare(item, role) for key, item in value.items()}
+    if role == "key" and isinstance(value, set | frozenset):  # each process orders a set of strings differently
+        items = [_prepare(item, role) for item in value]
+        return sorted(items, key=lambda item: (len(raw := _ENCODER.encode(item)), raw))
     if isinstance(value, list | tuple | set | frozenset):
         return value if _SCALARS.issuperset(map(type, value)) else [_prepare(item, role) for item in value]
     if isinstance(value, _BINARY) and value:

@@ -310,3 +310,28 @@ def test_set_in_another_order_is_not_taken_for_a_changed_field() -> None:
     model = pydantic.create_model("Model", ids=(Annotated[set[int], pydantic.AfterValidator(lambda ids: ids)], ...))
     # These collide in the hash table, so each round trip swaps them.
     assert as_argument(model(ids=[7, 15]), model).ids == {7, 15}
+
+
+@pytest.mark.parametrize("hint", [dict, dict[str, int], dict[int | str, int]])
+def test_result_whose_keys_would_collide_is_refused(hint):
+    encode = codec_of(hint, role="result").encode
+    with pytest.raises(TypeError, match="two keys of a dict would become the same string"):
+        encode({1: 1, "1": 2})
+    assert encode({1: 1, "2": 2}) == b'{"1":1,"2":2}'
+
+
+def test_model_that_was_assigned_the_wrong_type_is_refused_by_its_receiver():
+    class Line(pydantic.BaseModel):
+        count: int
+
+    line, codec = Line(count=6), codec_of(Line, role="result")
+    line.count = "six"
+    with pytest.raises(BadPayload, match=r"valid integer.* at `\$.count`"):
+        codec.decode(codec.encode(line))
+
+
+def test_equal_sets_are_the_same_reduction_key():
+    encode = codec_of(frozenset[int], role="key").encode
+    assert encode(frozenset([0, 8, 16])) == encode(frozenset([16, 8, 0])) == b"[0,8,16]"
+    encode = codec_of(tuple[int, frozenset[str]], role="key").encode
+    assert encode((1, frozenset("hgfedcba"))) == b'[1,["a","b","c","d","e","f","g","h"]]'
