@@ -62,6 +62,29 @@ def test_a_socket_that_bypasses_the_sandbox_is_noticed_even_if_it_is_closed_agai
     assert_is_noticed(lambda: connect().close(), r"blind_spots.py:\d+: .* opened a real connection to 127.0.0.1")
 
 
+def test_a_socket_that_is_closed_within_one_function_is_noticed(listener):
+    def connect():
+        raw = _socket.socket()
+        raw.connect(listener.getsockname())
+        raw.close()
+
+    assert_is_noticed(connect, r"blind_spots.py:\d+: _socket opened a real connection to 127.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("module", "connect"),
+    [
+        ("psycopg.pq", lambda pq, dsn: pq.PGconn.connect(dsn.encode()).finish()),
+        ("psycopg.pq", lambda pq, dsn: pq.PGconn.connect_start(dsn.encode()).finish()),
+        ("psycopg.pq", lambda pq, dsn: pq.PGconn.ping(dsn.encode())),
+        ("psycopg2._psycopg", lambda driver, dsn: driver._connect(dsn).close()),
+    ],
+)
+def test_low_level_postgresql_connections_are_refused(module, connect, tmp_path):
+    _, test = calling(partial(connect, pytest.importorskip(module), f"host={tmp_path}"))
+    assert "`sim.postgres()` returns" in failure_of(test)
+
+
 @needs_linux
 def test_a_connection_that_was_opened_earlier_is_noticed_only_if_a_server_uses_it(listener):
     with socket.create_connection(listener.getsockname()) as earlier, listener.accept()[0] as peer:

@@ -2,7 +2,8 @@
 
 The sandbox cannot intercept such I/O, so it watches the real process's file descriptors instead, which works on Linux.
 Whatever happens to a descriptor while a server's code is running is attributed to that code. A file that C code
-closes again at once is noticed by its size and modification time.
+closes again at once is noticed by its size and modification time, and a socket of the `_socket` module by its audit
+events. Linux keeps no per-thread record of other closed sockets: the counters in /proc omit `send` and `recv`.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ import sqlite3
 import stat
 import sys
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from types import FrameType
 from typing import Any, NamedTuple
 
@@ -38,6 +39,7 @@ _ADVICE = (
     "connect in the server's constructor or `on_start`, to a service from `sim.postgres`, `sim.redis` or `sim.http` or "
     "with the `sqlite3` module; or put the calls in a function that your test patches"
 )
+_SOCKET_EVENTS = frozenset({"socket.connect", "socket.sendto", "socket.sendmsg"})
 _followed: set[object] = set()
 
 
@@ -69,6 +71,7 @@ class RealIO:
 
     def __enter__(self) -> None:
         RealIO.active = self
+        _install_audit_hook()
         self._poller = select.epoll() if hasattr(select, "epoll") else None
 
     def __exit__(self, *raised: object) -> None:
@@ -191,6 +194,24 @@ class RealIO:
                         self._files[descriptor] = path, (-1, -1)
         self._poller.poll(0)
         return changes
+
+
+@cache
+def _install_audit_hook() -> None:
+    """Install the hook once, because Python cannot remove it."""
+    sys.addaudithook(_on_audit_event)
+
+
+def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+    """Record that a server addresses a real socket, even if the attempt fails or the socket is closed at once."""
+    if event not in _SOCKET_EVENTS or RealIO.active is None:
+        return
+    process, frame, address = current_process(), sys._getframe(1), arguments[1]
+    if process is None or not process.state.is_server or address is None or is_importing():
+        return
+    peer = ":".join(map(str, address[:2])) if isinstance(address, tuple) else str(address)
+    if not _IGNORED.search(peer):
+        RealIO.active.record(frame, f"opened a real connection to {peer}, from C: {_ADVICE}", "_socket")
 
 
 def _peer_of(descriptor: int) -> str:

@@ -22,6 +22,10 @@ POSTGRES = (
     "a socket cannot be opened in the simulator, so this PostgreSQL server is unreachable: connect to the URL that "
     "`sim.postgres()` returns"
 )
+BLOCKING_LIBPQ = (
+    "psycopg's `PGconn` would wait for a real socket in C, which cannot be simulated: call `psycopg.connect` with the "
+    "URL that `sim.postgres()` returns"
+)
 KAFKA = (
     "Kafka is not simulated: in the test, give the job a list of payloads as its source, and read its results from "
     "`run.outcomes()` or write them to a `Table`"
@@ -88,7 +92,9 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("grpc.aio", "secure_channel", SOCKET),
     # These open their sockets in C, where the sandbox cannot see them.
     ("psycopg", "connect", POSTGRES),
+    ("psycopg.pq", "PGconn", POSTGRES),
     ("psycopg2", "connect", POSTGRES),
+    ("psycopg2._psycopg", "_connect", POSTGRES),
     ("MySQLdb", "connect", DATABASE),
     ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
     ("palm.client.connectors.kafka", "Kafka.run_partitions", KAFKA),
