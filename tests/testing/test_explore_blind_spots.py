@@ -77,6 +77,7 @@ def test_a_socket_that_is_closed_within_one_function_is_noticed(listener):
         ("psycopg.pq", lambda pq, dsn: pq.PGconn.connect(dsn.encode()).finish()),
         ("psycopg.pq", lambda pq, dsn: pq.PGconn.connect_start(dsn.encode()).finish()),
         ("psycopg.pq", lambda pq, dsn: pq.PGconn.ping(dsn.encode())),
+        ("psycopg2", lambda driver, dsn: driver._connect(dsn).close()),
         ("psycopg2._psycopg", lambda driver, dsn: driver._connect(dsn).close()),
     ],
 )

@@ -166,7 +166,7 @@ def _background_writes(timeline: Timeline) -> dict[Hashable, list[Step]]:
 
 def _times_and_places(runs: Sequence[Execution | Step]) -> str:
     times = "twice" if len(runs) == 2 else f"{len(runs)} times"
-    return f"{times}: on {', then on '.join(f'`{run.instance}`' for run in runs[:4])}"
+    return f"{times}: on {', then on '.join(f'`{run.instance}`' for run in runs[:4])}{', and so on' * (len(runs) > 4)}"
 
 
 def _races(executions: list[Execution]) -> Iterator[Fact]:

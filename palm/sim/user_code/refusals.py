@@ -94,6 +94,7 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("psycopg", "connect", POSTGRES),
     ("psycopg.pq", "PGconn", POSTGRES),
     ("psycopg2", "connect", POSTGRES),
+    ("psycopg2", "_connect", POSTGRES),
     ("psycopg2._psycopg", "_connect", POSTGRES),
     ("MySQLdb", "connect", DATABASE),
     ("palm.client.connectors.kafka", "Kafka.open", KAFKA),
