@@ -402,3 +402,9 @@ def test_the_test_is_skipped_without_postgresql(monkeypatch, tmp_path):
 )
 def test_data_and_names_are_not_rewritten(statement):
     assert sql.rewrite(statement) == statement
+
+
+def test_show_is_not_a_write(sim):
+    text = "SHOW work_mem; SELECT 1"
+    run(sim, lambda url: psycopg.connect(url, autocommit=True).execute(text).connection.close())
+    assert [step.writes for step in sim.timeline.steps if step.description == text] == [False]

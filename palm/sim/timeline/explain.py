@@ -139,7 +139,9 @@ def _repeats(executions: list[Execution], reference_calls: list[Execution]) -> I
         expected = reference_execution(first, reference_calls)
         skipped = [step for step in _writes(expected) if (step.source, step.kind) not in done] if expected else []
         if skipped and last.outcome == "returned":
-            text += f" `{last.instance}` then returned early, so `{skipped[0].description}` never happened."
+            is_commit = skipped[0].description == "COMMIT"  # other commits may have happened
+            missing = f"the commit of {cite(skipped[0])}" if is_commit else f"`{skipped[0].description}`"
+            text += f" `{last.instance}` then returned early, so {missing} never happened."
         elif again:
             text += f" It executed {cite(again[0])} more than once."
         if number == MAX_LISTED_REPEATS and (others := len(repeated) - number):

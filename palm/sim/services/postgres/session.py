@@ -23,7 +23,9 @@ _SESSION_SETUP = re.compile(
     r"(SET|SHOW|DEALLOCATE) [^;]*;?|SELECT (pg_catalog\.)?(version|current_schema|set_config)\([^()]*\);?|;?",
     re.IGNORECASE,
 )
-_READS = re.compile(r"(SELECT|WITH|VALUES|TABLE|FETCH|DECLARE|BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE)
+_READS = re.compile(
+    r"(SELECT|SHOW|WITH|VALUES|TABLE|FETCH|DECLARE|BEGIN|START|SAVEPOINT|RELEASE|ROLLBACK)\b", re.IGNORECASE
+)
 _CHANGES = re.compile(r"\b(INSERT|(?<!FOR )(?<!KEY )UPDATE|DELETE|MERGE|COMMIT|pg_notify)\b", re.IGNORECASE)
 
 
