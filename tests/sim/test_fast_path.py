@@ -146,6 +146,12 @@ def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkey
     )
 
 
+def test_tasks_go_to_the_same_instances_with_and_without_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A worker prefers its own instance for the tasks that it has claimed."""
+    scenario = load(SCENARIOS / "durable/tasks.yaml")
+    assert compare(monkeypatch, lambda: run(scenario, 1).trace_hash)["ClientFastPath.handle"]
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("file", sorted(SCENARIOS.glob("*/*.yaml")), ids=lambda file: f"{file.parent.name}/{file.stem}")
 def test_every_scenario_has_the_same_trace(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:

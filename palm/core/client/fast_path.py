@@ -77,7 +77,7 @@ class ClientFastPath:
         self._continue_job = continue_job
 
     def handle(self, event: Event, now: int) -> list[Effect] | None:
-        if type(event) is Offered and event.retried is None and not event.prefers_strictly:
+        if type(event) is Offered and event.retried is None:
             return self._send(event, now) if len(event.payloads) == 1 and not event.withheld else None
         if type(event) is BatchReceived:
             return self._receive(event.peer, event.batch, now) if len(event.batch.sequences) == 1 else None
@@ -136,7 +136,7 @@ class ClientFastPath:
 
     def _send(self, event: Offered, now: int) -> list[Effect] | None:
         plan = self.plans.get(event.number) or self._plan(event.number, now)
-        if plan is None:
+        if plan is None or plan.job.preferred_link is not None:
             return None
         job, payload, sequence = plan.job, event.payloads[0], plan.job.sent
         is_large = job.usage.held_bytes + len(payload) > IN_TRANSIT_BYTES
