@@ -281,6 +281,7 @@ def test_last_instance_without_stored_data_drains_even_if_it_is_not_replaced(
     running = made.serve("--name", "empty", "--workers", "1", script=write_server(tmp_path, "old"))
     write_server(tmp_path, "broken", init="{}['weights']")
     assert all(one.left for one in client.drain("empty"))
+    running.wait_for("empty drains")
     assert running.output.index("was not replaced") < running.output.index("empty drains")
 
 
