@@ -186,7 +186,8 @@ class RealIO:
                 if stat.S_ISSOCK(status.st_mode) and (peer := _peer_of(descriptor)):
                     self._peers[descriptor] = peer
                     # An edge-triggered poll reports that data has arrived, even if it has been read since.
-                    self._poller.register(descriptor, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
+                    if sys.platform == "linux":
+                        self._poller.register(descriptor, select.EPOLLIN | select.EPOLLOUT | select.EPOLLET)
                     changes.append((f"opened a real connection to {peer}, from C: {_ADVICE}", True))
                 elif stat.S_ISREG(status.st_mode) and status.st_nlink:
                     link = f"/proc/self/fd/{descriptor}"
