@@ -50,6 +50,26 @@ def test_default_window_grows_while_messages_are_fast() -> None:
         assert (job.usage.demanded > WINDOW) == grows
 
 
+@pytest.mark.parametrize(("window", "size", "first_request"), [(1024, 1024, 8), (WINDOW, 4096, 1024)])
+def test_grown_window_is_refilled_a_quarter_at_a_time(window, size, first_request) -> None:
+    """Any other window is refilled at once, so that slow functions keep their full concurrency."""
+    client = ready(window=window)
+    job = client.node.jobs[1]
+    while len(job.open_messages) < size:
+        some = range(job.sent, job.sent + job.usage.demanded)
+        client.offer(*[b"x"] * len(some))
+        if len(some) < size:
+            client.answer(*some)
+            client.post(Consumed(1, len(some), len(some), 0))
+    assert job.window.size == size and not job.usage.demanded
+    for first in some[::8]:
+        client.answer(*range(first, first + 8))
+        client.post(Consumed(1, 8, 8, 0))
+        if job.usage.demanded:
+            break
+    assert job.usage.demanded == first_request
+
+
 def test_window_advances_only_with_consumed_results() -> None:
     client = ready(window=Unset(4))
     job = client.node.jobs[1]
