@@ -303,7 +303,7 @@ async def test_rule_08_watch_survives_loss_of_quorum(flavour: Flavour) -> None:
             for member in others:
                 member.kill()
             async with asyncio.timeout(30):
-                while not left.calls("Watch"):
+                while not left.calls("Watch") or left.metric("etcd_server_has_leader"):
                     await asyncio.sleep(0.2)
             with pytest.raises(RegistryUnavailable, match="no leader.*bring the others back"):
                 await registry.get(PREFIX)

@@ -68,6 +68,16 @@ def test_only_a_write_may_have_been_applied(operation: str, is_write: bool, is_c
     assert (" may have " in str(attempts.deadline_error(""))) == is_write
 
 
+@pytest.mark.parametrize(("operation", "cause"), [("Range", "bring the others back"), ("Txn", "may have been applied")])
+def test_last_attempt_that_the_deadline_cuts_short_hides_no_cause(operation, cause) -> None:
+    now = 0
+    attempts = Attempts(operation, 5, lambda: now)
+    attempts.record_failure("db:2379", classify("UNAVAILABLE", "etcdserver: no leader"), is_connected=True)
+    now = 5
+    attempts.record_failure("db:2379", TIMED_OUT, is_connected=True)
+    assert cause in str(attempts.deadline_error(""))
+
+
 @pytest.mark.parametrize(
     ("key", "needed"),
     [

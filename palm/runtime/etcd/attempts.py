@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from palm.errors import Indefinite, RegistryError, RegistryTimeout, RegistryUnavailable
-from palm.runtime.etcd.failures import Failure, Fate, TlsRejected, advice
+from palm.runtime.etcd.failures import TIMED_OUT, Failure, Fate, TlsRejected, advice
 from palm.runtime.security.roles import advice_for_read, advice_for_write
 from palm.wire import etcd as wire
 
@@ -38,8 +38,11 @@ class Attempts:
         self._was_connected = False
 
     def record_failure(self, endpoint: str, failure: Failure, *, is_connected: bool) -> None:
-        self._by_endpoint[endpoint] = failure
         self.failures += 1
+        is_cut_short = failure is TIMED_OUT and self._now() >= self.deadline and self.operation in _READS
+        if is_cut_short and (earlier := self._by_endpoint.get(endpoint)) and "no leader" in earlier.text:
+            return  # the last attempt had little time left, so the earlier answer names the cause
+        self._by_endpoint[endpoint] = failure
         if failure.fate is Fate.MAYBE_APPLIED:
             self.may_be_applied = True
             self._was_connected = self._was_connected or is_connected
