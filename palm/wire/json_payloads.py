@@ -99,7 +99,7 @@ def encode_marked(value: Any, role: Role = "argument") -> bytes:
     if type(value) is dict and _SCALARS.issuperset(map(type, value.values())) or type(value) is list:
         try:
             raw = _write_plain(value)
-            if raw.find(b"null") < 0 and type(value) is dict or _read_plain(raw) == value:
+            if _read_plain(raw) == value:
                 return raw
         except Exception:  # as in `json_codec`
             pass

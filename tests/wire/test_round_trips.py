@@ -320,6 +320,12 @@ def test_result_whose_keys_would_collide_is_refused(hint):
     assert encode({1: 1, "2": 2}) == b'{"1":1,"2":2}'
 
 
+@pytest.mark.parametrize("value", [{1: 1, "1": 2}, [{1: 1, "1": 2}], {"a": {1.5: 1, "1.5": 2}}])
+def test_value_without_a_hint_whose_keys_would_collide_is_refused(value):
+    with pytest.raises(TypeError, match="two keys of a dict would become the same string"):
+        encode_value(value)
+
+
 def test_model_that_was_assigned_the_wrong_type_is_refused_by_its_receiver():
     class Line(pydantic.BaseModel):
         count: int
