@@ -87,8 +87,7 @@ class PooledJournal:
             with self._fork_guard():
                 if not self._is_migrated:
                     self._migrate()
-                with self._transaction(read_only) as tx:
-                    yield tx
+                yield from self._transact(read_only)
         finally:
             semaphore.release()
 
@@ -111,11 +110,12 @@ class PooledJournal:
                 idle.pop(0).close()
 
     def _migrate(self) -> None:
-        with self._transaction(read_only=True) as tx:
+        transaction = contextmanager(self._transact)
+        with transaction(read_only=True) as tx:
             is_needed = not is_current(tx, self.dialect, self.url, self._migrations)
         if is_needed:
             try:
-                with self._transaction(read_only=False) as tx:
+                with transaction(read_only=False) as tx:
                     migrate(tx, self.dialect, self.url, self._migrations)
             except JournalError as error:
                 if error.reason == "refused":
@@ -123,8 +123,7 @@ class PooledJournal:
                 raise
         self._is_migrated = True
 
-    @contextmanager
-    def _transaction(self, read_only: bool) -> Iterator[Transaction]:
+    def _transact(self, read_only: bool) -> Iterator[Transaction]:
         connection = self._begin(read_only)
         try:
             yield connection

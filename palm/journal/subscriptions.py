@@ -6,7 +6,7 @@ import hashlib
 import os
 import selectors
 import threading
-from functools import partial
+from functools import lru_cache, partial
 from typing import Callable, Protocol
 
 from palm.errors import JournalError
@@ -28,6 +28,7 @@ class Listener(Protocol):
     def close(self) -> None: ...
 
 
+@lru_cache(maxsize=256)
 def channel_id(channel: str) -> str:
     """Return a name for the channel that is valid as a file name and as a PostgreSQL identifier."""
     return f"palm_{hashlib.sha256(channel.encode()).hexdigest()[:16]}"

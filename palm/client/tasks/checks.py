@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
-from typing import Any, Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any
 
 from palm.client.remote import RemoteMethod, inspect_method
-from palm.client.tasks.requests import NewTask
+from palm.client.tasks.records import Queue
+from palm.client.tasks.requests import NewTask, TaskId, new_task
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.errors import BadRequest
 from palm.wire.declared import UNDECLARED, DeclaredTypes, StringForm
@@ -24,25 +26,29 @@ def dead_end_error(route: Route, declared: Callable[[Stage], DeclaredTypes]) -> 
     return None
 
 
-class MethodChecks:
-    """Checks tasks against the signatures of the stages that the caller has given as methods.
+def checked_tasks(
+    given: Any, queue: Queue, ids_and_payloads: Iterable[tuple[TaskId | None, object]], max_bytes: int
+) -> Iterator[NewTask]:
+    """Encode tasks, and check them against the signatures of the stages that the route `given` has as methods.
 
-    Raises BadRequest if the route has a dead end. The dispatcher checks the stages that are given by name.
+    Raises BadRequest if the route has a dead end, and TypeError if its first method cannot read a payload. The
+    dispatcher checks the stages that are given by name.
     """
+    first = None if type(given) is str else _checked_methods(given, queue.route).get(queue.route[0])
+    for id, payload in ids_and_payloads:
+        task = new_task(id, payload, queue, max_bytes)
+        if first is not None:
+            first.check_payload(task.payload, StringForm(task.form))
+        yield task
 
-    def __init__(self, given: Any, route: Route) -> None:
-        methods = {Stage(method.server, method.name): method for method in _methods_in(given)}
-        self._first = methods.get(route[0])
-        if len(route) > 1:
-            declared = {stage: method.signature.declared for stage, method in methods.items()}
-            if error := dead_end_error(route, lambda stage: declared.get(stage, UNDECLARED)):
-                raise error
 
-    def checked(self, task: NewTask) -> NewTask:
-        """Return the task. Raises TypeError if the route's first method cannot read its payload."""
-        if self._first is not None:
-            self._first.check_payload(task.payload, StringForm(task.form))
-        return task
+def _checked_methods(given: Any, route: Route) -> dict[Stage, RemoteMethod]:
+    methods = {Stage(method.server, method.name): method for method in _methods_in(given)}
+    if error := dead_end_error(
+        route, lambda stage: methods[stage].signature.declared if stage in methods else UNDECLARED
+    ):
+        raise error
+    return methods
 
 
 def _methods_in(route: Any) -> Iterator[RemoteMethod]:

@@ -8,9 +8,11 @@ from __future__ import annotations
 import hashlib
 import time
 from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import tzinfo
 from functools import partial
-from typing import Any, Callable, Iterable, Iterator, NamedTuple, Sequence, TypeVar
+from itertools import repeat
+from typing import Any, NamedTuple, TypeVar
 
 from palm.client.calls.caller import CALL_TIMEOUT_S
 from palm.client.client_core import ClientCore
@@ -19,9 +21,9 @@ from palm.client.options import check_seconds
 from palm.client.payloads import ResultDecoder
 from palm.client.remote import resolve
 from palm.client.steps import Steps, Wake
-from palm.client.tasks.checks import MethodChecks
+from palm.client.tasks.checks import checked_tasks
 from palm.client.tasks.notices import FINISHED_CHANNEL
-from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, new_task, request_for
+from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, request_for
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
@@ -76,7 +78,7 @@ class TaskOperations:
         """
         core = self._core
         timeout_s = max(MIN_TIMEOUT_S, (core.timeout or CALL_TIMEOUT_S) if timeout_s is None else timeout_s)
-        work = journal_timeout(timeout_s)(work)
+        work = partial(_call_with_timeout, work, timeout_s)
         if not self._is_async:
             if core.world.can_block and not core.is_closed:
                 return core.world.shield(work, from_ctrl_c=False)
@@ -107,18 +109,21 @@ class TaskOperations:
     # -- enqueueing ---------------------------------------------------------------------------------------------------
 
     def prepare(
-        self, route: Any, payloads: Iterable[Any], ids: Iterable[TaskId | None] | None, options: dict[str, Any]
+        self,
+        route: Any,
+        payloads: Iterable[Any],
+        ids: Iterable[TaskId | None] | None,
+        /,
+        connection: Any = None,
+        **options: Any,
     ) -> PreparedTasks:
-        if isinstance(payloads, str | bytes) or isinstance(ids, str | bytes):
+        if isinstance(payloads, (str, bytes)) or isinstance(ids, (str, bytes)):
             raise TypeError("enqueue_many takes a list of payloads and a list of ids: use enqueue for a single task")
         names, returns = resolve(route, None)
-        connection = options.pop("connection", None)
         request = request_for(names, **options)
-        pairs = ((None, payload) for payload in payloads) if ids is None else _zip_ids(ids, payloads)
-        limit, checks = self._core.max_payload_bytes, MethodChecks(route, request.queue.route)
+        pairs = zip(repeat(None), payloads) if ids is None else _zip_ids(ids, payloads)
         self._warn_if_no_journal()
-        tasks = (checks.checked(new_task(id, payload, request.queue, limit)) for id, payload in pairs)
-        chunks = in_chunks(tasks)
+        chunks = in_chunks(checked_tasks(route, request.queue, pairs, self._core.max_payload_bytes))
         if isinstance(payloads, Sequence):  # already in memory, so reject a bad payload before anything is committed
             chunks = iter(list(chunks))
         return PreparedTasks(request, chunks, returns, connection)
@@ -142,8 +147,7 @@ class TaskOperations:
         if not isinstance(overlap := options.pop("overlap", True), bool):
             raise BadRequest(f"overlap is {overlap!r:.80}; it must be True or False")
         request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
-        task = new_task(None, payload, request.queue, self._core.max_payload_bytes)
-        MethodChecks(route, request.queue.route).checked(task)
+        [task] = checked_tasks(route, request.queue, [(None, payload)], self._core.max_payload_bytes)
         self._warn_if_no_journal()
         is_unnamed = name is None
         if name is None:
@@ -236,6 +240,11 @@ def no_journal_message(journal: Journal) -> str:
         f"no journal is configured, so tasks go to {journal.url}, which servers do not read by default: "
         "give the sender and `palm run` the same journal, with journal=, --journal or PALM_JOURNAL"
     )
+
+
+def _call_with_timeout(work: Callable[[], Value], timeout_s: float) -> Value:
+    with journal_timeout(timeout_s):
+        return work()
 
 
 def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalError, float]:

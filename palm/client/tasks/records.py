@@ -123,7 +123,14 @@ class Queue(NamedTuple):
 def queue_for(route: RouteText, priority: int) -> Queue:
     """Return the queue for a route. Raises BadRequest if the route is invalid."""
     stages = parse_route(route)
-    return Queue(json.dumps([priority, str(stages[0]) if len(stages) == 1 else route_as_json(route)]), stages, priority)
+    if len(stages) == 1:
+        return _single_stage_queue(stages, priority)
+    return Queue(json.dumps([priority, route_as_json(route)]), stages, priority)
+
+
+@lru_cache(maxsize=1024)
+def _single_stage_queue(route: Route, priority: int) -> Queue:
+    return Queue(json.dumps([priority, str(route[0])]), route, priority)
 
 
 @lru_cache(maxsize=1024)

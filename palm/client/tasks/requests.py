@@ -6,6 +6,7 @@ import json
 import os
 import time
 from datetime import datetime, timedelta
+from functools import lru_cache
 from itertools import islice
 from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Protocol, Sequence, TypedDict
 from uuid import UUID
@@ -106,55 +107,64 @@ class Request(NamedTuple):
         the client's simulated process.
         """
         now = time.time()
-        columns = self._columns(namespace, now)
-        # Ids that increase with time keep the inserts at the end of the index.
-        prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
-        ids = [task.id or f"{prefix}{index:04x}" for index, task in enumerate(tasks)]
-        values = [*columns.values()]
-        for id, task in zip(ids, tasks, strict=True):
-            values += id, task.form, task.payload
-        reused = sorted((namespace, task.id, now) for task in tasks if task.id)
-        names, listed = ", ".join([*columns, "id, payload_form, payload"]), ", ".join(["(?, ?, ?)"] * len(tasks))
-        select = f"SELECT {'?, ' * len(columns)}* FROM"
-        sql = f"({names}) {select} (VALUES {listed}) AS listed WHERE TRUE"
-        if dialect == "postgresql" and len(reused) > 1:
-            # Lock the ids in sorted order, so that two calls cannot deadlock, but number the tasks in the given order.
-            numbered = f"SELECT *, nextval('palm_tasks_number_seq') FROM (VALUES {listed}) AS listed"
-            sql = f"({names}, number) {select} ({numbered}) AS numbered ORDER BY column1, nextval"
-        sql = f"INSERT INTO palm_tasks {sql} ON CONFLICT (namespace, id) DO NOTHING"
-        if dialect == "postgresql":
-            sql = (
-                f"WITH added AS ({sql} RETURNING number) SELECT pg_notify(?, "
-                "REPLACE(?, '#', CAST(MIN(number) AS TEXT))) FROM added HAVING COUNT(*) > 0"
-            )
-            values += channel_id(work_channel(namespace, self.queue.server)), self._notice(columns)
-        return ids, [(_DELETE_EXPIRED, reused), (sql, [values])] if reused else [(sql, [values])]
-
-    def _columns(self, namespace: str, now: float) -> dict[str, object]:
-        """Return the values of the columns that the tasks share."""
-        due_at = self.at or now + self.delay_s
+        due_at, queue, is_blocked = self.at or now + self.delay_s, self.queue, self.is_blocked
+        start_by = self.expires_at if self.expires_s is None else now + self.expires_s
+        # A task without a delay is ready, so that it starts at once even if the dispatcher's clock is behind.
+        is_delayed = due_at > now
         columns: dict[str, object] = {
             "namespace": namespace,
-            "server": self.queue.server,
-            "queue": self.queue.key,
-            # A task without a delay is ready, so that it starts at once even if the dispatcher's clock is behind.
-            "state": "scheduled" if due_at > now or self.is_blocked else "ready",
-            "due_at": None if self.is_blocked else due_at,
+            "server": queue.server,
+            "queue": queue.key,
+            "state": "scheduled" if is_delayed or is_blocked else "ready",
             "keep_s": self.keep_s,
             "enqueued_at": now,
             "metadata": self.metadata,
-            "start_by": self.expires_at if self.expires_s is None else now + self.expires_s,
         }
-        if self.is_blocked:
-            columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if due_at > now else None}
+        if start_by is not None:
+            columns["start_by"] = start_by
+        if is_blocked:
+            columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if is_delayed else None}
             columns |= {"is_blocked": 1, "needs_check": 1, "is_watched": int(self.key is not None)}
-        return {name: value for name, value in columns.items() if value is not None}
+            columns = {name: value for name, value in columns.items() if value is not None}
+            notice = f"{CHECK} #"
+        else:
+            columns["due_at"] = due_at
+            notice = f"{DUE} {due_at}" if is_delayed else f"{READY} # {queue_tag(queue.key)}"
+        # Ids that increase with time keep the inserts at the end of the index.
+        prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
+        ids, reused, values = [], [], [*columns.values()]
+        for index, (id, form, payload) in enumerate(tasks):
+            if id:
+                reused.append((namespace, id, now))
+            ids.append(id or f"{prefix}{index:04x}")
+            values += ids[-1], form, payload
+        if dialect == "postgresql":
+            values += channel_id(work_channel(namespace, queue.server)), notice
+        insert = _insert_sql(dialect, tuple(columns), len(tasks), len(reused) > 1), [values]
+        return ids, [(_DELETE_EXPIRED, sorted(reused)), insert] if reused else [insert]
 
-    def _notice(self, columns: Mapping[str, object]) -> str:
-        """Return the notice for the dispatchers, with `#` in the place of the first row number."""
-        if self.is_blocked:
-            return f"{CHECK} #"
-        return f"{READY} # {queue_tag(self.queue.key)}" if columns["state"] == "ready" else f"{DUE} {columns['due_at']}"
+
+@lru_cache(maxsize=64)
+def _insert_sql(dialect: Dialect, columns: tuple[str, ...], count: int, has_given_ids: bool) -> str:
+    """Return the statement that inserts `count` tasks.
+
+    Its parameters are the shared `columns`, and then the id, form and payload of each task. For PostgreSQL, a channel
+    and a notice follow, with `#` in the place of the first row number.
+    """
+    names, listed = ", ".join([*columns, "id, payload_form, payload"]), ", ".join(["(?, ?, ?)"] * count)
+    select = f"SELECT {'?, ' * len(columns)}* FROM"
+    sql = f"({names}) {select} (VALUES {listed}) AS listed WHERE TRUE"
+    if dialect == "postgresql" and has_given_ids:
+        # Lock the ids in sorted order, so that two calls cannot deadlock, but number the tasks in the given order.
+        numbered = f"SELECT *, nextval('palm_tasks_number_seq') FROM (VALUES {listed}) AS listed"
+        sql = f"({names}, number) {select} ({numbered}) AS numbered ORDER BY column1, nextval"
+    sql = f"INSERT INTO palm_tasks {sql} ON CONFLICT (namespace, id) DO NOTHING"
+    if dialect == "sqlite":
+        return sql
+    return (
+        f"WITH added AS ({sql} RETURNING number) SELECT pg_notify(?, "
+        "REPLACE(?, '#', CAST(MIN(number) AS TEXT))) FROM added HAVING COUNT(*) > 0"
+    )
 
 
 def request_for(
@@ -209,7 +219,7 @@ def _after_ids(after: After) -> str | None:
 
 def _seconds(name: str, value: Duration) -> float:
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not abs(seconds) <= FOREVER_S:
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not abs(seconds) <= FOREVER_S:
         hint = " (for a point in time, use at=)" if isinstance(value, datetime) and name == "delay" else ""
         raise BadRequest(f"{name} is {value!r:.80}; it must be a timedelta or up to {FOREVER_S:.0f} seconds{hint}")
     return float(seconds)

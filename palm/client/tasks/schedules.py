@@ -170,7 +170,7 @@ def enqueue_due_schedules(tx: TaskTransaction, server: str) -> None:
             if stored_server == server or not tx.execute(unfinished, [namespace, last_task or ""]):
                 last_task = _task_id(name, due_at)
                 request = Request(parse_queue(queue), keep_s, metadata=metadata or b"")
-                insert(tx, request, [NewTask(last_task, form, payload)])
+                insert(tx.raw, tx.dialect, namespace, request, [NewTask(last_task, form, payload)])
                 tx.notices.append((server, ""))  # in case this dispatcher gets no notifications
         sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
         tx.execute(sql, [next_at, last_task, namespace, name])

@@ -27,7 +27,7 @@ from palm.client.tasks.states import IS_FINISHED, STATES, state_named
 from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
 from palm.core.route import Route
 from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
-from palm.ports.journal import Journal, Row, Transaction
+from palm.ports.journal import Dialect, Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.wire.declared import StringForm
 
@@ -96,13 +96,14 @@ class TaskTable:
 
     def add(self, request: Request, tasks: Sequence[NewTask]) -> list[str]:
         """Commit tasks, and return their ids. Raises NoSuchTask if a task in `after=` does not exist."""
+        if request.after_ids is None:
+            with self.journal.transaction() as raw:
+                return insert(raw, self.journal.dialect, self.namespace, request, tasks)
         with self._transaction() as tx:
-            if request.after_ids is None:
-                return insert(tx, request, tasks)
             # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
             tx.lock_namespace()
             [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
-            ids = insert(tx, request, tasks)
+            ids = insert(tx.raw, tx.dialect, tx.namespace, request, tasks)
             sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
             wanted = set(ids)
             added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
@@ -420,13 +421,13 @@ class TaskTable:
         )
 
 
-def insert(tx: TaskTransaction, request: Request, tasks: Sequence[NewTask]) -> list[str]:
+def insert(tx: Transaction, dialect: Dialect, namespace: str, request: Request, tasks: Sequence[NewTask]) -> list[str]:
     """Add tasks in an open transaction, and return their ids."""
-    ids, statements = request.statements(tx.dialect, tx.namespace, tasks)
+    ids, statements = request.statements(dialect, namespace, tasks)
     for sql, rows in statements:
-        tx.raw.executemany(sql, rows)
-    if tx.dialect == "sqlite":
-        tx.notify(request.queue.server, f"{CHECK} 0" if request.is_blocked else "")
+        tx.executemany(sql, rows)
+    if dialect == "sqlite":
+        tx.notify(work_channel(namespace, request.queue.server), f"{CHECK} 0" if request.is_blocked else "")
     return ids
 
 
