@@ -44,7 +44,10 @@ class Request(msgspec.Struct, gc=False):
     slots: list[int] = []
     states: list[bytes | None] = []
     records: list[Record] = []
-    """The source's record of each event, or no records at all."""
+    """The source's record of each event, or one record for all of them. Its line is relative to the event's entry in
+    `sequences`, so that consecutive lines of a file have the same record.
+    """
+    sequences: list[int] = []
 
 
 class Description(msgspec.Struct):

@@ -16,7 +16,16 @@ from typing import Any, Sequence
 from palm.client.durable.connector import Connector, Output
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.outbox import output_id, write_isolating_rejections
-from palm.client.durable.records import BYTES, Chunk, NumberedIds, ledger_column_for, pack, pack_error, results_of
+from palm.client.durable.records import (
+    BYTES,
+    Chunk,
+    NumberedIds,
+    ledger_column_for,
+    pack,
+    pack_error,
+    results_of,
+    select_ids,
+)
 from palm.client.durable.rejections import MessageResults, save_rejections, take_queued_results
 from palm.client.durable.sender_context import Ending, Progress
 from palm.client.durable.shared_state import OpenChunk, SharedState, UnsavedInputs
@@ -279,14 +288,14 @@ class Commit:
         rejected: dict[int, Ending] = {}
         already_queued = {sequence for sequence in self._retried if retrying[sequence].had_results}
         if claim.journal_sinks and (
-            new_messages := [message for message in messages if message[0] not in already_queued]
+            new_messages := [message for message in messages if message.sequence not in already_queued]
         ):
             write = partial(self._write_journal_sinks, tx)
             id = output_id(self._number)
             if rejections := write_isolating_rejections(write, id, new_messages, self._form, self._shared):
                 rejected.update(save_rejections(tx, self._id, None, rejections, self._shared.is_stateful))
-                rejected_keys = {message[:2] for message, _ in rejections}
-                messages = [message for message in messages if message[:2] not in rejected_keys]
+                rejected_keys = {(message.sequence, message.id) for message, _ in rejections}
+                messages = [message for message in messages if (message.sequence, message.id) not in rejected_keys]
         if claim.external_sinks and (messages or replays):
             self._write_outbox(tx, messages, already_queued, replays)
         return rejected
@@ -333,35 +342,40 @@ class Commit:
         results. `replays` are rejected results of windows and reductions, each with the sink that gets it.
         """
         delete_sql = "DELETE FROM palm_rejections WHERE job = ? AND sequence = ? RETURNING sink"
-        sequences = [message[0] for message in messages if message[0] in already_queued] if already_queued else []
+        sequences = (
+            [message.sequence for message in messages if message.sequence in already_queued] if already_queued else []
+        )
         rejections = {
             (sequence, sink) for sequence in sequences for (sink,) in tx.execute(delete_sql, [self._id, sequence])
         }
         data = b""
         for index in self._claim.external_sinks:
             if sink_messages := [message for sink, message in replays if sink == index] + [
-                message for message in messages if message[0] not in already_queued or (message[0], index) in rejections
+                message
+                for message in messages
+                if message.sequence not in already_queued or (message.sequence, index) in rejections
             ]:
                 data = data if data and not (already_queued or replays) else pack(sink_messages)
-                lowest = min((message[0] for message in sink_messages if message[0] is not None), default=None)
+                lowest = min(
+                    [message.sequence for message in sink_messages if message.sequence is not None], default=None
+                )
                 row = [self._id, index, self._number, lowest, self._form.value, data]
                 tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
                 self._outbox_bytes[index] = len(data)
 
     def _results(self) -> list[MessageResults]:
-        shared, endings = self._shared, self._endings
-        messages: list[Any] = [
-            (sequence, shared.retrying[sequence].id, endings[sequence]) for sequence in self._retried
+        shared, sequences = self._shared, list(self._retried)
+        ids = [shared.retrying[sequence].id for sequence in sequences]
+        for start, group in self._by_chunk.items():
+            sequences += group
+            ids += select_ids(shared.open_chunks[start].ids, start, group)
+        messages: list[Any] = list(map(MessageResults, sequences, ids, map(self._endings.__getitem__, sequences)))
+        messages += [MessageResults(None, id, ending) for id, ending in self._emitted]  # type: ignore[arg-type]  # removed below
+        return [
+            message
+            for message in messages
+            if type(message.results) is bytes or (message.results != () and not isinstance(message.results, PalmError))
         ]
-        for start, sequences in self._by_chunk.items():
-            ids = shared.open_chunks[start].ids
-            if isinstance(ids, NumberedIds):
-                prefix = ids.prefix
-                messages += [(sequence, f"{prefix}{sequence}", endings[sequence]) for sequence in sequences]
-            else:
-                messages += [(sequence, ids[sequence - start], endings[sequence]) for sequence in sequences]
-        messages += [(None, id, ending) for id, ending in self._emitted]
-        return [message for message in messages if message[2] != () and not isinstance(message[2], PalmError)]
 
 
 def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:

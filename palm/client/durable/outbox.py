@@ -5,10 +5,12 @@ from __future__ import annotations
 from functools import partial
 from typing import Any, Callable, Sequence
 
+import msgspec
+
 from palm.client.durable.connector import Connector, JobContext, Output, Sink
 from palm.client.durable.iterable_sources import description_of
 from palm.client.durable.jobs import JobInfo
-from palm.client.durable.records import pack_error, unpack
+from palm.client.durable.records import pack_error
 from palm.client.durable.rejections import MessageResults, Rejection, save_rejections
 from palm.client.durable.sender_context import Progress
 from palm.client.durable.shared_state import SharedState
@@ -22,6 +24,8 @@ MAX_OUTPUT_COMMITS = 10_000
 number of journal commits that the write covers.
 """
 
+_unpack_messages = msgspec.msgpack.Decoder(list[MessageResults]).decode
+
 
 def write_isolating_rejections(
     write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState
@@ -34,9 +38,9 @@ def write_isolating_rejections(
         return []
     except ResultRejected as error:
         if len(messages) == 1:
-            error.sequence = messages[0][0]
+            error.sequence = messages[0].sequence
             if error.sequence is None:  # no ledger counts such a result
-                shared.warn(f"{error}; to write {messages[0][1]} later, use `palm jobs retry`")
+                shared.warn(f"{error}; to write {messages[0].id} later, use `palm jobs retry`")
             return [(messages[0], error)]
     half = len(messages) // 2
     first = write_isolating_rejections(write, f"{id}a", messages[:half], form, shared)
@@ -47,15 +51,15 @@ def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, sh
     ids: list[str] = []
     payloads: list[bytes] = []
     sequences: list[Any] = []
-    for sequence, message_id, results in messages:
-        if isinstance(results, bytes):
-            ids.append(message_id)
+    for message in messages:
+        if isinstance(results := message.results, bytes):
+            ids.append(message.id)
             payloads.append(results)
-            sequences.append(sequence)
+            sequences.append(message.sequence)
         else:
-            ids += [message_id] if len(results) == 1 else [f"{message_id}/{i}" for i in range(len(results))]
+            ids += [message.id] if len(results) == 1 else [f"{message.id}/{i}" for i in range(len(results))]
             payloads += results
-            sequences += [sequence] * len(results)
+            sequences += [message.sequence] * len(results)
     is_ordered = shared.is_stateful or None in sequences
     return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences)
 
@@ -111,7 +115,7 @@ class OutboxWriter:
         shared = self._shared
         rows = shared.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
         if rows:
-            messages = [message for _, data in rows for message in unpack(data)]
+            messages = [message for _, data in rows for message in _unpack_messages(data)]
             rejected = write_isolating_rejections(
                 self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0]), shared
             )

@@ -42,7 +42,8 @@ class NumberedIds(Sequence[str]):
         return len(self.sequences)
 
     def __iter__(self) -> Iterator[str]:
-        return map(self.prefix.__add__, map(str, self.sequences))
+        prefix = self.prefix
+        return iter([f"{prefix}{sequence}" for sequence in self.sequences])
 
     @overload
     def __getitem__(self, index: int) -> str: ...
@@ -77,10 +78,9 @@ class Chunk(NamedTuple):
         if len(sequences) == len(self.payloads):
             return Inputs(self.sequences, self.ids, self.payloads, forms, self.records)
         indexes = [sequence - self.start for sequence in sequences]
-        ids = self.ids
         return Inputs(
             sequences,
-            NumberedIds(ids.prefix, sequences) if isinstance(ids, NumberedIds) else [ids[i] for i in indexes],
+            select_ids(self.ids, self.start, sequences),
             [self.payloads[i] for i in indexes],
             forms and "".join(forms[i] for i in indexes),
             select_records(self.records, sequences),
@@ -98,6 +98,13 @@ class Chunk(NamedTuple):
             return payload.decode() if type_code == StringForm.TEXT else msgspec.json.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError):  # a protobuf message, an array or a table
             return payload
+
+
+def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequence[str]:
+    """Return the ids of some messages of the chunk that begins at `start`."""
+    if isinstance(ids, NumberedIds):
+        return NumberedIds(ids.prefix, sequences)
+    return [ids[sequence - start] for sequence in sequences]
 
 
 def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:

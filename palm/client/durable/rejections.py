@@ -9,12 +9,20 @@ from __future__ import annotations
 
 from typing import Sequence
 
+import msgspec
+
 from palm.client.durable.records import pack, pack_error, results_of, unpack, unpack_error
 from palm.errors import PalmError, ResultRejected
 from palm.ports.journal import Transaction
 
-MessageResults = tuple[int | None, str, bytes | Sequence[bytes]]
-"""A message's sequence number, id and results. The sequence number is None for the result of a window or reduction."""
+
+class MessageResults(msgspec.Struct, array_like=True, gc=False):
+    """A message's results, as the outbox stores them. `sequence` is None for the result of a window or reduction."""
+
+    sequence: int | None
+    id: str
+    results: bytes | tuple[bytes, ...]
+
 
 Rejection = tuple[MessageResults, ResultRejected]
 
@@ -24,14 +32,14 @@ def save_rejections(
 ) -> dict[int, ResultRejected]:
     """Keep the results that need it. Returns the errors of the messages, by sequence number."""
     rows = [
-        (job, sequence, id.encode(), sink, pack(results), pack_error(error))
-        for (sequence, id, results), error in rejections
-        if sequence is None or is_stateful
+        (job, message.sequence, message.id.encode(), sink, pack(message.results), pack_error(error))
+        for message, error in rejections
+        if message.sequence is None or is_stateful
     ]
     if rows:
         columns = "job, sequence, id, sink, results, error"
         tx.executemany(f"INSERT INTO palm_rejected_results ({columns}) VALUES (?, ?, ?, ?, ?, ?)", rows)
-    return {sequence: error for (sequence, _, _), error in rejections if sequence is not None}
+    return {message.sequence: error for message, error in rejections if message.sequence is not None}
 
 
 # -- the results of windows and reductions ----------------------------------------------------------------------------
@@ -55,7 +63,7 @@ def take_queued_results(tx: Transaction, job: int) -> list[tuple[int | None, Mes
     """Delete the results that are queued for a retry, and return each with its sink, oldest first."""
     delete = "DELETE FROM palm_rejected_results WHERE job = ? AND sequence IS NULL AND is_queued = 1"
     rows = sorted(tx.execute(f"{delete} RETURNING number, sink, id, results", [job]))
-    return [(sink, (None, id.decode(), unpack(result))) for _, sink, id, result in rows]
+    return [(sink, MessageResults(None, id.decode(), unpack(result))) for _, sink, id, result in rows]
 
 
 # -- the results of a stream's messages -------------------------------------------------------------------------------

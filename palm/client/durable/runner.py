@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import time
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Callable, Mapping, Sequence
+from typing import Any, Callable, Iterator, Mapping, Sequence
 
 from palm.client.client_core import ClientCore
 from palm.client.durable.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
@@ -295,6 +295,12 @@ class JobSender:
 
     def instances(self) -> list[Instance]:
         return self._instances
+
+    @contextmanager
+    def concurrently(self, work: Callable[[], None]) -> Iterator[None]:
+        self._shared.spawn("helper", work)
+        yield
+        self._shared.wait(lambda: not self._shared.threads["helper"])
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         return self._shared.transact(query, read_only=True)

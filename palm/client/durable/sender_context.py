@@ -7,7 +7,7 @@ the sinks. After a restart, the sender again receives every input whose outcome 
 
 from __future__ import annotations
 
-from typing import Callable, Mapping, NamedTuple, Protocol, Sequence, TypeVar
+from typing import Callable, ContextManager, Mapping, NamedTuple, Protocol, Sequence, TypeVar
 
 from palm.client.jobs.result_buffer import Ending as Ending
 from palm.core.message import Instance
@@ -121,6 +121,10 @@ class SenderContext(Protocol):
         Returns a list and a `StringForm`. The list holds each message's results or error, in the order of the messages.
         The `StringForm` says how string results are encoded. Several threads may call this method at the same time.
         """
+        ...
+
+    def concurrently(self, work: Callable[[], None]) -> ContextManager[None]:
+        """Run `work` on another thread during a `with` block, and wait for it at the end of the block."""
         ...
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:

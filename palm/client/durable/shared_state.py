@@ -19,7 +19,7 @@ from palm.ports.journal import Transaction, journal_timeout
 from palm.wire.source_record import Record
 
 Value = TypeVar("Value")
-Role = Literal["reader", "sender", "outbox"]
+Role = Literal["reader", "sender", "helper", "outbox"]
 
 MAX_BACKLOG = 32_768
 MAX_BACKLOG_BYTES = 32 << 20

@@ -6,7 +6,7 @@ the message before it, one line later.
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left
 from typing import Mapping, Sequence
 
 from palm.wire.source_record import NO_RECORD, Record, lines_later
@@ -15,12 +15,19 @@ Records = Mapping[int, Record]
 
 
 def records_of(records: Records, sequences: Sequence[int]) -> list[Record]:
-    """Return the record of each of these messages."""
-    starts, found = list(records), []
-    for sequence in sequences:
-        index = bisect_right(starts, sequence) - 1
-        found.append(NO_RECORD if index < 0 else lines_later(records[starts[index]], sequence - starts[index]))
-    return found
+    """Return the record of each of these messages, whose sequence numbers must be in ascending order."""
+    return list(map(lines_later, relative_records_of(records, sequences), sequences))
+
+
+def relative_records_of(records: Records, sequences: Sequence[int]) -> list[Record]:
+    """Like `records_of`, but subtract each message's sequence number from its line. Consecutive lines of a file then
+    share one object.
+    """
+    found, previous = list[Record](), NO_RECORD
+    for start, record in records.items():
+        found += [previous] * (bisect_left(sequences, start) - len(found))
+        previous = lines_later(record, -start)
+    return found + [previous] * (len(sequences) - len(found))
 
 
 def select_records(records: Records, sequences: Sequence[int]) -> Records:

@@ -15,7 +15,7 @@ from msgspec import Struct
 from palm.core.delivery.parts import path_of
 from palm.core.message import Batch, Status
 from palm.wire.metadata import metadata_of
-from palm.wire.source_record import NO_RECORD, Record, decode_record
+from palm.wire.source_record import NO_RECORD, Record, decode_record, lines_later
 
 
 class Cancellable(Protocol):
@@ -55,6 +55,8 @@ class Work(Struct):
     several events.
     """
     event_record: Record = NO_RECORD
+    """The event's record, with a line that is relative to `event_sequence`."""
+    event_sequence: int = 0
 
     def status_if_unwanted(self) -> Status | None:
         """Return None if the running message's result is still needed. If the message was cancelled or has expired,
@@ -111,7 +113,7 @@ class Envelope:
         of a row. The attributes that the source does not have are None or empty.
         """
         if self._work.event_id:
-            return self._work.event_record
+            return lines_later(self._work.event_record, self._work.event_sequence)
         return decode_record(metadata_of(self._work.batch, self._index).record, self.sequence)
 
     @property

@@ -13,7 +13,7 @@ import types
 from collections.abc import Callable, Iterator
 from contextvars import copy_context
 from functools import reduce, wraps
-from itertools import repeat
+from itertools import count, cycle, repeat
 from operator import or_
 from typing import Any, Literal, Union, get_args, get_origin
 
@@ -75,12 +75,10 @@ def stream_function(function: Function, name: str, traits: Traits) -> Callable[[
         call = _Call(payload, budget_ns)
         if call.request.operation == "describe":
             return streams.encode(stage.description)
+        handle = stage.classify if call.request.operation == "classify" else stage.apply
         with call:
             for index in call.events():
-                if call.request.operation == "classify":
-                    copy_context().run(stage.classify, call.request.events[index], call.reply)
-                else:
-                    copy_context().run(stage.apply, call, index)
+                copy_context().run(handle, call, index)
         return streams.encode(call.reply)
 
     @wraps(function)
@@ -121,13 +119,14 @@ class _Call:
         """Yield the index of each event to handle. An event is counted as handled when the caller advances the
         generator past it.
         """
-        for index, (id, record) in enumerate(
-            zip(self.request.ids, self.request.records or repeat(NO_RECORD), strict=False)
+        request, reply, work, now, stop_at = self.request, self.reply, self._work, self._work.now, self._stop_at
+        records = cycle(request.records or [NO_RECORD])
+        for index, work.event_id, work.event_record, work.event_sequence in zip(
+            count(), request.ids, records, request.sequences or repeat(0)
         ):
-            self._work.event_id, self._work.event_record = id, record
             yield index
-            self.reply.answered += 1
-            if self.results_bytes > MAX_RESULTS_BYTES or self._work.now() >= self._stop_at:
+            reply.answered = index + 1
+            if self.results_bytes > MAX_RESULTS_BYTES or now() >= stop_at:
                 return
 
     def __enter__(self) -> None:
@@ -156,23 +155,23 @@ class _KeyedStage:
         self._key = _key_function(traits.key, event, codec_name)
         self.description = Description(form_of(event, codec_name), form_of(result, codec_name))
 
-    def classify(self, event: bytes, reply: Reply) -> None:
-        reply.keys.append(self._key(event))
+    def classify(self, call: _Call, index: int) -> None:
+        call.reply.keys.append(self._key(call.request.events[index]))
 
     def apply(self, call: _Call, index: int) -> None:
-        self.store(call, index, self._function(*self.arguments(call, index)))
+        self.store(call, index, self._function(self.state(call, index), self._decode_event(call.request.events[index])))
 
     async def apply_async(self, call: _Call, index: int) -> None:
-        self.store(call, index, await self._function(*self.arguments(call, index)))
+        returned = await self._function(self.state(call, index), self._decode_event(call.request.events[index]))
+        self.store(call, index, returned)
 
-    def arguments(self, call: _Call, index: int) -> tuple[Any, Any]:
+    def state(self, call: _Call, index: int) -> Any:
         state = call.reply.states[call.request.slots[index]]
         try:
-            decoded = None if state is None else self._decode_state(state)
+            return None if state is None else self._decode_state(state)
         except RefusedResult as error:
             text = f"cannot read the stored state, whose type may have changed: {error.__cause__}"
             raise RefusedResult("BAD_REQUEST", "BadPayload", text) from error
-        return decoded, self._decode_event(call.request.events[index])
 
     def store(self, call: _Call, index: int, returned: object) -> None:
         """Encode what the user's function returned for an event, and add it to the reply."""
@@ -183,12 +182,15 @@ class _KeyedStage:
         state, result = returned
         if isinstance(result, list) or hasattr(result, "__next__"):
             results = tuple(_as_bytes(self._encode_result(value), "result") for value in result if value is not None)
+            call.results_bytes += sum(map(len, results))
+        elif result is None:
+            results = ()
         else:
-            results = () if result is None else (_as_bytes(self._encode_result(result), "result"),)
+            results = (_as_bytes(self._encode_result(result), "result"),)
+            call.results_bytes += len(results[0])
         encoded = None if state is None else _as_bytes(self._encode_state(state), "state")
         call.reply.states[call.request.slots[index]] = encoded
         call.reply.results.append(results)
-        call.results_bytes += sum(map(len, results))
 
 
 class _WindowedStage:
@@ -199,7 +201,7 @@ class _WindowedStage:
         self._combine = with_reduce_codec(function, name)
         self._decode, self._encode = decoder_and_encoder(event, name, codec_name)
         self._key = _key_function(traits.key, event, codec_name)
-        self._time = _hook(traits.time, "time", event, codec_name)
+        self._time, self._decode_for_time = traits.time, _hook_decoder(traits.time, "time", event, codec_name)
         encoding: Literal["json", "text", "bytes"] = "json" if is_json(event, codec_name) else "bytes"
         if form_of(event, codec_name) is StringForm.TEXT:
             encoding = "text"
@@ -207,10 +209,11 @@ class _WindowedStage:
             form_of(event, codec_name), StringForm.OTHER, WindowSpec.of(traits.window), encoding, traits.window.ahead
         )
 
-    def classify(self, event: bytes, reply: Reply) -> None:
-        key, time_us = self._key(event), _microseconds(self._time(event))
-        reply.keys.append(key)
-        reply.times_us.append(time_us)
+    def classify(self, call: _Call, index: int) -> None:
+        event = call.request.events[index]
+        key, time_us = self._key(event), _microseconds(self._time(self._decode_for_time(event)))
+        call.reply.keys.append(key)
+        call.reply.times_us.append(time_us)
 
     def apply(self, call: _Call, index: int) -> None:
         """Add an event to every time window that contains it. If the user's function fails for any of those windows, no
@@ -231,28 +234,26 @@ def _codec_name_of(function: Function) -> CodecName | None:
     return options_of(function).codec or None  # type: ignore[return-value]  # checked by the decorator
 
 
-def _hook(hook: Function, name: str, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], Any]:
-    """Wrap the user's `key` or `time` method so that the method can be called with an encoded event.
+def _hook_decoder(hook: Function, name: str, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], Any]:
+    """Return the decoder of the events for the user's `key` or `time` method.
 
     If the method has no type hint or codec of its own, the event is decoded with the type hint and codec of the server
     function.
     """
     codec_name = _codec_name_of(hook) or codec_name
-    decode = decoder_and_encoder(next(iter(hints_of(hook, name, codec_name)[0]), None) or event_hint, name, codec_name)[
-        0
-    ]
-    return lambda event: hook(decode(event))
+    hint = next(iter(hints_of(hook, name, codec_name)[0]), None) or event_hint
+    return decoder_and_encoder(hint, name, codec_name)[0]
 
 
 def _key_function(hook: Function | None, event_hint: Any, codec_name: CodecName | None) -> Callable[[bytes], bytes]:
     if hook is None:
         return lambda event: b"null"
-    get_key = _hook(hook, "key", event_hint, codec_name)
+    decode, encode = _hook_decoder(hook, "key", event_hint, codec_name), msgspec.json.Encoder().encode
 
     def key_of(event: bytes) -> bytes:
-        key = get_key(event)
+        key = hook(decode(event))
         try:
-            encoded = msgspec.json.encode(key) if type(key) in (str, int) else encode_json(key)
+            encoded = encode(key) if type(key) in (str, int) else encode_json(key)
         except (TypeError, ValueError) as error:
             raise _bad_result(f"has a key that cannot be stored: {error}") from error
         if isinstance(key, _UNORDERED):

@@ -9,7 +9,7 @@ states change only once even if the server runs a request twice.
 from __future__ import annotations
 
 import time
-from itertools import cycle
+from itertools import count, cycle
 from typing import Callable, Literal, Sequence
 
 import msgspec
@@ -55,6 +55,7 @@ class Event(msgspec.Struct, gc=False):
     id: str
     payload: bytes
     record: Record = NO_RECORD
+    """The record of the source message, with a line that is relative to `sequence`."""
     counted: int | None = None
     """For a late event that is being replayed, the number of its windows in which it has already been counted."""
     form: str = StringForm.OTHER
@@ -81,8 +82,8 @@ class PartitionedSender:
         """Ask the server for the `key` and `time_us` of each event. If the server cannot compute them for an event, set
         that event's `error`.
         """
-        count = self._partition_counts["classify"]
-        self._run("classify", [events[first::count] for first in range(count)], {})
+        size = len(events) // self._partition_counts["classify"] + 1
+        self._run("classify", [events[first : first + size] for first in range(0, len(events), size)], {})
 
     def apply(self, events: list[Event], states: dict[StateKey, bytes | None]) -> None:
         """Have the server apply the events to `states`, and set the `results` or the `error` of each event."""
@@ -160,13 +161,12 @@ class _Partition:
                 break
             max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
         self._state_keys = list(state_keys)
-        index_of = dict(zip(state_keys, range(len(state_keys)), strict=True))
-        indexes = list(map(index_of.__getitem__, used))
+        indexes = list(map(dict(zip(state_keys, count())).__getitem__, used))
         counts = [len(event.state_keys) for event in sent] if state_keys else []
-        records = [event.record for event in sent]
-        if all(record is NO_RECORD for record in records):
-            records = []
-        return Request(self._operation, [event.id for event in sent], payloads, counts, indexes, states, records)
+        records, ids = [event.record for event in sent], [event.id for event in sent]
+        records = records[:1] if records.count(records[0]) == len(records) else records
+        sequences = [event.sequence or 0 for event in sent]
+        return Request(self._operation, ids, payloads, counts, indexes, states, records, sequences)
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):

@@ -8,6 +8,7 @@ restart, the uncommitted batches run again, starting from the same stored states
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 from functools import partial
 from itertools import repeat
 from typing import Any, Sequence
@@ -15,7 +16,7 @@ from typing import Any, Sequence
 from palm.client.durable.records import escape_for_storage, pack_error, unpack_error
 from palm.client.durable.rejections import forget_rejected_messages, load_rejected_messages
 from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
-from palm.client.durable.source_records import records_of
+from palm.client.durable.source_records import relative_records_of
 from palm.client.durable.streams.partitions import Event
 from palm.client.durable.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
 from palm.core.kinds import kind_named
@@ -75,7 +76,8 @@ class StreamSender:
     def run(self) -> None:
         self._emit_closed_windows()
         while not self._is_finished or self._waiting:
-            batch = self._next_batch()
+            self._take_inputs(0 if self._waiting else self._idle_timeout_s())
+            batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
             if self._retries != (retries := self._job.retries()):  # an operator has asked for something
                 self._retries = retries
                 for stage in self._windows:
@@ -95,24 +97,34 @@ class StreamSender:
 
     # -- inputs -------------------------------------------------------------------------------------------------------
 
-    def _next_batch(self) -> list[Event]:
+    def _idle_timeout_s(self) -> float:
         can_idle = any(
             stage.has_open_windows and (stage.window.idle_s or stage.is_held_back) for stage in self._windows
         )
-        timeout_s = 0 if self._waiting else IDLE_CHECK_INTERVAL_S if can_idle else RESET_CHECK_INTERVAL_S
+        return IDLE_CHECK_INTERVAL_S if can_idle else RESET_CHECK_INTERVAL_S
+
+    def _take_inputs(self, timeout_s: float) -> None:
+        """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until they fill a batch."""
         size_bytes = _size_of(self._waiting)
         while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
-            records = records_of(inputs.records, inputs.sequences)
+            records = relative_records_of(inputs.records, inputs.sequences)
             forms = inputs.forms or repeat(StringForm.OTHER)
             self._waiting += map(Event, inputs.sequences, inputs.ids, inputs.payloads, records, repeat(None), forms)
             size_bytes += sum(map(len, inputs.payloads))
             timeout_s = 0
-        batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
-        return batch
+
+    def _classify_next_batch(self) -> None:
+        """Fetch the keys of the next batch. They do not depend on any state, so the server can compute them while the
+        client is busy with the current batch.
+        """
+        self._take_inputs(0)
+        if not isinstance(stage := self._stages[0], StatelessStages):
+            events, first = self._waiting[: self._size.limit], self._next_sequence
+            stage.classify([event for event in events if (event.sequence or 0) >= first])  # a retry may skip the stage
 
     def _process_inputs(self, batch: list[Event]) -> bool:
         """Pass a batch through the route. Returns whether the batch had retried messages."""
@@ -123,10 +135,10 @@ class StreamSender:
         if retried := [sequence for sequence in sequences if sequence < self._next_sequence]:
             batch = self._resume(retried, batch, events_by_stage, errors, changes)
         events_by_stage[0] = batch
-        forms = "".join([event.form for event in batch])
         self._next_sequence = max(self._next_sequence, max(sequences) + 1)
         changes.writes.append(partial(self._write_next_sequence, self._next_sequence))
-        self._pass_through(events_by_stage, forms if forms.strip(StringForm.OTHER) else "", sequences, errors, changes)
+        with self._job.concurrently(self._classify_next_batch) if self._has_backlog() else nullcontext():
+            self._pass_through(events_by_stage, sequences, errors, changes)
         self._size.record(len(sequences), time.monotonic() - started_at, changes.size_bytes)
         return bool(retried)
 
@@ -183,7 +195,7 @@ class StreamSender:
             while stage.has_closed_windows:
                 started_at, changes = time.monotonic(), Changes()
                 if events := stage.closed_results(size.limit, changes):
-                    self._pass_through({stage.index + 1: events}, "", (), {}, changes)
+                    self._pass_through({stage.index + 1: events}, (), {}, changes)
                     size.record(len(events), time.monotonic() - started_at, changes.size_bytes)
 
     def _close_idle_windows(self) -> None:
@@ -203,22 +215,21 @@ class StreamSender:
     def _pass_through(
         self,
         events_by_stage: dict[int, list[Event]],
-        forms: str,
         sequences: Sequence[int],
         errors: dict[int, PalmError],
         changes: Changes,
     ) -> None:
         """Pass events through the route, and queue their outcomes for the next commit.
 
-        `events_by_stage` maps the index of a stage to the events that start there. `forms` has the string encodings of
-        the events that start at stage 0. `sequences` lists the sequence numbers of the messages that are finished once
-        this batch is done. `errors` holds the errors of the messages that have already failed.
+        `events_by_stage` maps the index of a stage to the events that start there. `sequences` lists the sequence
+        numbers of the messages that are finished once this batch is done. `errors` holds the errors of the messages
+        that have already failed.
         """
         events: list[Event] = []
         failures: list[tuple[int, Event, PalmError]] = []
         for stage in self._stages:
             if arriving := events_by_stage.get(stage.index, []) + events:
-                events = stage.process(arriving, changes, "" if stage.index else forms)
+                events = stage.process(arriving, changes)
                 failures += [(stage.index, event, event.error) for event in arriving if event.error is not None]
                 changes.size_bytes += _size_of(events)
         events = events_by_stage.get(len(self._job.route), []) + events

@@ -26,7 +26,8 @@ from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
 from palm.errors import JobChanged, LateEvent, MessageFailed, PalmError
 from palm.ports.journal import Transaction
-from palm.wire.declared import StringForm
+from palm.wire.declared import StringForm, convert
+from palm.wire.source_record import lines_later
 from palm.wire.streams import Description
 
 Value = TypeVar("Value")
@@ -62,10 +63,10 @@ class StatelessStages:
         self._job = job
         self._route = route
 
-    def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
+    def process(self, events: list[Event], changes: Changes) -> list[Event]:
         ids, payloads = [event.id for event in events], [event.payload for event in events]
-        records = {index: event.record for index, event in enumerate(events)}
-        inputs = Inputs(range(len(events)), ids, payloads, forms, records)
+        records = {index: lines_later(event.record, event.sequence or 0) for index, event in enumerate(events)}
+        inputs = Inputs(range(len(events)), ids, payloads, _forms_of(events), records)
         endings, self.gives = self._job.send(self._route, inputs)
         for event, ending in zip(events, endings, strict=True):
             event.error = ending if isinstance(ending, PalmError) else None
@@ -82,12 +83,14 @@ class KeyedStage:
         self.gives = description.gives
         self._job = job
         self._server = _StatefulServer(job, index, description)
+        self.classify = self._server.classify
         job.read(partial(self._server.check_shape, NO_WINDOW))
 
-    def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
-        events = self._server.classify(events, forms)
+    def process(self, events: list[Event], changes: Changes) -> list[Event]:
+        events = self.classify(events)
+        state_keys = {key: ((0, key),) for key in {event.key for event in events}}
         for event in events:
-            event.state_keys = ((0, event.key),)
+            event.state_keys = state_keys[event.key]
         self._server.apply(events, changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
         _restore_digits(self._job, self.index, events)
@@ -122,6 +125,7 @@ class WindowedStage:
         self._key = [job.id, index]
         self._reads_source = reads_source
         self._server = _StatefulServer(job, index, description)
+        self.classify = self._server.classify
         self._value_encoding = description.value_encoding
         self._ahead_us = inf if description.ahead_s is None else description.ahead_s * US_PER_S
         self._shape = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
@@ -131,12 +135,12 @@ class WindowedStage:
         job.read(partial(self._server.check_shape, self._shape))
         job.read(self._load_watermarks)
 
-    def process(self, events: list[Event], changes: Changes, forms: str) -> list[Event]:
+    def process(self, events: list[Event], changes: Changes) -> list[Event]:
         ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
         by_partition, combined = watermarks.by_partition, watermarks.combined
         clock_limit_us = time.time() * US_PER_S + self._ahead_us
         accepted, late_events = [], []
-        for event in self._server.classify(events, forms):
+        for event in self.classify(events):
             if event.time_us > clock_limit_us and event.time_us > watermarks.highest + self._ahead_us:
                 event.error = self._future_error(event)
                 continue
@@ -286,21 +290,21 @@ class _StatefulServer:
         self._uncommitted_states: dict[StateKey, bytes | None] = {}
         """The states that the previous batch changed. The commit of that batch may still be in progress."""
 
-    def classify(self, events: list[Event], forms: str) -> list[Event]:
-        """Ask the server for the key and time of each event. Returns the events whose key and time the server could
-        determine.
+    def classify(self, events: list[Event]) -> list[Event]:
+        """Ask the server for the key and time of each event, unless that has been done. Returns the events whose key
+        and time the server could determine.
         """
-        if forms:
-            converted = Inputs((), (), [event.payload for event in events], forms).payloads_as(self._takes)
-            for event, payload in zip(events, converted, strict=True):
-                event.payload = payload
-        self._sender.classify(events)
+        new = [event for event in events if not event.key and event.error is None]
+        for event in new if _forms_of(new) else ():
+            event.payload = convert(event.payload, StringForm(event.form), self._takes)
+        self._sender.classify(new)
         return [event for event in events if event.error is None]
 
     def apply(self, events: list[Event], changes: Changes, reopened_until: int = NO_WATERMARK) -> None:
         state_keys = {state_key for event in events for state_key in event.state_keys}
         before = self._load(state_keys)
-        if reopened := {state_key for state_key in state_keys - before.keys() if state_key[0] <= reopened_until}:
+        missing = state_keys.difference(before) if reopened_until > NO_WATERMARK else ()
+        if reopened := {state_key for state_key in missing if state_key[0] <= reopened_until}:
             before |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
         states = dict(before)
         self._sender.apply(events, states)
@@ -343,10 +347,10 @@ class _StatefulServer:
                 states[state_key] = restore_numbers(value, b"[%b]" % joined)
 
     def _load(self, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
-        uncommitted = {
-            state_key: self._uncommitted_states[state_key] for state_key in self._uncommitted_states.keys() & state_keys
-        }
-        return self._job.read(partial(self.table.load, state_keys=state_keys.difference(uncommitted))) | uncommitted
+        states = {key: state for key, state in self._uncommitted_states.items() if key in state_keys}
+        if missing := state_keys.difference(states):
+            states |= self._job.read(partial(self.table.load, state_keys=missing))
+        return states
 
     def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
@@ -354,9 +358,17 @@ class _StatefulServer:
 
 def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None:
     """Undo the rounding of numbers that the function at `index` has passed from its events to its results as floats."""
-    for event in events if job.types.is_untyped_stage(index, is_windowed=False) else ():
+    if not job.types.is_untyped_stage(index, is_windowed=False):
+        return
+    for event in events if job.types.may_lose_digits(b" ".join([event.payload for event in events])) else ():
         if event.payload.startswith(b"{") and job.types.may_lose_digits(event.payload):
             event.results = tuple(restore_numbers(result, event.payload) for result in event.results)
+
+
+def _forms_of(events: list[Event]) -> str:
+    """Return the value of `Inputs.forms` for the events."""
+    forms = "".join([event.form for event in events])
+    return forms if forms.strip(StringForm.OTHER) else ""
 
 
 def _results_of(events: list[Event]) -> list[Event]:

@@ -10,7 +10,7 @@ from typing import Iterable, Mapping, Sequence
 
 from palm.client.durable.records import pack, unpack
 from palm.client.durable.streams.partitions import StateKey
-from palm.ports.journal import Transaction
+from palm.ports.journal import Row, Transaction
 
 ROWS_PER_STATEMENT = 2048
 """Each SQL statement reads or writes a group of rows, because every statement costs a database round trip and makes the
@@ -44,7 +44,7 @@ class StateTable:
 
     def save(self, tx: Transaction, states: Mapping[StateKey, bytes | None]) -> None:
         """Store the given states. If a key's state is None, delete that key's row instead."""
-        changed = [(*state_key, value) for state_key in _in_order(states) if (value := states[state_key]) is not None]
+        changed = _in_order([(end, key, value) for (end, key), value in states.items() if value is not None])
         for rows, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
             tx.execute(
                 f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
@@ -106,15 +106,18 @@ class StateTable:
         return None if end is None else int(end)
 
 
-def _in_order(state_keys: Iterable[StateKey]) -> list[StateKey]:
-    """Sort state keys in the order of the table's index. Sorting twice, by one column at a time, is faster than sorting
+def _in_order(rows: Iterable[Row]) -> list[Row]:
+    """Sort rows in the order of the table's index. Sorting twice, by one column at a time, is faster than sorting
     once by comparing tuples.
     """
-    return sorted(sorted(state_keys, key=itemgetter(1)), key=itemgetter(0))
+    return sorted(sorted(rows, key=itemgetter(1)), key=itemgetter(0))
 
 
 def _groups(rows: Sequence[Sequence[object]], row_text: str) -> Iterable[tuple[str, list[object]]]:
     """Yield the text of a `VALUES` clause and its parameters for each group of rows."""
-    for start in range(0, len(rows), ROWS_PER_STATEMENT):
-        group = rows[start : start + ROWS_PER_STATEMENT]
-        yield ", ".join([row_text] * len(group)), list(chain.from_iterable(group))
+    start = 0
+    while start < len(rows):
+        # Database drivers cache each distinct statement, and a long one takes much memory, so use only a few sizes.
+        size = min(ROWS_PER_STATEMENT, 1 << (len(rows) - start).bit_length() - 1)
+        yield ", ".join([row_text] * size), list(chain.from_iterable(rows[start : start + size]))
+        start += size
