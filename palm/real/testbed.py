@@ -258,7 +258,7 @@ class RealTestbed:
         return self._begin_step(step, _running_processes(instances))
 
     def inject_into_connections(self, step: str, fault: actions.ConnectionFault) -> ActionResult:
-        if fault.has_duration:
+        if actions.has_duration(fault):
             self._active_steps[step] = None
         return self._begin_step(step, self._started.values())
 

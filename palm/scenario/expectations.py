@@ -53,11 +53,9 @@ class Conserved:
     still in flight. This check runs for every job, even if the scenario does not list the check.
     """
 
-    name: ClassVar[str] = "conserved"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     """The job to check, or None for every job."""
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -66,10 +64,8 @@ class ExactlyOnce:
     delivered.
     """
 
-    name: ClassVar[str] = "exactly-once"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
-    line: int = 0
 
 
 def _read_lines(node: Node) -> tuple[bytes, ...]:
@@ -81,32 +77,26 @@ def _read_lines(node: Node) -> tuple[bytes, ...]:
 class ExpectedResults:
     """Checks that a job's results are equal to the lines of a given file, in any order."""
 
-    name: ClassVar[str] = "results"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
     expected: Annotated[tuple[bytes, ...], FieldKey("file", Parser("a file", _read_lines, TEXT.schema))]
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class InOrder:
     """Checks that a job's results arrived in the order in which their messages were sent."""
 
-    name: ClassVar[str] = "in-order"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Bounded:
     """Checks that a job never had more than `limit` messages in flight."""
 
-    name: ClassVar[str] = "bounded"
     phases: ClassVar[tuple[Phase, ...]] = ("always",)
     job: Annotated[str, FieldKey("what", IN_FLIGHT)]
     limit: Annotated[int, FieldKey("limit", integer(1, 10**12))]
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -117,12 +107,10 @@ class Drained:
     measured from the end of the script step named by the key `after`, or by default from the start of the run.
     """
 
-    name: ClassVar[str] = "drained"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
     within_ns: Annotated[int | None, FieldKey("within", DURATION)] = None
     after: Annotated[str | None, FieldKey("after", NAME)] = None
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -134,12 +122,10 @@ class Registered:
     the run.
     """
 
-    name: ClassVar[str] = "registered"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
     servers: Annotated[tuple[str, ...], FieldKey("servers", list_of(NAME, min_items=1))]
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     after: Annotated[str | None, FieldKey("after", NAME)] = None
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,22 +136,18 @@ class Latency:
     during one of the faults listed under the key `outside` are excluded.
     """
 
-    name: ClassVar[str] = "latency"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
     p50_ns: Annotated[int | None, FieldKey("p50", DURATION)] = None
     p99_ns: Annotated[int | None, FieldKey("p99", DURATION)] = None
     outside: Annotated[tuple[str, ...], FieldKey("outside", list_of(NAME))] = ()
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoOrphans:
     """Checks that no task, flow-control window, connection or etcd lease is left open at the end of the run."""
 
-    name: ClassVar[str] = "no-orphans"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,11 +160,9 @@ class OneHolder:
     newer leader.
     """
 
-    name: ClassVar[str] = "one-holder"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     server: Annotated[str, FieldKey("server", NAME)]
     fenced: Annotated[bool, FieldKey("fenced", FLAG)] = False
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -195,11 +175,9 @@ class Linearizable:
     one value or none.
     """
 
-    name: ClassVar[str] = "linearizable"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     workload: Annotated[str, FieldKey("store", NAME)]
     model: Annotated[str, FieldKey("model", one_of("a model", ["register"]))] = "register"
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -208,10 +186,8 @@ class AtMostOnce:
     stages).
     """
 
-    name: ClassVar[str] = "at-most-once"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -220,10 +196,8 @@ class PerKeyOrder:
     sent. A message's key is the first word of its payload.
     """
 
-    name: ClassVar[str] = "per-key-order"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -232,11 +206,9 @@ class DeadlineHonest:
     the grace period (`grace`) after its deadline.
     """
 
-    name: ClassVar[str] = "deadline-honest"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
     grace_ns: Annotated[int, FieldKey("grace", DURATION)] = 100_000_000
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -246,12 +218,10 @@ class Goodput:
     The rate is averaged over the whole job, or over the time when the fault named by the key `during` was active.
     """
 
-    name: ClassVar[str] = "goodput"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
     min_rate: Annotated[Rate, FieldKey("least", RATE)]
     during: Annotated[str | None, FieldKey("during", NAME)] = None
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -262,11 +232,9 @@ class StaleRoute:
     server.
     """
 
-    name: ClassVar[str] = "stale-route"
     phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -278,11 +246,9 @@ class Converged:
     the run.
     """
 
-    name: ClassVar[str] = "converged"
     phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     after: Annotated[str | None, FieldKey("after", NAME)] = None
-    line: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -293,10 +259,8 @@ class Custom:
     errors in order. The function must return None if the check passes, and a description of the problem otherwise.
     """
 
-    name: ClassVar[str] = "custom"
     phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     run: Annotated[CodeRef, FieldKey("run", FUNCTION)]
-    line: int = 0
 
 
 Check = (
@@ -356,7 +320,6 @@ class ExpectedEvent:
     name: Annotated[str | None, FieldKey("name", NAME)] = None
     """The name that user code passes to `self.mark`."""
     during: Annotated[str | None, FieldKey("during", NAME)] = None
-    line: int = 0
 
 
 CHECK = one_of("a check", CHECKS)

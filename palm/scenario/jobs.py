@@ -165,7 +165,6 @@ class JobBlock:
     """Whether each message is sent as a separate call, as with `client.call`, instead of as part of a stream. For a job
     of separate calls, the key `window` is the number of concurrent callers.
     """
-    line: int = 0
 
     def shares_client(self, other: JobBlock) -> bool:
         """Return whether this job and `other` run in the same client process.

@@ -25,7 +25,6 @@ class ProgramBlock:
     host: Annotated[str, FieldKey("host", NAME)]
     run: Annotated[CodeRef, FieldKey("run", FUNCTION)]
     start_ns: Annotated[int, FieldKey("start", DURATION)] = 0
-    line: int = 0
 
 
 PROGRAMS = list_of(block_of(ProgramBlock, "program"))

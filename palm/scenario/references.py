@@ -18,6 +18,7 @@ from palm.scenario.actions import (
     ProcessAction,
     RegistryAction,
     ServiceFault,
+    has_duration,
 )
 from palm.scenario.actions.links import Cut, Heal, Reset
 from palm.scenario.actions.processes import Cancel, Crash, DiskFull, Freeze, MarkFault, Restart, Revoke, Scale, Upgrade
@@ -260,7 +261,7 @@ class _Names:
         if when.during is not None:
             self.check_known("step", when.during, self.steps, node_at(node, "during"))
             during = self.steps[when.during]
-            if not during.action.has_duration:
+            if not has_duration(during.action):
                 node_at(node, "during").reject(f"a step with a duration ({during.action_name} has no duration)")
 
     def check_mark(self, name: str | None, node: Node) -> None:
@@ -474,7 +475,7 @@ class _StepTimes:
             earliest = self._earliest_of(step)
             if earliest >= clock.limit_ns:
                 self._reject_step(step, f"the run ends at {format_duration(clock.limit_ns)} (clock.limit)")
-            if step.action.has_duration and earliest >= clock.faults_until_ns:
+            if has_duration(step.action) and earliest >= clock.faults_until_ns:
                 until = format_duration(clock.faults_until_ns)
                 self._reject_step(step, f"from {until} on (clock.limit minus clock.settle) no faults are injected")
 

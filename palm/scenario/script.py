@@ -95,7 +95,6 @@ class Step:
     action: Action
     action_name: str
     """The name of the action, as written in the scenario file."""
-    line: int
     random_faults: bool = False
     """Whether the step is a randomly generated fault instead of a handwritten one. By default, a run is inconclusive
     if any handwritten fault has no effect. Random faults make a run inconclusive only if none of them has an effect.
@@ -132,7 +131,7 @@ def _read_step(node: Node) -> Step:
         node.position.reject(
             f"a step needs exactly one of the keys at, after and when; this one has {len(triggers) or 'none'} of them"
         )
-    return Step(id=common.id, trigger=triggers[0], action=action, action_name=action_name, line=node.position.line)
+    return Step(id=common.id, trigger=triggers[0], action=action, action_name=action_name)
 
 
 def _schema() -> Mapping[str, Any]:

@@ -35,7 +35,6 @@ class StoreWorkload:
     """Whether clients use increments, compare-and-set and put-if-absent instead of sets and appends."""
     ttl_ns: Annotated[int, FieldKey("ttl", DURATION)] = 0
     """The time to live that clients set on about half of their writes. If the value is 0, no key expires."""
-    line: int = 0
 
 
 STORES = list_of(block_of(StoreWorkload, "store workload"))

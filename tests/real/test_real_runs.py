@@ -58,9 +58,7 @@ def test_script_requires_only_the_facilities_that_it_uses() -> None:
 def test_unsupported_step_ends_the_run_before_it_starts() -> None:
     """The result names the step, reason and fix. The verdict is inconclusive, because nothing was tested."""
     scenario = parsed()
-    suspending = Step(
-        id="kept", trigger=At(at_ns=1), action=RejectPasswords(for_ns=1), action_name="registry.refuse", line=1
-    )
+    suspending = Step(id="kept", trigger=At(at_ns=1), action=RejectPasswords(for_ns=1), action_name="registry.refuse")
     result = run_real(replace(scenario, script=(*scenario.script, suspending)), "small.yaml", 7)
     assert result.verdict is Verdict.INCONCLUSIVE and result.checks == () and result.history.entries == ()
     reason = "the etcd of a real run has no authentication; run the file with --world sim, or remove the step"
@@ -135,7 +133,6 @@ def test_faults_at_marks_in_other_languages_are_rejected_with_a_fix() -> None:
             trigger=At(at_ns=1),
             action=MarkFault(name="half", effect="fail", server=server),
             action_name="point",
-            line=1,
         )
         reasons = unsupported_parts(replace(scenario, script=(point,)))
         assert len(reasons) == count and all("--world sim" in line for line in reasons)

@@ -352,7 +352,7 @@ def test_every_declared_check_is_implemented():
     job = load(PARTITION).load[0]
     for name, shape in CHECKS.items():
         check = shape(**{key: value for key, value in values.items() if key in shape.__dataclass_fields__})
-        assert run_check(check, run, {"count": 1}, {"main": job}).check == name == shape.name
+        assert run_check(check, run, {"count": 1}, {"main": job}).check == name
 
 
 @given(st.lists(st.sampled_from(Verdict)))

@@ -140,3 +140,8 @@ ACTIONS: Mapping[str, type[Action]] = {
     "journal.down": JournalDown,
     "journal.full": JournalFull,
 }
+
+
+def has_duration(action: Action) -> bool:
+    """Whether the action's fault lasts: for the time in its key `for`, or, after a crash, until a restart."""
+    return hasattr(action, "for_ns") or isinstance(action, Crash)

@@ -22,7 +22,6 @@ class CrashClient:
     do.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the client {} was killed")
     client: Annotated[str, FieldKey("client", NAME)]
 
@@ -34,7 +33,6 @@ class CrashClient:
 class FreezeClient:
     """Freezes the process of a client program, as SIGSTOP would, and resumes it later."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("the client {} was frozen")
     client: Annotated[str, FieldKey("client", NAME)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -52,7 +50,6 @@ class JournalDown:
     commit in progress may succeed without the client being notified.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} was down", "transaction failed", "transactions failed")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -64,7 +61,6 @@ class JournalDown:
 class JournalFull:
     """Fills the disk of the database that records job progress, so that commits fail while reads still work."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("the disk of {} was full", "commit failed", "commits failed")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 

@@ -28,7 +28,6 @@ class Cut:
     action ends it, its `for` duration expires, or the scenario's fault-free final phase begins.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "{} was cut", "frame was lost or connection broken", "frames were lost or connections broken"
     )
@@ -43,7 +42,6 @@ class Cut:
 class Heal:
     """Ends all network faults on the selected links, or on all links if the key `link` is omitted."""
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the faults on {} were healed", "fault", "faults")
     link: Annotated[network.Ends | None, FieldKey("link", LINK)] = None
 
@@ -52,7 +50,6 @@ class Heal:
 class Hold:
     """Holds back all frames on the selected network links until the fault ends, and then delivers them in order."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("frames on {} were held", "frame was held", "frames were held")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -67,7 +64,6 @@ class Slow:
     distribution.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} was slow", "frame was delayed", "frames were delayed")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     delay: Annotated[Distribution, FieldKey("by", DELAY)]
@@ -81,7 +77,6 @@ class Slow:
 class LoseFrames:
     """Drops frames on the selected network links at random, each with the probability given by the key `chance`."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} lost frames", "frame was lost", "frames were lost")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     probability: Annotated[float, FieldKey("chance", PROBABILITY)]
@@ -97,7 +92,6 @@ class Duplicate:
     `chance`.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "{} duplicated frames", "frame was duplicated", "frames were duplicated"
     )
@@ -115,7 +109,6 @@ class Shuffle:
     by later frames.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} shuffled frames", "frame was reordered", "frames were reordered")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     probability: Annotated[float, FieldKey("chance", PROBABILITY)]
@@ -129,7 +122,6 @@ class Shuffle:
 class Throttle:
     """Limits the bandwidth of the selected network links to the value of the key `rate`."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} was throttled", "frame hit the limit", "frames hit the limit")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
     rate: Annotated[int, FieldKey("rate", BANDWIDTH)]
@@ -145,7 +137,6 @@ class Reset:
     automatically.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the connections on {} broke", "connection", "connections")
     link: Annotated[network.Ends, FieldKey("link", LINK)]
 

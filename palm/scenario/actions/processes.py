@@ -43,7 +43,6 @@ class Crash:
     connections, but the `restart` action resumes the process with its memory intact.
     """
 
-    has_duration: ClassVar[bool] = True
     target: Annotated[Target, FieldKey("who", TARGET)]
     memory: Annotated[str, FieldKey("memory", one_of("a memory setting", ["lost", "kept"]))] = "lost"
 
@@ -67,7 +66,6 @@ class Drain:
     `restart` action starts it again.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("{} was asked to shut down gracefully")
     target: Annotated[Target, FieldKey("who", TARGET)]
 
@@ -84,7 +82,6 @@ class Restart:
     then restarted.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("{} was restarted")
     target: Annotated[Target, FieldKey("who", TARGET)]
 
@@ -105,7 +102,6 @@ class Freeze:
     queued.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} was frozen")
     target: Annotated[Target, FieldKey("who", TARGET)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -124,7 +120,6 @@ class StarveCpu:
     the extra time, as a fixed time or a distribution.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("{} was starved of CPU", "call took longer", "calls took longer")
     target: Annotated[Target, FieldKey("who", TARGET)]
     delay: Annotated[Distribution, FieldKey("by", DELAY)]
@@ -138,7 +133,6 @@ class StarveCpu:
 class Drift:
     """Makes the clocks of the target processes run fast by `ppm` parts per million, or slow if `ppm` is negative."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("the clock of {} drifted")
     target: Annotated[Target, FieldKey("who", TARGET)]
     ppm: Annotated[int, FieldKey("ppm", integer(-MAX_DRIFT_PPM, MAX_DRIFT_PPM))]
@@ -155,7 +149,6 @@ class JumpClock:
     affected.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the wall clock of {} jumped")
     target: Annotated[Target, FieldKey("who", TARGET)]
     by_ns: Annotated[int, FieldKey("by", SIGNED_DURATION)]
@@ -171,7 +164,6 @@ class ReadOnly:
     registrations.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "{} could not write to the registry", "write was refused", "writes were refused"
     )
@@ -190,7 +182,6 @@ class DiskFull:
     A full registry behaves like an etcd that is over its quota: writes fail, but reads, leases and deletes still work.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "the disk of {} was full", "write was refused", "writes were refused"
     )
@@ -208,7 +199,6 @@ class DiskFull:
 class ExpireLease:
     """Immediately expires the etcd leases of the target server instances, as if the leases had not been renewed."""
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the lease of {} was expired")
     target: Annotated[Target, FieldKey("who", TARGET)]
 
@@ -220,7 +210,6 @@ class ExpireLease:
 class Upgrade:
     """Gracefully stops the target processes and restarts them with the server class given by the key `to`."""
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("{} was upgraded to another class")
     target: Annotated[Target, FieldKey("who", TARGET)]
     to: Annotated[CodeRef, FieldKey("to", RUN)]
@@ -236,7 +225,6 @@ class Scale:
     server's hosts round-robin. When scaling down, the highest-numbered instances shut down gracefully.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText(
         "{} was scaled", "instance started or stopped", "instances started or stopped"
     )
@@ -251,7 +239,6 @@ class Scale:
 class Cancel:
     """Cancels a job, as if the program that submitted it had called `cancel()`."""
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText(
         "the job {} was cancelled", "message was unfinished", "messages were unfinished"
     )
@@ -267,7 +254,6 @@ class Revoke:
     registry.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("access for the clients of {} was revoked", "member", "members")
     job: Annotated[str, FieldKey("job", NAME)]
 
@@ -283,7 +269,6 @@ class MarkFault:
     given by the key `by`. The key `times` sets how many calls of `self.mark` get the fault.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "a fault was set at the mark {}", "call triggered it", "calls triggered it"
     )

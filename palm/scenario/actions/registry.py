@@ -30,7 +30,6 @@ class RegistryDown:
     disk.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "the registry was down", "request got no reply", "requests got no reply"
     )
@@ -46,7 +45,6 @@ class BackUp:
     state.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the registry's data was saved")
 
     def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
@@ -59,7 +57,6 @@ class LoseData:
     the last `registry.backup` action. If no backup was made, the registry restarts empty.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("the registry was down, and lost data")
     for_ns: Annotated[int, FieldKey("for", DURATION)]
 
@@ -75,7 +72,6 @@ class LoseQuorum:
     a majority of them are frozen.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "the registry had no quorum", "request got no reply", "requests got no reply"
     )
@@ -91,7 +87,6 @@ class ChangeLeader:
     resulting election, and afterwards every lease is reset to its full TTL.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "the registry's leader was down", "request got no reply", "requests got no reply"
     )
@@ -107,7 +102,6 @@ class Compact:
     revision gets a compaction error.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the registry compacted its history", "change", "changes")
 
     def perform(self, registry: RegistryFaults, step: str) -> ActionResult:
@@ -120,7 +114,6 @@ class LagWatch:
     ends are delivered immediately.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("watch events were delayed")
     by_ns: Annotated[int, FieldKey("by", DURATION)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -133,7 +126,6 @@ class LagWatch:
 class DropWatch:
     """Resets every connection to the registry (etcd) that carries an etcd watch."""
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("the watch connections broke", "connection", "connections")
 
     def inject(self, connections: ConnectionFaults) -> ActionResult:
@@ -148,7 +140,6 @@ class DropWriteReplies:
     effect: all, none, or a random subset.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText("replies to registry writes were lost", "reply", "replies")
     writes: Annotated[int, FieldKey("writes", integer(1, 10_000))] = 1
     applied: Annotated[Applied, FieldKey("applied", one_of("which writes are applied", ["all", "none", "some"]))] = (
@@ -165,7 +156,6 @@ class RejectPasswords:
     issues no new ones.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "the registry rejected all passwords", "request was refused", "requests were refused"
     )
@@ -181,7 +171,6 @@ class EnableSecureMode:
     cluster can connect to its servers.
     """
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText(
         "secure mode was turned on", "instance switched", "instances switched"
     )
@@ -194,7 +183,6 @@ class EnableSecureMode:
 class DisableSecureMode:
     """Turns secure mode off, as `palm secure off` does."""
 
-    has_duration: ClassVar[bool] = False
     report_text: ClassVar[ReportText] = ReportText(
         "secure mode was turned off", "instance switched", "instances switched"
     )

@@ -21,7 +21,6 @@ TIMED_FAULTS = ("freeze", "delay")
 class ServiceDown:
     """Makes a simulated external service reset its connections and refuse new ones, without losing its data."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("the service {} was down", "connection failed", "connections failed")
     service: Annotated[str, FieldKey("service", TEXT)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -36,7 +35,6 @@ class ServiceSlow:
     executes a delayed request even if the client has timed out.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "the service {} was slow", "request was delayed", "requests were delayed"
     )
@@ -52,7 +50,6 @@ class ServiceSlow:
 class LoseReplies:
     """Makes a simulated external service execute its requests but lose the replies."""
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText("replies of the service {} were lost", "reply", "replies")
     service: Annotated[str, FieldKey("service", TEXT)]
     for_ns: Annotated[int, FieldKey("for", DURATION)]
@@ -71,7 +68,6 @@ class Intercept:
     crashes always restarts after one second.
     """
 
-    has_duration: ClassVar[bool] = True
     report_text: ClassVar[ReportText] = ReportText(
         "a fault was set at the operation {}", "operation triggered it", "operations triggered it"
     )
