@@ -11,6 +11,7 @@ import math
 from typing import TYPE_CHECKING, Any, Callable, Sequence
 
 from palm.core.kinds import kind_of, traits_of
+from palm.core.reduction.keys import EncodedKey
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
 from palm.runtime.user_code.queues.fold import ReductionSettings
@@ -83,7 +84,7 @@ def _check(
 
     def key_of(payload: bytes) -> object:
         result_key = None if key is None else key(payload)
-        if not (result_key is None or isinstance(result_key, bytes | str)):
+        if not (result_key is None or isinstance(result_key, bytes | str | EncodedKey)):
             raise AssertionError(
                 f"key is {type(result_key).__name__}, but must be bytes or str: key({payload!r}) = {result_key!r}"
             )

@@ -6,15 +6,15 @@ results can be joined into one payload without being decoded.
 
 from __future__ import annotations
 
-from itertools import repeat
-from typing import Sequence
+from itertools import chain, repeat
+from typing import Any, Iterator, Sequence
 
 from google.protobuf.message import DecodeError
 
 from palm.core.reduction.folding import MAX_KEYS, FoldEntry, Table, TableCodec
 from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
-from palm.wire.palm_pb2 import Fold
+from palm.wire.palm_pb2 import Fold, KeyIdentities
 
 
 def encode_table(table: Table) -> bytes:
@@ -27,7 +27,16 @@ def encode_table(table: Table) -> bytes:
         failed_key=[entry.key for entry in failed],
         failure=[entry.value for entry in failed],
         failed_first=[entry.first for entry in failed],
+        identities=_encode_identities(succeeded),
+        failed_identities=_encode_identities(failed),
     ).SerializeToString()
+
+
+def _encode_identities(table: Table) -> list[KeyIdentities]:
+    identities: list[Any] = [entry.identity for entry in table]
+    if not table or identities[0] is None:
+        return []
+    return [KeyIdentities(count=len(table), identity=identities if any(identities) else ())]
 
 
 def decode_tables(raw: bytes) -> list[FoldEntry]:
@@ -35,8 +44,18 @@ def decode_tables(raw: bytes) -> list[FoldEntry]:
     Raises `BadFrame` if the data is malformed.
     """
     fold = _parse_table(raw)
-    entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:]))
-    return entries + list(map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True)))
+    identities = _decode_identities(fold)
+    entries = list(map(FoldEntry, fold.key[:], fold.value[:], fold.first[:], repeat(False), identities))
+    entries += map(FoldEntry, fold.failed_key[:], fold.failure[:], fold.failed_first[:], repeat(True), identities)
+    return entries
+
+
+def _decode_identities(fold: Fold) -> Iterator[str | None]:
+    """Return the identities of all keys, with those of failed keys last."""
+    tables = [*fold.identities, *fold.failed_identities]
+    if sum(table.count for table in tables) != len(fold.key) + len(fold.failed_key):
+        return repeat(None)
+    return chain.from_iterable(table.identity[:] or repeat("", table.count) for table in tables)
 
 
 TABLE_CODEC = TableCodec(encode_table, decode_tables, encode_failure)
@@ -67,6 +86,8 @@ def _parse_table(raw: bytes) -> Fold:
     keys, failed = len(fold.key), len(fold.failed_key)
     if not len(fold.value) == len(fold.first) == keys or not len(fold.failure) == len(fold.failed_first) == failed:
         raise BadFrame("the lists of keys and values in a partial result differ in length")
+    if any(len(table.identity) not in (0, table.count) for table in (*fold.identities, *fold.failed_identities)):
+        raise BadFrame("the lists of keys and identities in a partial result differ in length")
     return fold
 
 

@@ -7,6 +7,8 @@ the client, and the other keys are spread over as many requests as necessary.
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Failure
 from palm.core.reduction.folding import FoldEntry, TableCodec
@@ -18,8 +20,8 @@ reduce server's answers far below the maximum size of a message.
 """
 
 ENTRY_OVERHEAD_BYTES = 32
-"""An upper bound on the bytes needed to encode one entry of a partial result, not counting the entry's key and
-value.
+"""An upper bound on the bytes needed to encode one entry of a partial result, not counting the entry's key,
+identity and value.
 """
 
 
@@ -49,10 +51,12 @@ class TableMerge:
         if sum(map(len, tables)) <= REQUEST_BYTES:
             self._targets = {0: None} if tables else {}
             return [b"".join(tables)] if tables else []
-        by_key: dict[bytes, list[FoldEntry]] = {}
-        for table in tables:
-            for entry in self._codec.decode(table):
-                by_key.setdefault(entry.key, []).append(entry)
+        decoded = [entry for table in tables for entry in self._codec.decode(table)]
+        if any(entry.identity is None for entry in decoded):  # as if the tables had been concatenated
+            decoded = [replace(entry, identity=None) for entry in decoded]
+        by_key: dict[bytes | str, list[FoldEntry]] = {}
+        for entry in decoded:
+            by_key.setdefault(entry.group, []).append(entry)
         merged: list[list[FoldEntry]] = []
         small: list[list[FoldEntry]] = []
         requests: list[bytes] = []
@@ -115,8 +119,10 @@ class TableMerge:
             "(keep less for each key, or set `every` on the server to reduce smaller groups)"
         )
         failure = Failure("TOO_LARGE", "PayloadTooLarge", text, "", self._reducer.server, self._reducer.function)
-        return FoldEntry(key, self._codec.encode_failure(failure), min(entry.first for entry in entries), True)
+        first = min(entry.first for entry in entries)
+        return replace(entries[0], value=self._codec.encode_failure(failure), first=first, failed=True)
 
 
 def _size(entries: list[FoldEntry]) -> int:
-    return sum([len(entry.key) + len(entry.value) + ENTRY_OVERHEAD_BYTES for entry in entries])
+    sizes = [len(entry.key) + len((entry.identity or "").encode()) + len(entry.value) for entry in entries]
+    return sum(sizes) + ENTRY_OVERHEAD_BYTES * len(entries)

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult
+from palm.core.reduction.keys import Key
 
 FAN_IN = 32
 """Maximum number of values that are combined in one call to the process that runs the reduce function. A higher limit
@@ -92,7 +93,7 @@ class TreeFold:
     The limits on the size of a partial result are the same as in `palm.core.reduction.folding.Folding`.
     """
 
-    def __init__(self, messages: Sequence[tuple[int, Mapping[bytes, bytes]]], *, every: int, limit_bytes: int) -> None:
+    def __init__(self, messages: Sequence[tuple[int, Mapping[Key, bytes]]], *, every: int, limit_bytes: int) -> None:
         """Start a reduction. `messages` holds each message's sequence number and its values by key, in sequence
         order.
         """
@@ -131,7 +132,7 @@ class TreeFold:
             if len(group) == 1:
                 nodes += group
                 continue
-            values: dict[bytes, bytes] = {}
+            values: dict[Key, bytes] = {}
             failures: list[object] = []
             for key, row in _by_key(group).items():
                 result = next(outcomes) if len(row) > 1 else row[0]
@@ -184,20 +185,20 @@ class TreeFold:
         )
 
 
-def _by_key(group: Sequence[_Node]) -> dict[bytes, Row]:
-    rows: dict[bytes, list[bytes]] = {}
+def _by_key(group: Sequence[_Node]) -> dict[Key, Row]:
+    rows: dict[Key, list[bytes]] = {}
     for node in group:
         for key, value in node.partial.values.items():
             rows.setdefault(key, []).append(value)
     return {key: tuple(row) for key, row in rows.items()}
 
 
-def _leaf(sequence: int, values: dict[bytes, bytes]) -> PartialResult:
+def _leaf(sequence: int, values: dict[Key, bytes]) -> PartialResult:
     return PartialResult(sequence, 1, values, dict.fromkeys(values, sequence), _size(values))
 
 
-def _parent(group: Sequence[_Node], values: dict[bytes, bytes]) -> PartialResult:
-    firsts: dict[bytes, int] = {}
+def _parent(group: Sequence[_Node], values: dict[Key, bytes]) -> PartialResult:
+    firsts: dict[Key, int] = {}
     for node in reversed(group):
         firsts |= node.partial.first_sequences
     return PartialResult(
@@ -205,5 +206,5 @@ def _parent(group: Sequence[_Node], values: dict[bytes, bytes]) -> PartialResult
     )
 
 
-def _size(values: Mapping[bytes, bytes]) -> int:
+def _size(values: Mapping[Key, bytes]) -> int:
     return sum(len(key) + len(value) + 16 for key, value in values.items())

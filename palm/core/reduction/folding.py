@@ -10,8 +10,8 @@ final result (see `palm.core.client.reduction`).
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import compress
-from typing import Callable, NamedTuple, Sequence
+from itertools import compress, repeat
+from typing import Callable, Iterable, NamedTuple, Sequence, cast
 
 import msgspec
 
@@ -20,6 +20,7 @@ from palm.core.delivery.joins import JoinResult, Zip
 from palm.core.delivery.parts import PartGroup, sequences_of
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
+from palm.core.reduction.keys import Key, encoding_and_identity
 
 MAX_SPAN = 4_096
 """Maximum number of consecutive messages that are combined into one partial result. This maximum equals the number of
@@ -34,7 +35,6 @@ message.
 Pack = Callable[[Sequence[bytes]], bytes]
 """A function that packs several payloads, all derived from one input message, into a single payload."""
 
-Key = Callable[[bytes], bytes]
 Function = Callable[[bytes, bytes], bytes]
 
 
@@ -70,6 +70,13 @@ class FoldEntry(msgspec.Struct, frozen=True, gc=False):
     first: int
     """The sequence number of the first message with this key."""
     failed: bool = False
+    identity: str | None = ""
+    """The key's identity (see `palm.core.reduction.keys`), or None if an older release has handled the table."""
+
+    @property
+    def group(self) -> bytes | str:
+        """A value that is equal for the entries that must be merged."""
+        return self.identity or self.key
 
 
 Table = Sequence[FoldEntry]
@@ -91,7 +98,7 @@ class UserCodeError(Exception):
     The `key` attribute is the key being reduced, or None if the exception came from the key function.
     """
 
-    def __init__(self, key: bytes | None) -> None:
+    def __init__(self, key: Key | None) -> None:
         super().__init__(key)
         self.key = key
 
@@ -102,8 +109,8 @@ class PartialResult:
 
     first: int
     count: int = 0
-    values: dict[bytes, bytes] = field(default_factory=dict)
-    first_sequences: dict[bytes, int] = field(default_factory=dict)
+    values: dict[Key, bytes] = field(default_factory=dict)
+    first_sequences: dict[Key, int] = field(default_factory=dict)
     size_bytes: int = 0
 
     @property
@@ -112,7 +119,10 @@ class PartialResult:
 
     def table(self) -> list[FoldEntry]:
         firsts = map(self.first_sequences.__getitem__, self.values)
-        return list(map(FoldEntry, self.values, self.values.values(), firsts))
+        if set(map(type, self.values)) <= {bytes}:
+            return list(map(FoldEntry, cast(Iterable[bytes], self.values), self.values.values(), firsts))
+        keys, identities = zip(*map(encoding_and_identity, self.values), strict=True)
+        return list(map(FoldEntry, keys, self.values.values(), firsts, repeat(False), identities))
 
 
 class Folding:
@@ -125,7 +135,7 @@ class Folding:
     def __init__(
         self,
         function: Function,
-        key: Key | None,
+        key: Callable[[bytes], Key] | None,
         *,
         every: int,
         limit_bytes: int,
@@ -165,7 +175,7 @@ class Folding:
         ):
             partial = PartialResult(sequence)
         values, size_bytes, key_of, function = partial.values, partial.size_bytes, self._key, self._function
-        updated: dict[bytes, bytes] = {}
+        updated: dict[Key, bytes] = {}
         try:
             for payload in payloads:
                 key = None
@@ -198,25 +208,27 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
     If the reduce function raises an exception for one key, the other keys are not affected. The `failed` callback
     encodes an exception from the reduce function as bytes, which are stored in place of the key's value.
     """
-    folded: dict[bytes, FoldEntry] = {}
+    folded: dict[bytes | str, FoldEntry] = {}
     for entry in tables:
-        key = entry.key
-        before = folded.get(key)
+        group = entry.identity or entry.key  # as `entry.group`, without a call for each entry
+        before = folded.get(group)
         if before is None:
-            folded[key] = entry
+            folded[group] = entry
             continue
-        first = before.first if before.first < entry.first else entry.first
-        if before.failed or entry.failed:
-            folded[key] = FoldEntry(key, before.value if before.failed else entry.value, first, True)
-            continue
+        value, has_failed = before.value, before.failed
+        if entry.failed and not has_failed:
+            value, has_failed = entry.value, True
         try:
-            folded[key] = FoldEntry(key, function(before.value, entry.value), first)
+            if not has_failed:
+                value = function(value, entry.value)
         except KeyboardInterrupt:  # as in `Folding.add`
             raise
         except BaseException as error:  # as in `Folding.add`
-            user_error = UserCodeError(key)
+            user_error = UserCodeError(before.key)
             user_error.__cause__ = error
-            folded[key] = FoldEntry(key, failed(user_error, key), first, True)
+            value, has_failed = failed(user_error, before.key), True
+        first = before.first if before.first < entry.first else entry.first
+        folded[group] = FoldEntry(before.key, value, first, has_failed, before.identity)
     return list(folded.values())
 
 

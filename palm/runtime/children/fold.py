@@ -8,12 +8,16 @@ do not depend on each other are submitted together, and are spread over the chil
 from __future__ import annotations
 
 from collections.abc import Generator, Mapping, Sequence
+from operator import attrgetter
 from typing import Any
+
+from msgspec.structs import replace
 
 from palm.core.effect import Invoke
 from palm.core.message import Batch, Failure, Payload, PayloadForm, Split, Status, select_items
 from palm.core.reduction.fold_rounds import ListFolds, Row, TreeFold
 from palm.core.reduction.folding import FoldEntry, PartialResult
+from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
 from palm.errors import BadFrame
 from palm.runtime.children.queue import ChildQueue
 from palm.runtime.user_code.queues.context import CallContext
@@ -23,6 +27,7 @@ from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
+from palm.wire.keys import unpack_key
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
 """A group of independent calls of one function, which run as one step of a reduction. The tuple holds the function's
@@ -111,7 +116,7 @@ class FoldInChildren(RunningFold):
             yield from self._fold_messages(parts)
 
     def _fold_messages(self, parts: dict[int, list[bytes]]) -> Steps:
-        by_key: dict[tuple[int, bytes], list[bytes]] = {}
+        by_key: dict[tuple[int, Key], list[bytes]] = {}
         all_parts = [(position, part) for position, message_parts in parts.items() for part in message_parts]
         keys: Sequence[Any] = [b""] * len(all_parts)
         if self._reducing.key is not None and all_parts:
@@ -120,7 +125,7 @@ class FoldInChildren(RunningFold):
                 for outcome in (yield "key", [part for _, part in all_parts], [position for position, _ in all_parts])
             ]
         for (position, part), key in zip(all_parts, keys, strict=True):
-            if isinstance(key, bytes):
+            if isinstance(key, bytes | EncodedKey):
                 by_key.setdefault((position, key), []).append(part)
             else:
                 self._item_outcomes[position] = key
@@ -129,7 +134,7 @@ class FoldInChildren(RunningFold):
             folds.record_results((yield from self._fold_rows(rows)))
         for (position, _), reason in folds.failed.items():
             self._item_outcomes[position] = reason
-        values: dict[int, dict[bytes, bytes]] = {
+        values: dict[int, dict[Key, bytes]] = {
             position: {} for position in parts if self._item_outcomes[position] is None
         }
         for (position, key), value in folds.values.items():
@@ -152,12 +157,12 @@ class FoldInChildren(RunningFold):
         """Combine messages that hold per-key partial results. If the values for one key cannot be combined, the failure
         affects only that key's result.
         """
-        entries = [((position, entry.key), entry) for position, table in tables.items() for entry in table]
-        first_sequences: dict[tuple[int, bytes], int] = {}
-        failed: dict[tuple[int, bytes], bytes] = {}
-        values: dict[tuple[int, bytes], list[bytes]] = {}
+        entries = [((position, entry.group), entry) for position, table in tables.items() for entry in table]
+        earliest: dict[tuple[int, bytes | str], FoldEntry] = {}
+        failed: dict[tuple[int, bytes | str], bytes] = {}
+        values: dict[tuple[int, bytes | str], list[bytes]] = {}
         for key, entry in entries:
-            first_sequences[key] = min(entry.first, first_sequences.get(key, entry.first))
+            earliest[key] = min(earliest.get(key, entry), entry, key=attrgetter("first"))
             if entry.failed:
                 failed.setdefault(key, entry.value)
             else:
@@ -168,12 +173,12 @@ class FoldInChildren(RunningFold):
         for key, reason in lists.failed.items():
             failure: Failure = reason.evidence if isinstance(reason, Lost) else reason  # type: ignore[assignment]  # see `_fold_rows`
             self.merge_failures[self.order[key[0]]] = failure
-            failed[key] = encode_failure(failure._replace(text=f"key {key[1]!r:.200}: {failure.text}"))
+            failed[key] = encode_failure(failure._replace(text=f"key {earliest[key].key!r:.200}: {failure.text}"))
         folded = lists.values
         by_position: dict[int, list[FoldEntry]] = {position: [] for position in tables}
-        for key, first in first_sequences.items():
+        for key, entry in earliest.items():
             is_bad = key in failed
-            by_position[key[0]].append(FoldEntry(key[1], failed[key] if is_bad else folded[key], first, is_bad))
+            by_position[key[0]].append(replace(entry, value=failed[key] if is_bad else folded[key], failed=is_bad))
         for position, table in by_position.items():
             self._item_outcomes[position] = self._encode_table(table, self.attempt(self.order[position]))
 
@@ -189,8 +194,10 @@ class FoldInChildren(RunningFold):
 
     def _key_from(self, outcome: object) -> object:
         if outcome is Status.EMPTY:
-            return b""
-        return outcome if isinstance(outcome, bytes | Failure | Lost) else self._bad_result("key", outcome)
+            return NONE_KEY
+        if isinstance(outcome, bytes):
+            return unpack_key(outcome)
+        return outcome if isinstance(outcome, Failure | Lost) else self._bad_result("key", outcome)
 
     def _bad_result(self, name: str, outcome: object) -> Failure:
         returned = f"{len(outcome.results)} results" if isinstance(outcome, Split) else "nothing"

@@ -20,6 +20,7 @@ from palm.core.kinds import Traits
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.core.message import Failure, Payload, PayloadForm, Status
 from palm.core.reduction.folding import MAX_KEYS, Folding, PartialResult, Span, Table, UserCodeError, fold_tables
+from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
 from palm.core.server.spread import Columns
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
@@ -276,15 +277,15 @@ class FoldCall(RunningFold):
             raise RefusedResult("TOO_LARGE", "PayloadTooLarge", text)
         return result
 
-    def _key_of(self, payload: bytes) -> bytes:
+    def _key_of(self, payload: bytes) -> Key:
         assert self._key is not None, "only called for a reducer with a key"
         key = self._key(payload)
-        if type(key) is bytes:
+        if type(key) is bytes or type(key) is EncodedKey:
             return key
         if isinstance(key, str):
-            return key.encode()
+            return key.encode().decode()  # a plain `str`, and only this message fails if it cannot be encoded
         if key is None:
-            return b""
+            return NONE_KEY
         raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, but bytes or str are needed")
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:

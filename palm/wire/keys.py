@@ -1,0 +1,79 @@
+"""Converts the values that a reducer's `key` method returns into keys (see `palm.core.reduction.keys`)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Set
+from dataclasses import fields, is_dataclass
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+import msgspec
+
+from palm.core.reduction.keys import EncodedKey, Key, encoding_and_identity
+from palm.wire.pydantic_payloads import is_model
+from palm.wire.values import time_class
+
+_EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
+_PACKED = b"\xffpalm key\xff"
+"""The prefix of a key that a Python child process returns. A worker in another language returns the bare bytes."""
+
+
+def encode_key(encode: Callable[[Any], bytes], value: Any) -> Key:
+    """Return the key for a value, which `encode` converts into bytes according to a type hint."""
+    encoded = encode(value)
+    if isinstance(value, str) and encoded == value.encode():
+        return encoded.decode()
+    try:
+        return EncodedKey(encoded, _identity(value))
+    except TypeError:
+        return EncodedKey(encoded, f"{type(value).__qualname__} {encoded.hex()}")
+
+
+def _identity(value: Any) -> str:
+    """Return a text that is the same for equal values in every process. Raises TypeError for an unknown class."""
+    if isinstance(value, str):
+        return str.__repr__(value)
+    if isinstance(value, int | float | Decimal):
+        return str(Decimal(value or 0).normalize(_EXACT))
+    if isinstance(value, tuple | list):
+        return f"{'tuple' if isinstance(value, tuple) else 'list'}({','.join(map(_identity, value))})"
+    if isinstance(value, Set):
+        return f"set({','.join(sorted(map(_identity, value)))})"
+    if isinstance(value, Mapping):
+        return f"dict({','.join(sorted(map(_identity, value.items())))})"
+    if isinstance(value, bytes | bytearray):
+        return repr(bytes(value))
+    if value is None or isinstance(value, UUID):
+        return repr(value)
+    if (kind := time_class(type(value))) is not None:
+        if kind.__name__ == "datetime" and value.utcoffset() is not None:
+            return f"utc({value.replace(tzinfo=None) - kind.min - value.utcoffset()})"
+        return f"{kind.__name__}({value})"
+    return f"{type(value).__qualname__}({_identity(_compared_fields(value))})"
+
+
+def _compared_fields(value: Any) -> Any:
+    if isinstance(value, Enum):
+        return value.name or value.value  # an empty `Flag` has no name
+    if is_dataclass(value):
+        return [getattr(value, field.name) for field in fields(value) if field.compare]
+    if isinstance(value, msgspec.Struct):
+        return msgspec.structs.astuple(value)
+    if is_model(value):
+        return dict(value)
+    raise TypeError(f"cannot tell which values of {type(value).__name__} are equal")
+
+
+def pack_key(key: Key) -> bytes:
+    """Convert a key into a payload, so that a child process can return it."""
+    return _PACKED + msgspec.msgpack.encode(encoding_and_identity(key))
+
+
+def unpack_key(payload: bytes) -> Key:
+    """Return the key in a payload that a child process has returned."""
+    if not payload.startswith(_PACKED):
+        return payload
+    encoded, identity = msgspec.msgpack.decode(payload[len(_PACKED) :], type=tuple[bytes, str])
+    return EncodedKey(encoded, identity) if identity else encoded

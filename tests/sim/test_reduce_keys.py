@@ -1,0 +1,113 @@
+"""A reduction groups messages as a dict would, wherever the keys are computed and merged."""
+
+from dataclasses import dataclass, field
+from datetime import UTC, date, datetime, timedelta, timezone
+from decimal import Decimal
+from enum import Enum
+from itertools import combinations
+from typing import Any
+
+import pydantic
+import pytest
+
+import palm
+from palm import ReduceServer
+from palm.core.client import reduction_merge
+from palm.core.client.reduction_merge import TableMerge
+from palm.core.reduction.folding import FoldEntry, fold_tables
+from palm.core.route import parse_route
+from palm.testing.simulate import simulate
+from palm.wire.fold import TABLE_CODEC, decode_tables, encode_table
+from palm.wire.keys import encode_key
+from palm.wire.palm_pb2 import Fold
+from palm.wire.payloads import codec_of
+
+
+class Tags(pydantic.BaseModel):
+    ids: frozenset[int]
+
+
+@dataclass
+class Place:
+    name: str
+    note: str = field(default="", compare=False)
+
+
+class Color(Enum):
+    RED = "a"
+
+
+NOON = datetime(2026, 1, 1, 12, tzinfo=UTC)
+UNTYPED = [None, "", b"", "a", b"a", "None", "'a", "x" * 70, "x" * 71]
+TYPED = [
+    *(None, "", "1", 1, 1.0, True, Decimal("1.0"), Decimal("1.00"), "1.0", 0, -0.0, 0.1, Decimal("0.1"), 10**40),
+    *(10**40 + 1, (1, "a"), (1.0, "a"), [1, "a"], ("1", "a"), {"a": 1, "b": 2}, {"b": 2, "a": 1}, {1: 1}, {"1": 1}),
+    *(Tags(ids=[0, 8, 16]), Tags(ids=[16, 8, 0]), Tags(ids=[0, 8]), Place("a"), Place("a", "b"), Color.RED, "a"),
+    *(NOON, NOON.astimezone(timezone(timedelta(hours=2))), NOON.replace(tzinfo=None), date(2026, 1, 1), "2026-01-01"),
+]
+
+
+class Untyped(ReduceServer):
+    every = 200
+
+    def key(self, payload):
+        return UNTYPED[int(payload) % len(UNTYPED)]
+
+    def join(self, one, other):
+        return one + b" " + other
+
+
+class Typed(Untyped):
+    @palm.function(codec="json")
+    def key(self, number: int) -> Any:
+        return TYPED[number % len(TYPED)]
+
+
+class InChild:
+    @palm.function(process=True)
+    def join(self, one, other):
+        return one + b" " + other
+
+
+class UntypedInChild(InChild, Untyped): ...
+
+
+class TypedInChild(InChild, Typed): ...
+
+
+@pytest.mark.parametrize(
+    ("kind", "keys", "request_bytes"),
+    [(Untyped, UNTYPED, 100), (Typed, TYPED, 10**6), (UntypedInChild, UNTYPED, 10**6), (TypedInChild, TYPED, 300)],
+)
+def test_keys_are_compared_as_in_python(kind, keys, request_bytes, monkeypatch):
+    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", request_bytes)
+    monkeypatch.setattr("palm.core.reduction.folding.MAX_SPAN", 7)
+    monkeypatch.setattr("palm.core.reduction.fold_rounds.MAX_SPAN", 7)
+    groups = {}
+    for number in range(2 * len(keys)):
+        groups.setdefault(keys.index(keys[number % len(keys)]), []).append(b"%d" % number)
+    with simulate(kind, name="keys", seed=1) as sim:
+        results = list(sim.client().map([b"%d" % number for number in range(2 * len(keys))], "keys.join"))
+    assert results == list(map(b" ".join, groups.values()))
+
+
+def test_key_of_an_unknown_class_is_compared_by_its_encoding():
+    keys = [encode_key(codec_of(None, "pickle").encode, value) for value in (1j, 2j, range(3), (1, 1j))]
+    assert all(one != other for one, other in combinations(keys, 2))
+    assert encode_key(codec_of(None, "pickle").encode, 1j) == keys[0]
+
+
+def test_tables_of_an_older_release_are_merged_by_the_bytes_of_their_keys(monkeypatch):
+    """An older release knows no identities, so its "a" must join ours, also in every later merge."""
+
+    def merged(*tables):
+        return encode_table(fold_tables(decode_tables(b"".join(tables)), bytes.__add__, None))
+
+    old = Fold(key=[b"a"], value=[b"1"], first=[1]).SerializeToString()
+    before, after = (encode_table([FoldEntry(b"a", b"%d" % first, first, identity="'a")]) for first in (0, 2))
+    assert Fold.FromString(before).key == [b"a"]
+    assert decode_tables(merged(merged(before, old), after)) == [FoldEntry(b"a", b"012", 0, identity=None)]
+    monkeypatch.setattr(reduction_merge, "REQUEST_BYTES", len(before + old + after) - 1)
+    monkeypatch.setattr(reduction_merge, "ENTRY_OVERHEAD_BYTES", 0)
+    [request] = TableMerge([before, old, after], TABLE_CODEC, parse_route("keys.join")[0]).requests()
+    assert decode_tables(merged(request)) == [FoldEntry(b"a", b"012", 0, identity=None)]
