@@ -30,7 +30,6 @@ from palm.sim.user_code.origin import is_importing
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.refusals import SOCKET
 from palm.sim.user_code.refused_calls import refusal
-from palm.sim.user_code.system_calls import per_process
 
 real_poll = select.poll
 _numbers = count(1 << 24)  # far above any real descriptor
@@ -64,7 +63,6 @@ def register(descriptor: int, selectable: Selectable) -> None:
 
 def install(patches: Patches) -> None:
     """Patch the `socket` and `select` modules with simulated sockets, name resolution and polling."""
-    patches.wrap(socket, "gethostname", lambda real: per_process(real, lambda environment: environment.machine))
     patches.set(socket.socket, "__new__", staticmethod(_new(socket.socket.__new__)))
     patches.wrap(socket, "getaddrinfo", _getaddrinfo)
     patches.wrap(socket, "gethostbyname", _gethostbyname)

@@ -18,8 +18,7 @@ from types import BuiltinMethodType, ModuleType
 from weakref import WeakKeyDictionary
 
 from palm.sim.user_code import clocks
-from palm.sim.user_code.environment import current_environment
-from palm.sim.user_code.locks import SIMULATED, allocate
+from palm.sim.user_code.locks import SIMULATED
 from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.real_io import watch_open_sqlite
 from palm.sim.user_code.references import ModuleScan, Reference, references_in
@@ -32,6 +31,8 @@ with `from module import name`, the library's reference is replaced too. The sim
 only given to libraries that read the current date. Other libraries keep the real classes, because a check such as
 `type(x) is datetime` would fail with the simulated class.
 """
+_HARMLESS = TOOLS | {"palm", "encodings"}
+"""The packages whose modules create nothing that makes a search of the heap necessary."""
 _READS_CURRENT_DATE = re.compile(rb"\bdate(?:time)?\.(?:now|utcnow|today)\b")
 
 
@@ -47,6 +48,8 @@ class Adoption:
         Each entry also records how many attributes the module or class had when it was searched.
         """
         self._scan = ModuleScan()
+        self._imported_inside: set[str] = set()
+        """The modules that were imported in the sandbox, which has seen their thread-locals and SQLite connections."""
         self._in_libraries: list[Reference] = []
 
     def adopt(self, holder: ModuleType | type, *, is_user_code: bool = True) -> None:
@@ -66,7 +69,8 @@ class Adoption:
         module import name`.
         """
         names = self._scan.new_names()
-        if names:
+        self._patches.undo.append(lambda: self._imported_inside.update(self._scan.new_names()))
+        if any(name.partition(".")[0] not in _HARMLESS for name in names - self._imported_inside):
             separate_thread_locals()
             watch_open_sqlite()
         for name in names:
@@ -84,7 +88,7 @@ class Adoption:
         for reference in references:
             value = reference.get()
             if type(value) in SIMULATED and id(value) not in self._patches.replaced:
-                self._patches.replaced[id(value)] = value, SIMULATED[type(value)](allocate(), current_environment)
+                self._patches.replaced[id(value)] = value, SIMULATED[type(value)]()
             replacement = self._replacement(value)
             if replacement is not None:
                 reference.put(replacement)

@@ -4,98 +4,76 @@ them.
 
 from __future__ import annotations
 
+import copyreg
 import datetime as datetime_module
 import os
 import time
-from collections.abc import Callable
 from datetime import date as _RealDate
 from datetime import datetime as _RealDatetime
+from functools import partial
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.environment import Environment, current_environment
-
-
-def seconds(real: Callable[[], float], read: Callable[[Environment], int]) -> Callable[[], float]:
-    def seconds() -> float:
-        environment = current_environment()
-        return real() if environment is None else read(environment) / NANOSECONDS
-
-    return seconds
-
-
-def nanoseconds(real: Callable[[], int], read: Callable[[Environment], int]) -> Callable[[], int]:
-    def nanoseconds() -> int:
-        environment = current_environment()
-        return real() if environment is None else read(environment)
-
-    return nanoseconds
-
-
-def sleep(real: Callable[[float], None]) -> Callable[[float], None]:
-    def sleep(secs: float) -> None:
-        environment = current_environment()
-        if environment is None:
-            real(secs)
-        elif secs < 0:
-            raise ValueError("sleep length must be non-negative")
-        else:
-            environment.pause(round(secs * NANOSECONDS))
-
-    return sleep
-
-
-def time_converter(real: Callable[..., Any]) -> Callable[..., Any]:
-    """Wrap `localtime`, `gmtime` or `ctime`, whose argument defaults to the current time."""
-    utc = time.asctime if real is time.ctime else None
-    to_utc = time.gmtime
-
-    def time_converter(secs: float | None = None) -> Any:
-        environment = current_environment()
-        if environment is None:
-            return real(secs)
-        moment = to_utc(environment.wall() / NANOSECONDS if secs is None else secs)
-        return moment if utc is None else utc(moment)
-
-    return time_converter
-
-
-def clock_gettime(real: Callable[[int], Any], scale: Callable[[int], Any]) -> Callable[[int], Any]:
-    def clock_gettime(clk_id: int) -> Any:
-        environment = current_environment()
-        if environment is None:
-            return real(clk_id)
-        return scale(environment.wall() if clk_id in _WALL_CLOCKS else environment.monotonic())
-
-    return clock_gettime
-
+from palm.sim.user_code.patches import Patches
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
+_real_gmtime, _real_strftime = time.gmtime, time.strftime
 
 
-def times(real: Callable[[], os.times_result]) -> Callable[[], os.times_result]:
-    def times() -> os.times_result:
-        environment = current_environment()
-        if environment is None:
-            return real()
-        elapsed_s = environment.monotonic() / NANOSECONDS
-        return os.times_result((elapsed_s, 0.0, 0.0, 0.0, elapsed_s))
+def install(patches: Patches) -> None:
+    """Patch the standard library's clocks and `sleep`, and set the local time zone to UTC."""
+    patches.simulate(time, "time", lambda environment: environment.wall() / NANOSECONDS)
+    patches.simulate(time, "time_ns", lambda environment: environment.wall())
+    for name in ("monotonic", "perf_counter", "process_time", "thread_time"):
+        patches.simulate(time, name, lambda environment: environment.monotonic() / NANOSECONDS)
+        patches.simulate(time, f"{name}_ns", lambda environment: environment.monotonic())
+    patches.simulate(time, "clock_gettime", lambda environment, clock: _read_ns(environment, clock) / NANOSECONDS)
+    patches.simulate(time, "clock_gettime_ns", _read_ns)
+    patches.simulate(time, "sleep", _sleep)
+    patches.simulate(time, "localtime", _gmtime)
+    patches.simulate(time, "gmtime", _gmtime)
+    patches.simulate(time, "ctime", lambda environment, secs=None: time.asctime(_gmtime(environment, secs)))
+    patches.simulate(time, "strftime", _strftime)
+    patches.simulate(os, "times", _times)
+    patches.replace(datetime_module, "datetime", Datetime)
+    patches.replace(datetime_module, "date", Date)
+    for real in REAL_CLASSES.values():
+        copyreg.dispatch_table[real] = _reduce
+        patches.undo.append(partial(copyreg.dispatch_table.pop, real, None))
+    # Naive datetimes get the time zone from the C library, which no wrapper can intercept.
+    patches.undo.append(partial(_set_time_zone, os.environ.get("TZ")))
+    _set_time_zone("UTC")
 
-    return times
+
+def _set_time_zone(name: str | None) -> None:
+    os.environ.pop("TZ", None)
+    if name is not None:
+        os.environ["TZ"] = name
+    time.tzset()
 
 
-def strftime(real: Callable[..., str]) -> Callable[..., str]:
-    to_utc = time.gmtime
+def _read_ns(environment: Environment, clock: int) -> int:
+    return environment.wall() if clock in _WALL_CLOCKS else environment.monotonic()
 
-    def strftime(format: str, *moment: Any) -> str:
-        environment = current_environment()
-        return (
-            real(format, *moment)
-            if environment is None or moment
-            else real(format, to_utc(environment.wall() / NANOSECONDS))
-        )
 
-    return strftime
+def _sleep(environment: Environment, secs: float) -> None:
+    if secs < 0:
+        raise ValueError("sleep length must be non-negative")
+    environment.pause(round(secs * NANOSECONDS))
+
+
+def _gmtime(environment: Environment, secs: float | None = None) -> time.struct_time:
+    return _real_gmtime(environment.wall() / NANOSECONDS if secs is None else secs)
+
+
+def _strftime(environment: Environment, format: str, moment: time.struct_time | None = None) -> str:
+    return _real_strftime(format, _gmtime(environment) if moment is None else moment)
+
+
+def _times(environment: Environment) -> os.times_result:
+    elapsed_s = environment.monotonic() / NANOSECONDS
+    return os.times_result((elapsed_s, 0.0, 0.0, 0.0, elapsed_s))
 
 
 class _SameAsReal(type):
@@ -146,12 +124,7 @@ class Date(_RealDate, metaclass=_SameAsReal):
 
     @classmethod
     def today(cls) -> Any:
-        environment = current_environment()
-        if environment is None:
-            return super().today()
-        return cls.fromordinal(
-            _RealDatetime.fromtimestamp(environment.wall() / NANOSECONDS, datetime_module.UTC).toordinal()
-        )
+        return super().today() if current_environment() is None else cls.fromordinal(Datetime.now().toordinal())
 
 
 REAL_CLASSES: dict[type, type] = {Datetime: _RealDatetime, Date: _RealDate}
@@ -160,7 +133,7 @@ for _replacement, _real in REAL_CLASSES.items():
     _replacement.__module__, _replacement.__qualname__ = _real.__module__, _real.__qualname__
 
 
-def reduce(moment: datetime_module.date) -> tuple[Any, ...]:
+def _reduce(moment: datetime_module.date) -> tuple[Any, ...]:
     # pickle checks that `datetime.datetime` is the class of the object. The replacement has the same name, so the data
     # loads as the real class anywhere.
     replacement = Datetime if type(moment) is _RealDatetime else Date

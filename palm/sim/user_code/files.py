@@ -19,14 +19,15 @@ import sys
 import weakref
 from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
 from palm.sim.user_code import effects, file_backups
 from palm.sim.user_code.effects import Process, current_process
-from palm.sim.user_code.environment import current_environment, outside_user_code
-from palm.sim.user_code.locks import RLock, allocate
-from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.environment import Environment, current_environment, outside_user_code
+from palm.sim.user_code.locks import RLock
+from palm.sim.user_code.patches import Patches, in_user_code
 from palm.sim.user_code.real_io import RealIO
 from palm.sim.user_code.run_folder import name_in_run_folder
 
@@ -70,7 +71,7 @@ def install(patches: Patches) -> None:
     patches.wrap(os, "open", _os_open)
     patches.wrap(os, "close", _os_close)
     patches.wrap(os, "write", _os_write)
-    patches.wrap(os, "fsync", _fsync)
+    patches.simulate(os, "fsync", lambda environment, fd: None)  # power failures are not simulated
     patches.wrap(os, "utime", _accepting)
     patches.wrap(os.path, "expanduser", _expanduser)
     patches.set(shutil, "_USE_CP_SENDFILE", False)  # copy with writes that are reported
@@ -160,7 +161,7 @@ def _reporting_writes(opened: Any, name: str, buffering: int, newline: str | Non
     raw.truncate = partial(_accepting(io.FileIO.truncate), raw)
     kind = _BufferedRandom if raw.readable() else _BufferedWriter
     buffer = kind(raw, buffering if buffering > 1 else io.DEFAULT_BUFFER_SIZE)
-    vars(buffer)["_lock"] = RLock(allocate(), current_environment)
+    vars(buffer)["_lock"] = RLock()
     if not isinstance(opened, io.TextIOWrapper):
         return buffer
     io.TextIOWrapper.__init__(opened, buffer, opened.encoding, opened.errors, newline, opened.line_buffering)
@@ -245,15 +246,8 @@ def _os_write(real: Callable[[int, Any], int]) -> Callable[[int, Any], Any]:
     return write
 
 
-def _fsync(real: Callable[[Any], None]) -> Callable[[Any], None]:
-    """Wrap `fsync` so that user code does not wait for the disk. Power failures are not simulated."""
-    return lambda fd: real(fd) if current_environment() is None else None
-
-
 def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callable[..., Any]) -> Callable[..., Any]:
-    def operation(*args: Any, **kwargs: Any) -> Any:
-        if current_environment() is None:
-            return real(*args, **kwargs)
+    def operation(environment: Environment, *args: Any, **kwargs: Any) -> Any:
         arguments = [*args, *(kwargs[key] for key in ("path", "src", "dst") if key in kwargs)]
         folders = kwargs.get("dir_fd", kwargs.get("src_dir_fd")), kwargs.get("dir_fd", kwargs.get("dst_dir_fd"))
         paths = [
@@ -267,7 +261,7 @@ def _path_operation(operation_name: str, changed: tuple[int, ...], real: Callabl
         with effects.effect("file", f"{operation_name} {' to '.join(names)}", takes_time=True):
             return (_accepting(real) if operation_name == "truncate" else real)(*args, **kwargs)
 
-    return operation
+    return in_user_code(operation, real)
 
 
 def _in_folder(folder: Any, path: Any) -> str:
@@ -378,7 +372,6 @@ def _retire(descriptor: int) -> None:
 
 
 def _quietly(action: Callable[[], object]) -> None:
-    try:
+    # The disk may be full, or the process may have ended in the middle of a write.
+    with suppress(OSError, RuntimeError, ValueError):
         action()
-    except (OSError, RuntimeError, ValueError):  # the disk is full, or the process ended in the middle of a write
-        pass

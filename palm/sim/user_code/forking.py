@@ -15,7 +15,7 @@ from types import BuiltinMethodType, MethodType, MethodWrapperType
 from typing import Any, NoReturn
 
 from palm.sim.user_code.environment import current_environment, outside_user_code
-from palm.sim.user_code.locks import SIMULATED, Lock, RLock, allocate
+from palm.sim.user_code.locks import SIMULATED, Lock, RLock
 from palm.sim.user_code.mutable_parts import Contents, library_globals
 from palm.sim.user_code.refusals import KAFKA_CLIENT
 from palm.sim.user_code.refused_calls import refusal
@@ -58,7 +58,7 @@ class Copies:
     def _copy(self, value: Any) -> Any:
         kind = type(value)
         if kind in _LOCKS:
-            return _LOCKS[kind](allocate(), current_environment)
+            return _LOCKS[kind]()
         if kind.__module__ == "cimpl":  # confluent-kafka
             return _KafkaClient() if hasattr(kind, "poll") else value
         if _is_small_array(value):

@@ -12,14 +12,12 @@ from collections.abc import Callable
 from math import ceil
 from typing import Any
 
-from palm.sim.user_code.environment import Environment, current_environment
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.stacks import getcurrent
 
-_NS = 1_000_000_000
 allocate = threading.Lock
 """The real `threading.Lock` constructor, which creates a real lock even while the sandbox is installed."""
-
-GetEnvironment = Callable[[], Environment | None]
 
 
 class Lock:
@@ -29,21 +27,20 @@ class Lock:
     processes forever, a lock counts as released when the process that holds it dies.
     """
 
-    def __init__(self, lock: Any, environment: GetEnvironment) -> None:
-        self._lock = lock  # a real lock, whose type has no public name
-        self._get_environment = environment
+    def __init__(self) -> None:
+        self._lock: Any = allocate()
         self._waiting: list[Callable[[], None]] = []
         self._holder: Any = None
 
     def acquire(self, blocking: bool = True, timeout: float = -1) -> bool:
-        environment = self._get_environment()
+        environment = current_environment()
         self._release_if_orphaned()
         if environment is None or not blocking:
             if not self._lock.acquire(blocking, timeout):
                 return False
         else:
             # Rounded up, so that a caller that waits for the rest of a timeout sees the clock advance.
-            deadline = None if timeout < 0 else environment.monotonic() + ceil(timeout * _NS)
+            deadline = None if timeout < 0 else environment.monotonic() + ceil(timeout * NANOSECONDS)
             while not self._lock.acquire(False):
                 remaining_ns = None if deadline is None else deadline - environment.monotonic()
                 if remaining_ns is not None and remaining_ns <= 0:
@@ -75,8 +72,7 @@ class Lock:
         self._lock._at_fork_reinit()
         self._waiting.clear()
 
-    def __enter__(self) -> bool:
-        return self.acquire()
+    __enter__ = acquire
 
     def __exit__(self, *raised: object) -> None:
         self.release()
@@ -85,8 +81,8 @@ class Lock:
 class RLock:
     """A replacement for `threading.RLock`, which is owned by a simulated thread instead of a real one."""
 
-    def __init__(self, lock: Any, environment: GetEnvironment) -> None:
-        self._lock = Lock(lock, environment)
+    def __init__(self) -> None:
+        self._lock = Lock()
         self._owner: object = None
         self._count = 0
 
@@ -110,8 +106,7 @@ class RLock:
         """Return whether the lock is held, as `threading.RLock.locked` does from Python 3.14 on."""
         return self._lock.locked()
 
-    def __enter__(self) -> bool:
-        return self.acquire()
+    __enter__ = acquire
 
     def __exit__(self, *raised: object) -> None:
         self.release()
@@ -164,7 +159,7 @@ def lock_factory(real: Callable[..., Any], kind: type[Lock] | type[RLock]) -> Ca
     """
 
     def make(*args: Any, **kwargs: Any) -> Any:
-        return real(*args, **kwargs) if current_environment() is None else kind(allocate(), current_environment)
+        return real(*args, **kwargs) if current_environment() is None else kind()
 
     if not isinstance(real, type):
         return make

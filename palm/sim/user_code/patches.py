@@ -7,6 +7,8 @@ from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
 
+from palm.sim.user_code.environment import thread
+
 
 class Patches:
     """A set of monkey patches that are undone together, in reverse order."""
@@ -36,6 +38,10 @@ class Patches:
         if hasattr(holder, name):
             self.replace(holder, name, wrapper(getattr(holder, name)))
 
+    def simulate(self, holder: Any, name: str, simulated: Callable[..., Any]) -> None:
+        """Make user code call `simulated(environment, ...)` instead of a function, if this platform has it."""
+        self.wrap(holder, name, partial(in_user_code, simulated))
+
     def set(self, holder: Any, name: str, replacement: object) -> None:
         """Replace an attribute of the given object only. References that other modules obtained with `from module
         import name` keep the old value.
@@ -50,3 +56,13 @@ class Patches:
         while self.undo:
             self.undo.pop()()
         self.replaced.clear()
+
+
+def in_user_code(simulated: Callable[..., Any], real: Callable[..., Any]) -> Callable[..., Any]:
+    """Return a function that calls `simulated` in user code, with the `Environment` first, and `real` elsewhere."""
+
+    def call(*args: Any, **named: Any) -> Any:
+        environment = thread.current
+        return real(*args, **named) if environment is None else simulated(environment, *args, **named)
+
+    return call

@@ -29,9 +29,11 @@ from palm.sim.user_code.refusals import KAFKA_CLIENT
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
 MAX_PROFILE_EVENTS = 50_000
-"""How many calls and returns are followed at a time. After that, descriptors are checked only when user code
+"""How many calls and returns in servers are followed at a time. After that, descriptors are checked only when user code
 blocks or ends, which misses a connection that was closed in between and cannot name the library.
 """
+EVENTS_PER_SWITCH = 400
+"""The share of that limit which each entry into a server's code uses up, so that a long run is not followed forever."""
 _DATABASE_SUFFIXES = (".db", ".sqlite", ".sqlite3", ".duckdb", ".ddb", ".mdb", ".wal", "-wal", "/LOCK")
 _IGNORED = re.compile(r"\.log$|/palm-postgres-")
 """The paths of log files, and of the files and sockets of the server that `sim.postgres` has started."""
@@ -96,26 +98,27 @@ class RealIO:
             self._compares_versions = True
             self.versions.find_changed()
         self._events_left = MAX_PROFILE_EVENTS
-        if self._is_in_server:
-            self._set_profiler()
+        self._update_profiler()
 
     def stop_following_calls(self) -> None:
         self._events_left = 0
-        if sys.getprofile() == self._on_profile_event:
-            sys.setprofile(None)
+        self._update_profiler()
 
     def on_switch(self, environment: Environment | None) -> None:
         """Check the descriptors when the simulator enters or leaves a server's code."""
         process: Any = environment and environment.process
         is_in_server = process is not None and process.state.is_server
-        if self._poller is not None and (is_in_server or self._is_in_server):
+        if not (is_in_server or self._is_in_server):
+            return
+        if self._poller is not None:
             self._check(sys._getframe() if self._is_in_server else None)
-            self._set_profiler()
-        if self._compares_versions and (is_in_server or self._is_in_server):
-            for path in self.versions.find_changed():
-                if self._is_in_server and not _IGNORED.search(path):
-                    self.found.setdefault(path, UnseenEffect(f"a library wrote to {path} from C", is_external=False))
+        for path in self.versions.find_changed() if self._compares_versions else ():
+            if self._is_in_server and not _IGNORED.search(path):
+                self.found.setdefault(path, UnseenEffect(f"a library wrote to {path} from C", is_external=False))
         self._is_in_server = is_in_server
+        if self._events_left > 0:
+            self._events_left -= EVENTS_PER_SWITCH * is_in_server
+            self._update_profiler()
 
     def record(self, frame: FrameType, action: str, library: str = "", *, is_external: bool = True) -> None:
         """Record an effect of the code in `frame`, naming the library that the user's code has called."""
@@ -128,16 +131,16 @@ class RealIO:
         text = f"{location}{library or 'a library'} {action}"
         self.found.setdefault(action, UnseenEffect(text, is_external))
 
-    def _set_profiler(self) -> None:
-        if self._events_left > 0 and self._poller is not None and sys.getprofile() is None:
-            sys.setprofile(self._on_profile_event)
+    def _update_profiler(self) -> None:
+        """Profile only the servers' code, and leave another profiler alone."""
+        if sys.getprofile() in (None, self._on_profile_event):
+            is_wanted = self._is_in_server and self._events_left > 0 and self._poller is not None
+            sys.setprofile(self._on_profile_event if is_wanted else None)
 
     def _on_profile_event(self, frame: FrameType, event: str, function: Any) -> None:
         self._events_left -= 1
         if self._events_left <= 0:
             self.stop_following_calls()
-        if not self._is_in_server:
-            return
         if event == "return":
             if frame.f_back is not None and is_user_file(frame.f_back.f_code.co_filename):
                 self._check(frame)

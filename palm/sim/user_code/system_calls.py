@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import random
 import sys
+import tempfile
+import threading
 import uuid
 from collections.abc import Callable
 from functools import partial
@@ -14,67 +17,57 @@ from typing import Any
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.origin import is_importing
+from palm.sim.user_code.patches import Patches
 from palm.sim.user_code.refusals import OTHER_PROCESS, lifted
 from palm.sim.user_code.refused_calls import refusal
 
-# -- randomness--------------------------------------------------------------------------------------------------------
-
-RANDOM = (
+_RANDOM = (
     "betavariate", "binomialvariate", "choice", "choices", "expovariate", "gammavariate", "gauss", "getrandbits",
     "getstate", "lognormvariate", "normalvariate", "paretovariate", "randbytes", "randint", "random", "randrange",
     "sample", "seed", "setstate", "shuffle", "triangular", "uniform", "vonmisesvariate", "weibullvariate",
 )  # fmt: skip
+_real_seed, _real_listdir = Random.seed, os.listdir
 
 
-def random_function(real: Callable[..., Any], name: str) -> Callable[..., Any]:
-    def draw(*args: Any, **kwargs: Any) -> Any:
-        environment = current_environment()
-        return real(*args, **kwargs) if environment is None else getattr(environment.random, name)(*args, **kwargs)
-
-    return draw
-
-
-def urandom(real: Callable[..., bytes]) -> Callable[..., bytes]:
-    def urandom(size: int, *flags: Any) -> bytes:
-        environment = current_environment()
-        return real(size, *flags) if environment is None else environment.entropy(size)
-
-    return urandom
-
-
-def seed(real: Callable[..., None]) -> Callable[..., None]:
-    def seed(self: Random, a: Any = None, version: int = 2) -> None:
-        environment = current_environment()
-        # Without a seed, `Random()` would ask the operating system directly, from C.
-        real(self, environment.entropy(32) if environment is not None and a is None else a, version)
-
-    return seed
+def install(patches: Patches) -> None:
+    """Patch the standard library's sources of randomness, its process identifiers and its ways to end a process."""
+    for name in _RANDOM:
+        patches.simulate(random, name, partial(_draw, name))
+    patches.simulate(Random, "seed", _seed)
+    for name in ("urandom", "getrandom"):
+        patches.simulate(os, name, lambda environment, size, *flags: environment.entropy(size))
+    patches.replace(random, "_urandom", os.urandom)  # the source of SystemRandom and `secrets`
+    # Names of temporary files stay truly random, because they must differ between runs.
+    names = Random()
+    patches.set(vars(tempfile)["_RandomNameSequence"], "rng", property(lambda self: names))
+    patches.simulate(uuid, "uuid1", _uuid1)
+    patches.simulate(uuid, "uuid4", lambda environment: uuid.UUID(bytes=environment.entropy(16), version=4))
+    patches.simulate(uuid, "getnode", lambda environment: environment.pid)
+    patches.simulate(threading, "get_native_id", lambda environment: environment.pid)
+    patches.wrap(os, "getpid", _getpid)
+    patches.simulate(os, "getppid", lambda environment: 1)
+    patches.simulate(os, "kill", _kill)
+    patches.simulate(os, "_exit", lambda environment, status: environment.exit())
+    patches.simulate(os, "abort", lambda environment: environment.exit())
+    patches.simulate(os, "listdir", lambda environment, path=None: sorted(_real_listdir(path)))
 
 
-def uuid1(real: Callable[..., uuid.UUID]) -> Callable[..., uuid.UUID]:
-    def uuid1(node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
-        environment = current_environment()
-        if environment is None:
-            return real(node, clock_seq)
-        ticks = environment.wall() // 100 + 0x01B21DD213814000  # 100 ns since the Gregorian reform, as RFC 9562 counts
-        bits = int.from_bytes(environment.entropy(8), "big")
-        node = bits & 0xFFFFFFFFFFFF if node is None else node
-        clock_seq = bits >> 48 & 0x3FFF if clock_seq is None else clock_seq
-        fields = (ticks & 0xFFFFFFFF, ticks >> 32 & 0xFFFF, ticks >> 48 & 0xFFF, clock_seq >> 8, clock_seq & 0xFF, node)
-        return uuid.UUID(fields=fields, version=1)
-
-    return uuid1
+def _draw(name: str, environment: Environment, *args: Any, **named: Any) -> Any:
+    return getattr(environment.random, name)(*args, **named)
 
 
-def uuid4(real: Callable[[], uuid.UUID]) -> Callable[[], uuid.UUID]:
-    def uuid4() -> uuid.UUID:
-        environment = current_environment()
-        return real() if environment is None else uuid.UUID(bytes=environment.entropy(16), version=4)
-
-    return uuid4
+def _seed(environment: Environment, generator: Random, a: Any = None, version: int = 2) -> None:
+    # Without a seed, `Random()` would ask the operating system directly, from C.
+    _real_seed(generator, environment.entropy(32) if a is None else a, version)
 
 
-# -- processes and hosts -----------------------------------------------------------------------------------------------
+def _uuid1(environment: Environment, node: int | None = None, clock_seq: int | None = None) -> uuid.UUID:
+    ticks = environment.wall() // 100 + 0x01B21DD213814000  # 100 ns since the Gregorian reform, as RFC 9562 counts
+    bits = int.from_bytes(environment.entropy(8), "big")
+    node = bits & 0xFFFFFFFFFFFF if node is None else node
+    clock_seq = bits >> 48 & 0x3FFF if clock_seq is None else clock_seq
+    fields = (ticks & 0xFFFFFFFF, ticks >> 32 & 0xFFFF, ticks >> 48 & 0xFFF, clock_seq >> 8, clock_seq & 0xFF, node)
+    return uuid.UUID(fields=fields, version=1)
 
 
 def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
@@ -87,16 +80,6 @@ def refuse(real: Callable[..., Any], reason: str) -> Callable[..., Any]:
     return refused
 
 
-def per_process(real: Callable[[], Any], read: Callable[[Environment], Any]) -> Callable[[], Any]:
-    """Wrap a function such as `os.getppid`, so that user code gets the value for its simulated process or machine."""
-
-    def read_value() -> Any:
-        environment = current_environment()
-        return real() if environment is None else read(environment)
-
-    return read_value
-
-
 _running: set[tuple[object, int]] = set()
 """The running simulated processes that have called `os.getpid`. For each such process, the table records its simulated
 pid and the simulation that it belongs to. A process that never called `os.getpid` need not be tracked, because user
@@ -104,7 +87,7 @@ code cannot know its pid.
 """
 
 
-def getpid(real: Callable[[], int]) -> Callable[[], int]:
+def _getpid(real: Callable[[], int]) -> Callable[[], int]:
     def getpid() -> int:
         environment = current_environment()
         # filelock treats a changed pid as a fork, and would release the locks of the other simulated processes.
@@ -119,33 +102,11 @@ def getpid(real: Callable[[], int]) -> Callable[[], int]:
     return getpid
 
 
-def kill(real: Callable[[int, int], None]) -> Callable[[int, int], None]:
-    def kill(pid: int, number: int) -> None:
-        environment = current_environment()
-        if environment is None:
-            real(pid, number)
-        elif pid != environment.pid and number == 0:  # as in the check for a stale pid file
-            if (environment.world, pid) not in _running:
-                raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
-        elif pid != environment.pid:
-            raise refusal(OTHER_PROCESS, environment.world)
-        elif number:
-            environment.exit()
-
-    return kill
-
-
-def sorted_listdir(real: Callable[..., list[Any]]) -> Callable[..., list[Any]]:
-    def listdir(*args: Any, **kwargs: Any) -> list[Any]:
-        found = real(*args, **kwargs)
-        return found if current_environment() is None else sorted(found)
-
-    return listdir
-
-
-def exit_process(real: Callable[..., Any]) -> Callable[..., Any]:
-    def exit_simulated(*args: Any) -> Any:
-        environment = current_environment()
-        return real(*args) if environment is None else environment.exit()
-
-    return exit_simulated
+def _kill(environment: Environment, pid: int, number: int) -> None:
+    if pid != environment.pid and number == 0:  # as in the check for a stale pid file
+        if (environment.world, pid) not in _running:
+            raise ProcessLookupError(errno.ESRCH, os.strerror(errno.ESRCH))
+    elif pid != environment.pid:
+        raise refusal(OTHER_PROCESS, environment.world)
+    elif number:
+        environment.exit()

@@ -56,7 +56,7 @@ class _SimThread:
     def __init__(self, thread: threading.Thread, process: Process | None) -> None:
         self._thread = thread
         self._process = process
-        self._running = Lock(allocate(), current_environment)
+        self._running = Lock()
         self._running.acquire()
 
     def run(self) -> None:
