@@ -9,7 +9,6 @@ import shlex
 import subprocess
 import sys
 import tokenize
-from importlib import import_module
 from io import StringIO
 from pathlib import Path
 from types import ModuleType
@@ -18,7 +17,7 @@ from typing import Any
 import pytest
 
 import palm
-from palm.cli.parser import CommandParser
+from palm.cli.main import make_parser
 from palm.cli.subcommands import SUBCOMMANDS
 from palm.process.palm_command import environment
 from palm.runtime.user_code.declarations.signatures import default_name
@@ -212,11 +211,7 @@ def test_example_of_the_scenarios_page_passes() -> None:
 
 
 def parser() -> argparse.ArgumentParser:
-    whole = CommandParser(prog="palm")
-    subparsers = whole.add_subparsers()
-    for subcommand in SUBCOMMANDS:
-        import_module(f"palm.cli.{subcommand}").add_parser(subparsers)
-    return whole
+    return make_parser(SUBCOMMANDS)
 
 
 def subcommands_of(of: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:

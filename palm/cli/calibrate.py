@@ -6,26 +6,19 @@ import argparse
 import sys
 from contextlib import ExitStack
 from pathlib import Path
-from typing import Any
 
-from palm.cli.output import print_notice, print_text
+from palm.cli.output import print_text
 from palm.cli.output_files import atomic_text_file
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import PalmError
-
-SUMMARY = SUBCOMMANDS["calibrate"]
-EXIT_INVALID_INPUT = 3
+from palm.cli.parser import CommandParser
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("calibrate", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     parser.add_argument(
         "recording",
         nargs="+",
         help="file written by `palm run --record FILE` or `palm simulate --world real --trace FILE`",
     )
     parser.add_argument("--out", default="", metavar="FILE", help="output file, for a scenario's `calibration:` key")
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -36,20 +29,13 @@ def run(args: argparse.Namespace) -> int:
     from palm.lab.calibrate import as_yaml, calibrate, report
     from palm.observe.record import read
 
-    try:
-        with ExitStack() as stack:
-            calibration = calibrate(read({name: stack.enter_context(open(name, "rb")) for name in args.recording}))
-        if not args.out:
-            sys.stdout.write(as_yaml(calibration))
-            return 0
-        with atomic_text_file(args.out, args.recording) as out:
-            out.write(as_yaml(calibration))
-    except PalmError as error:
-        print_notice("calibrate", error)
-        return EXIT_INVALID_INPUT
-    except OSError as error:
-        print_notice("calibrate", f"{error.filename}: {error.strerror}")
-        return EXIT_INVALID_INPUT
+    with ExitStack() as stack:
+        calibration = calibrate(read({name: stack.enter_context(open(name, "rb")) for name in args.recording}))
+    if not args.out:
+        sys.stdout.write(as_yaml(calibration))
+        return 0
+    with atomic_text_file(args.out, args.recording) as out:
+        out.write(as_yaml(calibration))
     print_text("\n".join(report(calibration)))
     print_text(f"written to {args.out}; a scenario in the same directory can use `calibration: {Path(args.out).name}`")
     return 0

@@ -7,28 +7,14 @@ import json
 import os
 import sys
 import time
-from typing import Any
 
-from palm.cli.cluster import (
-    add_client_options,
-    add_header_option,
-    add_wait_option,
-    as_json,
-    open_client,
-    print_error,
-    route,
-    stages,
-)
+from palm.cli.cluster import add_client_options, add_header_option, add_wait_option, as_json, open_client, route, stages
 from palm.cli.options import seconds
 from palm.cli.output import write_payload
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import PalmError
-
-SUMMARY = SUBCOMMANDS["call"]
+from palm.cli.parser import CommandParser
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("call", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
     parser.add_argument("text", help="message to send; '-' reads it from stdin")
     parser.accepts_free_text = True
@@ -43,7 +29,6 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     add_header_option(parser)
     add_wait_option(parser)
     add_client_options(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -51,15 +36,11 @@ def run(args: argparse.Namespace) -> int:
 
     Returns exit code 0 on success, and 1 after printing an error.
     """
-    try:
-        payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
-        with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
-            started_at = time.monotonic()
-            result = client.call(stages(args.route), payload, headers=dict(args.headers)) or b""
-            elapsed_s = time.monotonic() - started_at
-    except PalmError as error:
-        print_error("call", error, debug=args.debug)
-        return 1
+    payload = sys.stdin.buffer.read() if args.text == "-" else os.fsencode(args.text)
+    with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
+        started_at = time.monotonic()
+        result = client.call(stages(args.route), payload, headers=dict(args.headers)) or b""
+        elapsed_s = time.monotonic() - started_at
     if args.json:
         print(json.dumps({"route": stages(args.route), "result": as_json(result), "seconds": round(elapsed_s, 6)}))
         return 0

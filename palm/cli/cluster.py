@@ -1,18 +1,15 @@
-"""Code shared by the subcommands that act as clients: options, route parsing, client setup and error output."""
+"""Code shared by the subcommands that act as clients: options, route parsing and client setup."""
 
 from __future__ import annotations
 
 import argparse
 import re
-import sys
 from typing import TYPE_CHECKING
 
-from palm.cli.options import add_log_options, add_registry_options, endpoints, password, seconds
-from palm.cli.output import print_notice as print_notice
+from palm.cli.options import add_json_option, add_log_options, add_registry_options, endpoints, password, seconds
 from palm.client.json_results import as_json as as_json
 from palm.core.route import Route, parse_route
-from palm.core.text.printable import printable_lines
-from palm.errors import HandlerFailed, PalmError
+from palm.errors import PalmError
 
 if TYPE_CHECKING:
     from palm.client.client import Client
@@ -22,7 +19,7 @@ DEFAULT_WAIT_S = 5.0
 
 
 def add_client_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print the output as JSON")
+    add_json_option(parser)
     add_registry_options(parser)
     add_log_options(parser)
 
@@ -91,10 +88,3 @@ def open_client(args: argparse.Namespace, *, timeout: float | None = None, wait:
 
 def stages(route: Route) -> list[str]:
     return [str(stage) for stage in route]
-
-
-def print_error(subcommand: str, error: Exception, *, debug: bool) -> None:
-    """Print the error on one line, followed by the remote traceback if `debug` is set."""
-    print_notice(subcommand, error)
-    if debug and isinstance(error, HandlerFailed):
-        print(printable_lines(error.remote_traceback), file=sys.stderr)

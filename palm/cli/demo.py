@@ -10,21 +10,19 @@ import sysconfig
 from types import FrameType
 from typing import TYPE_CHECKING, Any
 
+from palm.cli.options import add_json_option
 from palm.cli.output import print_notice
-from palm.cli.subcommands import SUBCOMMANDS
+from palm.cli.parser import CommandParser
 from palm.errors import PalmError
 
 if TYPE_CHECKING:
     from palm.demo.run import Report
 
-SUMMARY = SUBCOMMANDS["demo"]
 TOP_FILES = 8
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("demo", help=SUMMARY, description=SUMMARY)
-    parser.add_argument("--json", action="store_true", help="print the output as JSON")
-    parser.set_defaults(run=run)
+def add_arguments(parser: CommandParser) -> None:
+    add_json_option(parser)
 
 
 def run(args: argparse.Namespace) -> int:

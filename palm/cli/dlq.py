@@ -9,31 +9,34 @@ import sys
 import time
 from typing import Any, NamedTuple
 
-from palm.cli.cluster import add_client_options, add_header_option, add_wait_option, as_json, open_client, print_error
-from palm.cli.options import add_journal_option, name, seconds
-from palm.cli.output import escape_payload, print_notice, print_text, write_payload
+from palm.cli.cluster import add_client_options, add_header_option, add_wait_option, as_json, open_client
+from palm.cli.options import add_journal_option, add_json_option, name, seconds
+from palm.cli.output import (
+    escape_payload,
+    format_time,
+    print_notice,
+    print_text,
+    write_payload,
+)
+from palm.cli.parser import CommandParser
 from palm.cli.ps import format_age
-from palm.cli.subcommands import SUBCOMMANDS
 from palm.client.client import Client
 from palm.client.connection import dead_letters_in
 from palm.client.dead_letters.file_store import DeadLetterStore, StoredDeadLetter, default_folder, route_as_json
 from palm.core.route import parse_route
 from palm.errors import BadRequest, DeadLettered, MessageFailed, PalmError
 
-SUMMARY = SUBCOMMANDS["dlq"]
 
-
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("dlq", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     subcommands = parser.add_subparsers(metavar="ls|show|replay|purge", required=True)
     ls = subcommands.add_parser("ls", help="list dead letters, one per line")
     _add_store_options(ls)
-    ls.set_defaults(run=_with_error_handling(_ls))
+    ls.set_defaults(action=_ls)
     show = subcommands.add_parser("show", help="show a dead letter's route, cause, headers and payload")
     show.add_argument("id", type=int, help="ID from `palm dlq ls`")
     show.add_argument("--payload", action="store_true", help="print only the raw payload")
     _add_store_options(show)
-    show.set_defaults(run=_with_error_handling(_show))
+    show.set_defaults(action=_show)
     replay = subcommands.add_parser(
         "replay", help="resend dead letters, print the results and remove those that succeed"
     )
@@ -43,18 +46,17 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     add_wait_option(replay)
     add_client_options(replay)
     _add_location_options(replay)
-    replay.set_defaults(run=_with_error_handling(_replay))
+    replay.set_defaults(action=_replay)
     purge = subcommands.add_parser("purge", help="delete dead letters")
     _add_selection_arguments(purge)
     _add_store_options(purge)
-    purge.set_defaults(run=_with_error_handling(_purge))
+    purge.set_defaults(action=_purge)
 
 
 def _add_store_options(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--json", action="store_true", help="print the output as JSON")
+    add_json_option(parser)
     parser.add_argument("--namespace", type=name, default="palm", help="cluster name (default: %(default)s)")
     _add_location_options(parser)
-    parser.set_defaults(debug=False)
 
 
 def _add_location_options(parser: argparse.ArgumentParser) -> None:
@@ -67,18 +69,9 @@ def _add_selection_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--all", action="store_true", help="select all dead letters in the namespace")
 
 
-def _with_error_handling(subcommand: Any) -> Any:
-    """Wrap a subcommand so that a PalmError becomes one line on stderr and exit code 1."""
-
-    def run(args: argparse.Namespace) -> int:
-        try:
-            code: int = subcommand(args)
-        except PalmError as error:
-            print_error("dlq", error, debug=args.debug)
-            return 1
-        return code
-
-    return run
+def run(args: argparse.Namespace) -> int:
+    code: int = args.action(args)
+    return code
 
 
 def _store(args: argparse.Namespace) -> DeadLetterStore:
@@ -216,7 +209,7 @@ def _route(stored: StoredDeadLetter) -> str:
 def _entry(stored: StoredDeadLetter) -> dict[str, Any]:
     return {
         "id": stored.id,
-        "at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(stored.at_s)),
+        "at": format_time(stored.at_s),
         "namespace": stored.namespace,
         "client": stored.client,
         "job": stored.job,

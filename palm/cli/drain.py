@@ -6,22 +6,17 @@ import argparse
 import json
 from typing import Any
 
-from palm.cli.cluster import add_client_options, open_client, print_error
+from palm.cli.cluster import add_client_options, open_client
 from palm.cli.options import name, seconds
 from palm.cli.output import print_notice
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import PalmError
+from palm.cli.parser import CommandParser
 from palm.runtime.client.draining import Departure
 
-SUMMARY = SUBCOMMANDS["drain"]
 
-
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser(
-        "drain",
-        help=SUMMARY,
-        description=f"{SUMMARY}. A supervisor (palm run --workers, systemd) starts new ones in their place. "
-        "To upgrade without downtime, use palm restart.",
+def add_arguments(parser: CommandParser) -> None:
+    parser.description = (
+        f"{parser.description}. A supervisor (palm run --workers, systemd) starts new ones in their place. "
+        "To upgrade without downtime, use palm restart."
     )
     parser.add_argument("server", type=name, help="name of the server")
     parser.add_argument("--instance", default="", metavar="ID", help="drain only the instance with this id or prefix")
@@ -33,7 +28,6 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         help="seconds to wait for the instances to exit (default: %(default)g)",
     )
     add_client_options(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -42,12 +36,8 @@ def run(args: argparse.Namespace) -> int:
     Returns exit code 0 if all of the instances have exited. Returns 1 if the server has no instances, or if one is
     still running after `--wait` seconds.
     """
-    try:
-        with open_client(args) as client:
-            departures = client.drain(args.server, instance=args.instance, timeout=args.wait)
-    except PalmError as error:
-        print_error("drain", error, debug=args.debug)
-        return 1
+    with open_client(args) as client:
+        departures = client.drain(args.server, instance=args.instance, timeout=args.wait)
     if args.json:
         print(json.dumps([_entry(departure) for departure in departures]))
     else:

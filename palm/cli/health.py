@@ -3,27 +3,21 @@
 from __future__ import annotations
 
 import argparse
-from typing import Any
 
 from palm.cli.options import name, seconds
-from palm.cli.subcommands import SUBCOMMANDS
-
-SUMMARY = SUBCOMMANDS["health"]
+from palm.cli.parser import CommandParser
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser(
-        "health",
-        help=SUMMARY,
-        description=f"{SUMMARY}. The exit code is 0 if all pass, and 1 otherwise. Without --ready this is a liveness "
-        "probe: it ignores the server's health checks, and does not need the registry.",
+def add_arguments(parser: CommandParser) -> None:
+    parser.description = (
+        f"{parser.description}. The exit code is 0 if all pass, and 1 otherwise. Without --ready this is a liveness "
+        "probe: it ignores the server's health checks, and does not need the registry."
     )
     parser.add_argument("server", nargs="?", type=name, help="name of the server (default: all)")
     parser.add_argument("--ready", action="store_true", help="readiness probe: also require that health checks pass")
     parser.add_argument(
         "--timeout", type=seconds, default=3.0, metavar="S", help="seconds to wait for each answer (default: 3)"
     )
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -11,33 +11,22 @@ from io import RawIOBase
 from typing import Any, Iterator
 
 from palm.cli import named_job
-from palm.cli.cluster import (
-    add_client_options,
-    add_header_option,
-    add_wait_option,
-    as_json,
-    open_client,
-    print_error,
-    route,
-    stages,
-)
+from palm.cli.cluster import add_client_options, add_header_option, add_wait_option, as_json, open_client, route, stages
 from palm.cli.options import seconds
-from palm.cli.output import escape_payload, print_notice
+from palm.cli.output import escape_payload, print_error, print_notice
 from palm.cli.output_files import ResultWriter
-from palm.cli.subcommands import SUBCOMMANDS
+from palm.cli.parser import CommandParser
 from palm.client.jobs.job import Job
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest, PalmError, PayloadTooLarge
 from palm.observe.ledger import Ledger
 
-SUMMARY = SUBCOMMANDS["job"]
 READ_BYTES = 1 << 16
 MAX_LISTED_FAILURES = 100
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("job", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("route", type=route, help="function to call (my_server.f) or a pipeline (first.f,second.g)")
     parser.extra_argument_hint = "; to read messages from a file, use --in FILE"
     parser.add_argument(
@@ -60,7 +49,6 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     add_header_option(parser)
     add_wait_option(parser)
     add_client_options(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:

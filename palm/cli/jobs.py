@@ -5,30 +5,27 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import time
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.cluster import as_json
-from palm.cli.options import name
-from palm.cli.output import print_notice, print_text
-from palm.cli.subcommands import SUBCOMMANDS
+from palm.cli.options import add_action_options
+from palm.cli.output import format_time, print_notice, print_table, print_text
+from palm.cli.parser import CommandParser
 from palm.core.route import parse_route
 from palm.core.text.printable import one_line
-from palm.errors import BadRequest, PalmError
+from palm.errors import BadRequest
 
 if TYPE_CHECKING:
     from palm.client.durable.jobs import JobInfo, NamedJobs
     from palm.client.jobs.message_outcomes import Outcome
 
-SUMMARY = SUBCOMMANDS["jobs"]
 MAX_LISTED_FAILURES = 100
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("jobs", help=SUMMARY, description=SUMMARY)
-    parser.set_defaults(run=run, action=_list, journal="", namespace="palm", json=False)
-    _add_options(parser)
+def add_arguments(parser: CommandParser) -> None:
+    parser.set_defaults(action=_list, journal="", namespace="palm", json=False)
+    add_action_options(parser)
     actions = parser.add_subparsers(metavar="ls|show|failures|outcomes|retry|reset-watermark|delete")
     for action_name, action, summary in (
         ("ls", _list, "list the jobs with their states and counts (the default)"),
@@ -49,26 +46,8 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         if action is _reset_watermark:
             subparser.add_argument("--to", type=float, metavar="SECONDS", help="new watermark (default: none)")
             subparser.add_argument("--stage", metavar="SERVER.FUNCTION", help="windowed stage, if there are several")
-        _add_options(subparser)
+        add_action_options(subparser)
         subparser.set_defaults(action=action)
-
-
-def add_journal_option(parser: argparse._ActionsContainer, default: str = "") -> None:
-    parser.add_argument(
-        "--journal",
-        default=default,
-        metavar="URL",
-        help="journal database (default: $PALM_JOURNAL, then a SQLite file in ~/.local/state/palm)",
-    )
-
-
-def _add_options(parser: argparse.ArgumentParser) -> None:
-    """Add the shared options without argparse defaults, so that they can be given before or after an action such as
-    `ls`.
-    """
-    add_journal_option(parser, argparse.SUPPRESS)
-    parser.add_argument("--namespace", type=name, default=argparse.SUPPRESS, help="cluster name (default: palm)")
-    parser.add_argument("--json", action="store_true", default=argparse.SUPPRESS, help="print the output as JSON")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -79,16 +58,12 @@ def run(args: argparse.Namespace) -> int:
     from palm.journal.urls import open_journal
 
     url = args.journal or os.environ.get("PALM_JOURNAL", "")
-    try:
-        journal = open_journal(url)
-        if url and journal.dialect == "sqlite" and not os.path.exists(journal.url.removeprefix("sqlite:///")):
-            raise BadRequest(f"the journal {journal.url} does not exist")  # opening it would create it
-        args.journal = journal.url
-        args.action(NamedJobs(journal, args.namespace), args)
-        journal.close()
-    except PalmError as error:
-        print_notice("jobs", error)
-        return 1
+    journal = open_journal(url)
+    if url and journal.dialect == "sqlite" and not os.path.exists(journal.url.removeprefix("sqlite:///")):
+        raise BadRequest(f"the journal {journal.url} does not exist")  # opening it would create it
+    args.journal = journal.url
+    args.action(NamedJobs(journal, args.namespace), args)
+    journal.close()
     return 0
 
 
@@ -109,10 +84,8 @@ def _list(jobs: NamedJobs, args: argparse.Namespace) -> None:
     for job in infos:
         sent, delivered = job.ledger.sent, job.ledger.delivered
         counts = (f"{count:,}" for count in (sent, delivered, sent - delivered - job.ledger.in_flight))
-        rows.append((job.name, job.state, *counts, _time(job.updated_at), _route(job)))
-    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    for row in rows:
-        print_text("  ".join(map(str.ljust, row, widths)).rstrip())
+        rows.append((job.name, job.state, *counts, format_time(job.updated_at), _route(job)))
+    print_table(rows)
 
 
 def _show(jobs: NamedJobs, args: argparse.Namespace) -> None:
@@ -172,8 +145,8 @@ def _entry(job: JobInfo) -> dict[str, Any]:
         "source": job.source,
         "route": job.route,
         "sinks": job.sinks,
-        "created_at": _time(job.created_at),
-        "updated_at": _time(job.updated_at),
+        "created_at": format_time(job.created_at),
+        "updated_at": format_time(job.updated_at),
         "ledger": job.ledger._asdict(),
         "error": job.error,
     }
@@ -197,7 +170,3 @@ def _failure_line(outcome: Outcome) -> str:
 
 def _route(job: JobInfo) -> str:
     return " -> ".join(map(str, parse_route(job.route)))
-
-
-def _time(seconds: float) -> str:
-    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))

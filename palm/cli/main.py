@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import os
 import sys
+from collections.abc import Collection, Sequence
 from importlib import import_module
 from io import TextIOWrapper
-from typing import Sequence
 
+from palm.cli.output import print_error, print_notice
 from palm.cli.parser import CommandParser
 from palm.cli.subcommands import CHECKING_SUBCOMMANDS, SUBCOMMANDS
+from palm.errors import PalmError
 from palm.process.parent import end_with_parent
 
 
@@ -43,7 +45,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except BrokenPipeError:
         _discard_output()
         return 1
-    except OSError as error:  # stdout is on a full disk; subcommands report errors for other files themselves
+    except OSError as error:  # stdout is on a full disk
         _discard_output()
         print(f"palm: cannot write the output: {error.strerror}", file=sys.stderr)
         return 1
@@ -72,16 +74,32 @@ def _main(arguments: list[str]) -> int:
     if arguments in (["help"], ["version"]):  # accept `palm help` and `palm version`
         arguments = [f"--{arguments[0]}"]
     # Import only the requested subcommand, so that `palm run` does not pay for the imports of `palm simulate`.
-    chosen = arguments[0] if arguments and arguments[0] in SUBCOMMANDS else None
-    parser_class = _CheckingParser if chosen in CHECKING_SUBCOMMANDS else CommandParser
+    chosen = [name for name in arguments if name in SUBCOMMANDS][:1]
+    args = make_parser(chosen).parse_args(arguments)  # without a subcommand, prints help or an error and exits
+    [subcommand] = chosen
+    try:
+        code: int = args.run(args)
+        return code
+    except PalmError as error:
+        print_error(subcommand, error, debug=getattr(args, "debug", False))
+    except OSError as error:
+        # For `palm simulate`, the exit code 1 that `main` gives an unwritable output would mean a broken check.
+        if isinstance(error, BrokenPipeError) or not (error.filename or subcommand == "simulate"):
+            raise
+        print_notice(subcommand, f"{error.filename}: {error.strerror}" if error.filename else error)
+    return 3 if subcommand in CHECKING_SUBCOMMANDS else 1
+
+
+def make_parser(loaded: Collection[str]) -> CommandParser:
+    """Return the parser of `palm`. Only the subcommands in `loaded` are imported and get their arguments."""
+    parser_class = _CheckingParser if loaded and set(loaded) <= set(CHECKING_SUBCOMMANDS) else CommandParser
     parser = parser_class(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
+    parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
     subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
-    if chosen is None:
-        parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
-        for subcommand, summary in SUBCOMMANDS.items():
-            subparsers.add_parser(subcommand, help=summary)
-    else:
-        import_module(f"palm.cli.{chosen}").add_parser(subparsers)
-    args = parser.parse_args(arguments)  # without a subcommand, prints help or an error and exits
-    code: int = args.run(args)
-    return code
+    for subcommand, summary in SUBCOMMANDS.items():
+        subparser = subparsers.add_parser(subcommand, help=summary, description=summary)
+        if subcommand in loaded:
+            module = import_module(f"palm.cli.{subcommand}")
+            module.add_arguments(subparser)
+            subparser.set_defaults(run=module.run)
+    return parser

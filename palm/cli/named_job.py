@@ -11,14 +11,15 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any, Iterator
 from urllib.parse import urlsplit
 
-from palm.cli.cluster import as_json, open_client, print_error, stages
-from palm.cli.jobs import MAX_LISTED_FAILURES, add_journal_option, failure_entry
+from palm.cli.cluster import as_json, open_client, stages
+from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry
+from palm.cli.options import add_default_journal_option
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
 from palm.client.durable.unreadable import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
-from palm.errors import BadRequest, PalmError
+from palm.errors import BadRequest
 
 if TYPE_CHECKING:
     from palm.client.durable.run import Run
@@ -35,7 +36,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
         "directory, and a file's suffix selects its format.",
     )
     group.add_argument("--name", help="name of the job; `palm jobs` lists the named jobs")
-    add_journal_option(group)
+    add_default_journal_option(group)
     group.add_argument(
         "--format",
         choices=["csv", "jsonl", "parquet", "lines", "whole"],
@@ -76,9 +77,6 @@ def run(args: argparse.Namespace) -> int:
     except KeyboardInterrupt:
         print_notice("job", "interrupted; repeat the command to continue")
         raise
-    except PalmError as error:
-        print_error("job", error, debug=args.debug)
-        return 1
     return int(finished.ledger.delivered < finished.ledger.sent)
 
 

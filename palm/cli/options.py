@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
+from collections.abc import Callable
 
 from palm.core.text.names import is_name
 from palm.errors import BadRequest
@@ -32,6 +34,10 @@ def add_log_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_json_option(parser: argparse.ArgumentParser, default: object = False) -> None:
+    parser.add_argument("--json", action="store_true", default=default, help="print the output as JSON")
+
+
 def add_json_logs_option(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--json-logs", action="store_true", help="write all output and logs as JSON, one event per line"
@@ -46,6 +52,25 @@ def add_journal_option(parser: argparse.ArgumentParser, purpose: str) -> None:
         metavar="URL",
         help=f"{purpose}, such as sqlite:///shop.db or postgresql://host/shop (default: $PALM_JOURNAL)",
     )
+
+
+def add_default_journal_option(parser: argparse._ActionsContainer, default: str = "") -> None:
+    """Add `--journal` to a command that falls back on the user's own journal."""
+    parser.add_argument(
+        "--journal",
+        default=default,
+        metavar="URL",
+        help="journal database (default: $PALM_JOURNAL, then a SQLite file in ~/.local/state/palm)",
+    )
+
+
+def add_action_options(parser: argparse.ArgumentParser) -> None:
+    """Add the options of `palm jobs` and `palm tasks`. They have no defaults, so that they can be given before or after
+    an action such as `ls`.
+    """
+    add_default_journal_option(parser, argparse.SUPPRESS)
+    parser.add_argument("--namespace", type=name, default=argparse.SUPPRESS, help="cluster name (default: palm)")
+    add_json_option(parser, argparse.SUPPRESS)
 
 
 def journal(url: str) -> str:
@@ -95,13 +120,16 @@ def seconds(text: str) -> float:
     return value
 
 
-def workers(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:6]) <= 1024:
-        raise argparse.ArgumentTypeError(f"{text!r:.200} is not a number from 1 to 1024")
-    return int(text)
+def whole_number(lowest: int, highest: int, description: str) -> Callable[[str], int]:
+    """Return an argument type for a number in a range. `description` follows "is not" in the error."""
+
+    def parse(text: str) -> int:
+        if not re.fullmatch("[0-9]{1,20}", text) or not lowest <= int(text) <= highest:
+            raise argparse.ArgumentTypeError(f"{text!r:.200} is not {description}")
+        return int(text)
+
+    return parse
 
 
-def port(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or int(text[:6]) > 65535:
-        raise argparse.ArgumentTypeError(f"{text!r:.200} is not a port (0 to 65535)")
-    return int(text)
+workers = whole_number(1, 1024, "a number from 1 to 1024")
+port = whole_number(0, 65535, "a port (0 to 65535)")

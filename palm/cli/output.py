@@ -3,13 +3,33 @@
 from __future__ import annotations
 
 import sys
+import time
+from collections.abc import Sequence
 
 from palm.core.text.printable import one_line, printable, printable_lines
+from palm.errors import HandlerFailed
 
 
 def print_notice(subcommand: str, text: object) -> None:
     """Print a line to stderr."""
     print(f"palm {subcommand}: {one_line(text)}", file=sys.stderr, flush=True)
+
+
+def print_error(subcommand: str, error: Exception, *, debug: bool) -> None:
+    """Print the error on one line, followed by the remote traceback if `debug` is set."""
+    print_notice(subcommand, error)
+    if debug and isinstance(error, HandlerFailed):
+        print(printable_lines(error.remote_traceback), file=sys.stderr)
+
+
+def print_table(rows: Sequence[Sequence[object]]) -> None:
+    widths = [max(len(str(cell)) for cell in column) for column in zip(*rows, strict=True)]
+    for row in rows:
+        print_text("  ".join(str(cell).ljust(width) for cell, width in zip(row, widths, strict=True)).rstrip())
+
+
+def format_time(seconds: float) -> str:
+    return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
 
 
 def print_text(text: str) -> None:

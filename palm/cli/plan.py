@@ -8,23 +8,19 @@ from contextlib import nullcontext
 from io import StringIO
 from typing import TYPE_CHECKING, Any
 
-from palm.cli.output import print_notice
+from palm.cli.options import add_json_option
 from palm.cli.output_files import atomic_text_file
+from palm.cli.parser import CommandParser
 from palm.cli.simulate import jobs_option, seeds_option
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import PalmError, ScenarioError, did_you_mean
+from palm.errors import ScenarioError, did_you_mean
 from palm.observe.machine import cores
 
 if TYPE_CHECKING:
     from palm.lab.plan import Plan, PlanPoint
     from palm.scenario.scenario import Scenario
 
-SUMMARY = SUBCOMMANDS["plan"]
-EXIT_INVALID_INPUT = 3
 
-
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("plan", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("scenario", help="scenario file (YAML); add `calibration: FILE` to it to model a real machine")
     parser.add_argument(
         "--vary",
@@ -44,8 +40,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         "--jobs", type=jobs_option, metavar="N", help="number of parallel processes (default: one per core)"
     )
     parser.add_argument("--svg", default="", metavar="FILE", help="also write a chart to FILE")
-    parser.add_argument("--json", action="store_true", help="print the output as JSON")
-    parser.set_defaults(run=run)
+    add_json_option(parser)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -59,30 +54,21 @@ def run(args: argparse.Namespace) -> int:
     from palm.lab.plan_svg import as_svg
     from palm.scenario.scenario import load
 
-    try:
-        scenario = load(args.scenario)
-        vary = parse_vary(args.vary, scenario, args.scenario)
-        _check_job(args, scenario)
-        seeds = scenario.runs.seeds.pinned[:1] if args.seeds is None else args.seeds
-        jobs = min(args.jobs or cores(), len(vary.values) * len(seeds))
-        points: list[PlanPoint] = []
-        with atomic_text_file(args.svg, [args.scenario]) if args.svg else nullcontext(StringIO()) as svg:
+    scenario = load(args.scenario)
+    vary = parse_vary(args.vary, scenario, args.scenario)
+    _check_job(args, scenario)
+    seeds = scenario.runs.seeds.pinned[:1] if args.seeds is None else args.seeds
+    jobs = min(args.jobs or cores(), len(vary.values) * len(seeds))
+    points: list[PlanPoint] = []
+    with atomic_text_file(args.svg, [args.scenario]) if args.svg else nullcontext(StringIO()) as svg:
+        if not args.json:
+            print(f"{vary.key:>9}  {'messages/s':>11} {'p50 ms':>10} {'p99 ms':>10}", flush=True)
+        for point in points_of(args.scenario, vary, seeds, job=args.job, jobs=jobs):
+            points.append(point)
             if not args.json:
-                print(f"{vary.key:>9}  {'messages/s':>11} {'p50 ms':>10} {'p99 ms':>10}", flush=True)
-            for point in points_of(args.scenario, vary, seeds, job=args.job, jobs=jobs):
-                points.append(point)
-                if not args.json:
-                    print(_row(point), flush=True)
-            plan = Plan(vary=vary, points=tuple(points))
-            svg.write(as_svg(plan, f"{scenario.name}: {vary.owner}.{vary.key}"))
-    except PalmError as error:
-        print_notice("plan", error)
-        return EXIT_INVALID_INPUT
-    except BrokenPipeError:
-        raise  # the reader closed the pipe; `main` handles that
-    except OSError as error:
-        print_notice("plan", f"{error.filename}: {error.strerror}")
-        return EXIT_INVALID_INPUT
+                print(_row(point), flush=True)
+        plan = Plan(vary=vary, points=tuple(points))
+        svg.write(as_svg(plan, f"{scenario.name}: {vary.owner}.{vary.key}"))
     print(json.dumps(_as_json(plan)) if args.json else _describe_knee(plan))
     return 0 if all(point.is_complete for point in points) else 2
 

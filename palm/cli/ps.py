@@ -8,11 +8,10 @@ import sys
 import time
 from typing import TYPE_CHECKING, Any
 
-from palm.cli.cluster import add_client_options, open_client, print_error
+from palm.cli.cluster import add_client_options, open_client
 from palm.cli.output import print_notice
-from palm.cli.subcommands import SUBCOMMANDS
+from palm.cli.parser import CommandParser
 from palm.core.text.printable import one_line
-from palm.errors import PalmError
 from palm.runtime.client.leaders import find_leaderless
 from palm.runtime.client.observer import registry_usage
 from palm.runtime.client.survey import BROKEN_STATES, InstanceStatus, role_name
@@ -21,7 +20,6 @@ from palm.runtime.registry.quota import quota_warning
 if TYPE_CHECKING:
     from rich.table import Table
 
-SUMMARY = SUBCOMMANDS["ps"]
 
 PIPE_WIDTH = 200
 _UNLIMITED_WIDTH = 10_000
@@ -29,22 +27,16 @@ _NUMERIC_COLUMNS = ("pid", "age", "in flight", "rate/s")
 _SECOND_LINE_COLUMNS = {"server": "instance", "host": "pid", "in flight": "rate/s", "state": "role"}
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("ps", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     add_client_options(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
     """List the instances. Returns exit code 1 if the registry is unavailable, and otherwise 0, even if the list is
     empty.
     """
-    try:
-        with open_client(args) as client:
-            statuses, usage = client.survey(), client.operate(registry_usage)
-    except PalmError as error:
-        print_error("ps", error, debug=args.debug)
-        return 1
+    with open_client(args) as client:
+        statuses, usage = client.survey(), client.operate(registry_usage)
     if usage is not None and (warning := quota_warning(usage)):
         print_notice("ps", warning)
     entries = [status.as_dict(time.time()) for status in statuses]

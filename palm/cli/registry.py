@@ -6,24 +6,19 @@ import argparse
 import asyncio
 import signal
 from logging import ERROR
-from typing import Any
 
 from palm.cli.options import add_json_logs_option, port
-from palm.cli.subcommands import SUBCOMMANDS
+from palm.cli.parser import CommandParser
 from palm.core.peers.address import is_loopback
 from palm.process.terminal import announce, flush_output, print_in_background, print_json, say
 
-SUMMARY = SUBCOMMANDS["registry"]
 
-
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("registry", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("--host", default="127.0.0.1", help="address to listen on (default: %(default)s)")
     parser.add_argument(
         "--port", type=port, default=2379, help="port to listen on; 0 picks a free one (default: %(default)s)"
     )
     add_json_logs_option(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:

@@ -6,22 +6,17 @@ import argparse
 import json
 from typing import Any
 
-from palm.cli.cluster import add_client_options, open_client, print_error
+from palm.cli.cluster import add_client_options, open_client
 from palm.cli.options import name, seconds
 from palm.cli.output import print_notice
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import PalmError
+from palm.cli.parser import CommandParser
 from palm.runtime.client.restarting import Restart, restart
 
-SUMMARY = SUBCOMMANDS["restart"]
 
-
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser(
-        "restart",
-        help=SUMMARY,
-        description=f"{SUMMARY}. Each instance drains only after its replacement is ready. "
-        "If the new code fails to start, the restart stops and the remaining instances keep serving.",
+def add_arguments(parser: CommandParser) -> None:
+    parser.description = (
+        f"{parser.description}. Each instance drains only after its replacement is ready. "
+        "If the new code fails to start, the restart stops and the remaining instances keep serving."
     )
     parser.add_argument("server", type=name, help="name of the server")
     parser.add_argument("--instance", default="", metavar="ID", help="restart only the instance with this id or prefix")
@@ -33,18 +28,13 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
         help="seconds that each new worker may take to start (default: %(default)g)",
     )
     add_client_options(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
     """Restart a server's instances one at a time. Returns exit code 0 if all were replaced, and 1 otherwise."""
     timeout_ns = round(args.timeout * 1e9)
-    try:
-        with open_client(args) as client:
-            restarts = client.operate(lambda engine: restart(engine, args.server, args.instance, timeout_ns, _report))
-    except PalmError as error:
-        print_error("restart", error, debug=args.debug)
-        return 1
+    with open_client(args) as client:
+        restarts = client.operate(lambda engine: restart(engine, args.server, args.instance, timeout_ns, _report))
     if args.json:
         print(json.dumps([_entry(result) for result in restarts]))
     return 1 if restarts[-1].error else 0

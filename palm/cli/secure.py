@@ -9,18 +9,14 @@ import shlex
 import subprocess
 from collections import Counter
 from functools import partial
-from typing import Any
 
-from palm.cli.cluster import add_client_options, open_client, print_error
+from palm.cli.cluster import add_client_options, open_client
 from palm.cli.options import endpoints, name, password, seconds
-from palm.cli.output import print_notice
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import PalmError
+from palm.cli.output import print_error, print_notice
+from palm.cli.parser import CommandParser
 from palm.runtime.security.revocation import ADMIN, Revocation, revoke
 from palm.runtime.security.roles import commands, roles
 from palm.runtime.security.secure_mode import Security, disable_security, secure, security
-
-SUMMARY = SUBCOMMANDS["secure"]
 
 _OPERATIONS = {
     "on": "encrypt all connections and admit only members, without interrupting running jobs",
@@ -37,8 +33,7 @@ _STATES = {
 }
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("secure", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     operations = parser.add_subparsers(dest="operation", metavar="OPERATION", required=True)
     parsers = {
         operation: operations.add_parser(operation, help=text, description=text)
@@ -56,7 +51,6 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parsers["revoke"].add_argument("revoked", metavar="USER", help="name of the etcd user to revoke")
     for subparser in parsers.values():
         add_client_options(subparser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -64,20 +58,16 @@ def run(args: argparse.Namespace) -> int:
 
     The exit code is 1 on failure, or if `palm secure status` finds that the cluster or an instance is not secured.
     """
-    try:
-        if args.operation == "roles":
-            return _roles(args)
-        if args.operation == "revoke":
-            return _revoke(args)
-        with open_client(args) as client:
-            if args.operation == "status":
-                status = client.operate(security)
-            else:
-                change = secure if args.operation == "on" else disable_security
-                status = client.operate(partial(change, timeout_ns=round(args.wait * 1e9)))
-    except PalmError as error:
-        print_error("secure", error, debug=args.debug)
-        return 1
+    if args.operation == "roles":
+        return _roles(args)
+    if args.operation == "revoke":
+        return _revoke(args)
+    with open_client(args) as client:
+        if args.operation == "status":
+            status = client.operate(security)
+        else:
+            change = secure if args.operation == "on" else disable_security
+            status = client.operate(partial(change, timeout_ns=round(args.wait * 1e9)))
     _show_status(status, args)
     return 1 if args.operation == "status" and (status.state != "on" or status.open) else 0
 

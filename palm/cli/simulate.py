@@ -7,27 +7,30 @@ import json
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Sequence
+from typing import IO, TYPE_CHECKING, Sequence
 
+from palm.cli.options import whole_number
 from palm.cli.output import print_notice
 from palm.cli.output_files import check_not_an_input
-from palm.cli.subcommands import SUBCOMMANDS
-from palm.errors import HarnessError, PalmError, ScenarioError
+from palm.cli.parser import CommandParser
+from palm.errors import HarnessError, ScenarioError
 from palm.observe.machine import cores
 
 if TYPE_CHECKING:
     from palm.lab.sweep import SweepTask
     from palm.scenario.scenario import Scenario
 
-SUMMARY = SUBCOMMANDS["simulate"]
 EXIT_RUN_FAILED = 3
 MAX_JOBS = 256
 MAX_SEEDS = 1_000_000
 MAX_SHRINK_S = 86_400
 
+_seed = whole_number(0, 10**19 - 1, "a seed (a non-negative integer)")
+_seconds = whole_number(1, MAX_SHRINK_S, f"a number of seconds from 1 to {MAX_SHRINK_S}")
+jobs_option = whole_number(1, MAX_JOBS, f"a number of processes from 1 to {MAX_JOBS}")
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("simulate", help=SUMMARY, description=SUMMARY)
+
+def add_arguments(parser: CommandParser) -> None:
     scenario_help = "several files are run one after another; '-' reads a test framework's requests from stdin"
     parser.add_argument("scenario", nargs="+", help=f"scenario file (YAML); {scenario_help}")
     seed_group = parser.add_mutually_exclusive_group()
@@ -74,7 +77,6 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
     parser.add_argument(
         "--shrink-for", type=_seconds, metavar="SECONDS", help="time limit for minimizing (default: 60)"
     )
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -134,14 +136,6 @@ def run(args: argparse.Namespace) -> int:
         subject = "the run on real processes" if args.world == "real" else "the simulator"
         print_notice("simulate", f"{subject} failed: {error}")
         return EXIT_RUN_FAILED
-    except PalmError as error:
-        print_notice("simulate", error)
-        return EXIT_RUN_FAILED
-    except BrokenPipeError:
-        raise  # the reader has closed the pipe
-    except OSError as error:
-        print_notice("simulate", f"{error.filename}: {error.strerror}" if error.filename else error)
-        return EXIT_RUN_FAILED
     return worst_exit_code(codes)
 
 
@@ -187,18 +181,6 @@ def _write_frame(trace: IO[str], task: SweepTask, line: str) -> None:
     trace.write(json.dumps(json.loads(line) | {"scenario": task.path, "seed": task.seed}) + "\n")
 
 
-def _seed(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or len(text) > 19:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a seed (a non-negative integer)")
-    return int(text)
-
-
-def jobs_option(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:5]) <= MAX_JOBS:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number of processes from 1 to {MAX_JOBS}")
-    return int(text)
-
-
 def _scale(text: str) -> float:
     try:
         scale = float(text)
@@ -207,12 +189,6 @@ def _scale(text: str) -> float:
     if not 0.001 <= scale <= 1.0:
         raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number from 0.001 to 1")
     return scale
-
-
-def _seconds(text: str) -> int:
-    if not text.isascii() or not text.isdecimal() or not 1 <= int(text[:6]) <= MAX_SHRINK_S:
-        raise argparse.ArgumentTypeError(f"{text!r:.100} is not a number of seconds from 1 to {MAX_SHRINK_S}")
-    return int(text)
 
 
 def seeds_option(text: str) -> range:

@@ -6,20 +6,15 @@ import argparse
 import json
 import os
 import sys
-from typing import Any
 
-from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client, print_error
+from palm.cli.cluster import add_client_options, add_wait_option, as_json, open_client
 from palm.cli.options import name, seconds
 from palm.cli.output import escape_for_terminal, print_notice, write_payload
-from palm.cli.subcommands import SUBCOMMANDS
+from palm.cli.parser import CommandParser
 from palm.client.store.handles import Change, Store, StoreSession
-from palm.errors import PalmError
-
-SUMMARY = SUBCOMMANDS["store"]
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("store", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     parser.add_argument("server", type=name, help="name of the server that owns the store")
     subcommands = parser.add_subparsers(dest="operation", metavar="OPERATION", required=True)
     for operation, summary, arguments in (
@@ -87,7 +82,7 @@ def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
             subparser.add_argument("--count", type=int, default=0, metavar="N", help="exit after N changes")
         add_wait_option(subparser)
         add_client_options(subparser)
-    parser.set_defaults(run=run, session_ttl=None)
+    parser.set_defaults(session_ttl=None)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -98,13 +93,9 @@ def run(args: argparse.Namespace) -> int:
     if args.session_ttl and not args.session:
         print_notice("store", "--session-ttl needs --session; to expire a single key, use --ttl")
         return 2
-    try:
-        with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
-            store = client.store(args.server)
-            return _run_operation(store.session(args.session, ttl=args.session_ttl) if args.session else store, args)
-    except PalmError as error:
-        print_error("store", error, debug=args.debug)
-        return 1
+    with open_client(args, timeout=args.timeout, wait=min(args.wait, args.timeout)) as client:
+        store = client.store(args.server)
+        return _run_operation(store.session(args.session, ttl=args.session_ttl) if args.session else store, args)
 
 
 def _run_operation(store: Store, args: argparse.Namespace) -> int:

@@ -34,7 +34,7 @@ SUBCOMMANDS: Final = {
     "calibrate": "fit the simulator's delays, service times and CPU costs to a recording of a real run",
     "plan": "simulate a scenario with several values of one parameter, and show where scaling levels off",
 }
-"""Each subcommand is a module in `palm.cli` that defines `add_parser` and `run`."""
+"""Each subcommand is a module in `palm.cli` that defines `add_arguments` and `run`."""
 
 CHECKING_SUBCOMMANDS: Final = ("simulate", "scenario", "calibrate", "plan")
 """The subcommands whose exit code reports the result of a check. These subcommands use exit code 2 for an inconclusive

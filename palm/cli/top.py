@@ -6,14 +6,13 @@ import argparse
 import sys
 import time
 from collections import Counter
-from typing import TYPE_CHECKING, Any, Iterator, Sequence
+from typing import TYPE_CHECKING, Iterator, Sequence
 
-from palm.cli.cluster import open_client, print_error
+from palm.cli.cluster import open_client
 from palm.cli.options import add_log_options, add_registry_options
+from palm.cli.parser import CommandParser
 from palm.cli.ps import PIPE_WIDTH, format_age, leader_notes
-from palm.cli.subcommands import SUBCOMMANDS
 from palm.core.text.printable import one_line
-from palm.errors import PalmError
 from palm.runtime.client.activity import Activity, FunctionRate, last_errors
 from palm.runtime.client.observer import observe
 from palm.runtime.client.running_jobs import RunningJob
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
     from rich.console import Group
     from rich.text import Text
 
-SUMMARY = SUBCOMMANDS["top"]
 
 MAX_PROBLEMS = 8
 """The maximum number of problems that `palm top` shows, so that the table of functions stays on the screen. `palm ps`
@@ -34,11 +32,9 @@ MAX_ERRORS = 5
 MAX_JOBS = 5
 
 
-def add_parser(subparsers: argparse._SubParsersAction[Any]) -> None:
-    parser = subparsers.add_parser("top", help=SUMMARY, description=SUMMARY)
+def add_arguments(parser: CommandParser) -> None:
     add_registry_options(parser)
     add_log_options(parser)
-    parser.set_defaults(run=run)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -62,9 +58,6 @@ def run(args: argparse.Namespace) -> int:
             with Live(refresh(), console=Console(highlight=False), screen=True, auto_refresh=False) as live:
                 while True:
                     live.update(refresh(), refresh=True)
-    except PalmError as error:
-        print_error("top", error, debug=args.debug)
-        return 1
     except KeyboardInterrupt:
         return 0
 

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import palm
-from palm.cli.parser import CommandParser
+from palm.cli.main import make_parser
 from palm.cli.subcommands import SUBCOMMANDS
 
 LINES = Path(__file__).with_name("interface.txt").read_text().splitlines()
@@ -77,11 +77,7 @@ def commands(parser: argparse.ArgumentParser, path: str = "") -> dict[str, set[s
 
 
 def test_released_command_options_still_exist() -> None:
-    parser = CommandParser(prog="palm")
-    subparsers = parser.add_subparsers()
-    for subcommand in SUBCOMMANDS:
-        import_module(f"palm.cli.{subcommand}").add_parser(subparsers)
-    now = commands(parser)
+    now = commands(make_parser(SUBCOMMANDS))
     assert len(COMMANDS) > 20
     assert not {
         subcommand: gone for subcommand, words in COMMANDS.items() if (gone := set(words.split()) - now[subcommand])
