@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
-from typing import Any, Final, Literal, NamedTuple, get_args
+from typing import Final, Literal, NamedTuple
+
+import msgspec
 
 from palm.core.message import Peer
 from palm.wire.record import cluster_prefix
@@ -54,14 +56,10 @@ def decode_state(value: bytes | None) -> State:
     if value is None:
         return "open"
     try:
-        text: Any = json.loads(value)["state"]
+        state: State = msgspec.convert(json.loads(value)["state"], State)
+        return state
     except (ValueError, TypeError, KeyError, RecursionError):
         return "on"
-    for state in get_args(State):
-        if text == state:
-            known: State = state
-            return known
-    return "on"
 
 
 def operator_key(cluster: str, peer: Peer) -> str:

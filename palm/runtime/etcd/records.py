@@ -111,16 +111,8 @@ def _compare(guard: Compare) -> wire.Compare:
             raise TypeError(f"a Compare of a key's value needs bytes to compare with, not {guard.value!r}")
         message.value = guard.value
         return message
-    number = int64(guard.value, f"the operand of a {guard.target} comparison")
-    match guard.target:
-        case "version":
-            message.version = number
-        case "create":
-            message.create_revision = number
-        case "mod":
-            message.mod_revision = number
-        case "lease":
-            message.lease = number
+    field = f"{guard.target}_revision" if guard.target in ("create", "mod") else guard.target
+    setattr(message, field, int64(guard.value, f"the operand of a {guard.target} comparison"))
     return message
 
 
