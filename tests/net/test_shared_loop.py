@@ -22,7 +22,7 @@ import pytest
 
 from palm.errors import ClientClosed
 from palm.net.threads.blocking_call import BlockingCall
-from palm.net.threads.executor import ThreadExecutor
+from palm.net.threads.executor import MAX_BORROWING_ITEMS, ThreadExecutor
 from palm.net.threads.shared_loop import SharedLoop
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
@@ -132,6 +132,24 @@ def test_worker_thread_reads_the_sockets_while_single_messages_run_inline(monkey
                 seen.add(threads.get(timeout=LONG_S))
         assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
     assert len(seen) == 2, "first the loop's thread, and then the worker thread"
+
+
+@pytest.mark.parametrize(("size", "is_borrowed"), [(4, True), (MAX_BORROWING_ITEMS + 1, False)])
+def test_worker_thread_reports_only_a_small_batch_itself(
+    size: int, is_borrowed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("palm.net.threads.executor.FLUSH_INTERVAL_NS", 10**12)
+    monkeypatch.setattr("palm.net.threads.executor.POLL_INTERVAL_S", LONG_S)
+    same_thread: SimpleQueue[bool] = SimpleQueue()
+    with running() as shared:
+        executor = ThreadExecutor(shared.loop, "letters")
+
+        def done(threads: list[int]) -> None:
+            same_thread.put(threads == [threading.get_ident()] * size)
+
+        shared.submit(lambda: executor.execute("f", lambda item: threading.get_ident(), range(size), done))
+        assert same_thread.get(timeout=LONG_S) == is_borrowed
+        assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
 
 
 def test_call_works_without_linux_system_calls(monkeypatch: pytest.MonkeyPatch) -> None:
