@@ -2,20 +2,32 @@
 
 A path is written as two concatenated pieces, which protobuf parses as one `Path` message. The head holds everything
 that the parts of one split share. The tail is the part's position, as a varint padded to a fixed width. The decoder
-therefore parses each distinct head once, and looks the tails up. Paths in any other layout are parsed one by one.
+therefore parses each distinct head once, and looks the tails up. It recognizes a range of consecutive parts by encoding
+the range and comparing the bytes. Paths in any other layout are parsed one by one.
 """
 
 from __future__ import annotations
 
 import re
+from bisect import bisect_left
 from functools import cache, lru_cache
 from itertools import groupby
 from operator import attrgetter, ge, itemgetter
-from typing import Sequence
+from typing import Iterable, Sequence
 
 from google.protobuf.message import DecodeError
 
-from palm.core.delivery.parts import MAX_PARTS, FanOut, PartGroup, group_of_part, make_parts, position_of_part
+from palm.core.delivery.parts import (
+    MAX_PARTS,
+    MIN_RANGE_PARTS,
+    FanOut,
+    PartGroup,
+    PartRange,
+    PartRanges,
+    group_of_part,
+    make_parts,
+    position_of_part,
+)
 from palm.core.route import MAX_STAGES
 from palm.errors import BadFrame
 from palm.wire.consecutive import varint
@@ -29,20 +41,26 @@ _OUT_OF_RANGE = "the list of splits that produced a message part has a value tha
 
 def encode_paths_field(number: int, parts: Sequence[int]) -> bytes:
     """Encode the `Path` of each part as a repeated protobuf field, whose field number is `number`."""
+    runs: Iterable[tuple[PartGroup, Iterable[bytes]]]
+    if type(parts) is PartRanges:
+        runs = ((one.group, _encode_tails(one.positions)) for one in parts.ranges)
+    else:
+        runs = ((group, map(_encode_tail, map(position_of_part, run))) for group, run in groupby(parts, group_of_part))
     pieces = []
-    for group, siblings in groupby(parts, group_of_part):
-        head = _encode_head(group)
-        prefix = varint(number << 3 | 2) + varint(len(head) + _TAIL_BYTES) + head
-        pieces += [prefix, prefix.join(map(_encode_tail, map(position_of_part, siblings)))]
+    for group, tails in runs:
+        prefix = _encode_prefix(number, group)
+        pieces += [prefix, prefix.join(tails)]
     return b"".join(pieces)
 
 
-def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> list[int]:
+def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> Sequence[int]:
     """Return the ids of the parts with these sequence numbers and serialized paths.
 
     Raises `BadFrame` or protobuf's `DecodeError` if a path is invalid.
     """
     try:
+        if len(paths) >= MIN_RANGE_PARTS and (ranges := _decode_ranges(sequences, paths)) is not None:
+            return ranges
         positions = list(map(_decode_tail, map(itemgetter(slice(-_TAIL_BYTES, None)), paths)))
         heads = list(map(itemgetter(slice(-_TAIL_BYTES)), paths))
         group_of = {head: _decode_head(PathMessage.FromString(head)) for head in dict.fromkeys(heads)}
@@ -58,10 +76,39 @@ def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> list[int]:
     return make_parts(sequences, groups, positions)
 
 
+def _decode_ranges(sequences: Sequence[int], paths: Sequence[bytes]) -> PartRanges | None:
+    """Return the ids as ranges, or None if the parts are not in long runs of consecutive positions."""
+    ranges: list[PartRange] = []
+    group_of: dict[bytes, PartGroup] = {}
+    start = 0
+
+    def is_past_range(position: int) -> bool:
+        index = start + position - first
+        return sequences[index] != sequence or paths[index] != head + _encode_tail(position)
+
+    while start < len(paths):
+        sequence, head, first = sequences[start], paths[start][:-_TAIL_BYTES], _decode_tail(paths[start][-_TAIL_BYTES:])
+        group = group_of.get(head) or group_of.setdefault(head, _decode_head(PathMessage.FromString(head)))
+        positions = range(first, min(group.parts, first + len(paths) - start))
+        if not positions or (len(ranges) - 1) * MIN_RANGE_PARTS > start:
+            return None
+        if is_past_range(positions[-1]):
+            positions = positions[: bisect_left(positions, True, key=is_past_range)]
+        stop = start + len(positions)
+        is_encoded_alike = b"".join(paths[start:stop]) == head + head.join(_encode_tails(positions))
+        if not is_encoded_alike or sequences[start:stop].count(sequence) < len(positions):
+            return None
+        ranges.append(PartRange(sequence, group, positions))
+        start = stop
+    return PartRanges(ranges, start)
+
+
 @lru_cache(maxsize=1024)
-def _encode_head(group: PartGroup) -> bytes:
+def _encode_prefix(number: int, group: PartGroup) -> bytes:
+    """Return the bytes that precede each tail: the tag and length of the field, and the head of the path."""
     stages, forks, positions, parts = zip(*group.parent, (group.stage, group.fork, 0, group.parts), strict=True)
-    return PathMessage(stage=stages, fork=forks, place=positions[:-1], parts=parts).SerializeToString()
+    head = PathMessage(stage=stages, fork=forks, place=positions[:-1], parts=parts).SerializeToString()
+    return varint(number << 3 | 2) + varint(len(head) + _TAIL_BYTES) + head
 
 
 def _decode_head(message: PathMessage) -> PartGroup:
@@ -76,6 +123,15 @@ def _decode_head(message: PathMessage) -> PartGroup:
     ):
         raise BadFrame(_OUT_OF_RANGE)
     return PartGroup(tuple(map(FanOut, stages, forks, positions, parts)), stages[-1], forks[-1], parts[-1])
+
+
+def _encode_tails(positions: range) -> list[bytes]:
+    return _tails_below_power_of_two(positions[-1].bit_length())[positions.start : positions.stop]
+
+
+@cache
+def _tails_below_power_of_two(exponent: int) -> list[bytes]:
+    return list(map(_encode_tail, range(1 << exponent)))
 
 
 @cache  # there are `MAX_PARTS` positions

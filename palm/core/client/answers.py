@@ -7,7 +7,7 @@ from __future__ import annotations
 from typing import Sequence
 
 from palm.core.client.jobs import JobState
-from palm.core.client.part_buffer import PartEnd
+from palm.core.client.part_buffer import NoResult, part_ends
 from palm.core.delivery.parts import sibling_runs
 from palm.core.message import Batch, Payload, Status
 
@@ -60,15 +60,15 @@ def completed_split_messages(job: JobState, batch: Batch) -> tuple[list[int], li
 
     If any part of a message is rejected, the whole message is resent.
     """
-    outcomes: dict[int, PartEnd] = {}
-    for siblings, ends in sibling_runs(batch.sequences, batch.outcomes()):
+    outcomes: dict[int, tuple[Payload, int]] = {}
+    for siblings, ends in sibling_runs(batch.sequences, part_ends(batch)):
         sequence = int(siblings[0])
         if sequence not in job.open_messages or sequence in outcomes:
             job.counts.duplicates += len(siblings)
-        elif batch.statuses and (rejections := [end for end in ends if end[1] in REJECTED]):
-            outcomes[sequence] = rejections[0]
+        elif batch.statuses and (rejected := [end for end in ends if type(end) is NoResult and end.status in REJECTED]):
+            outcomes[sequence] = rejected[0].payload, rejected[0].status
             for part, end in zip(siblings, ends, strict=True):
-                if end[1] not in REJECTED:  # kept, so that the next attempt needs to deliver only the others
+                if type(end) is not NoResult or end.status not in REJECTED:  # the next attempt need not repeat it
                     job.add_parts(sequence, [part], [end])
         elif (outcome := job.add_parts(sequence, siblings, ends)) is not None:
             outcomes[sequence] = outcome

@@ -2,14 +2,33 @@
 
 from __future__ import annotations
 
-from operator import itemgetter
-from typing import Sequence
+from dataclasses import dataclass
+from typing import Any, Sequence
 
 from palm.core.delivery.parts import PartTree
-from palm.core.message import Payload, Status
+from palm.core.message import Batch, Payload, Status
 
-PartEnd = tuple[Payload, int]
-"""The payload and status of one finished part of a split message."""
+
+@dataclass(frozen=True, slots=True)
+class NoResult:
+    """The outcome of a part that failed, expired, was rejected or produced no result."""
+
+    payload: Payload
+    status: int
+
+    def __len__(self) -> int:
+        return len(self.payload)
+
+
+PartEnd = Payload | NoResult
+"""The outcome of one part of a split message. A result is stored as it is, which saves an object for each part."""
+
+
+def part_ends(batch: Batch) -> Sequence[PartEnd]:
+    """Return the outcome of each part in the batch."""
+    if batch.statuses is None:
+        return batch.payloads
+    return [NoResult(payload, status) if status else payload for payload, status in batch.outcomes()]
 
 
 class PartBuffer:
@@ -28,25 +47,24 @@ class PartBuffer:
             tree = self.by_message[sequence] = PartTree()
             self._bytes[sequence] = 0
         added = tree.add(siblings, outcomes)
-        size = sum(map(len, map(itemgetter(0), added)))
+        size = sum(map(len, added))
         self._bytes[sequence] += size
         return len(added), size
 
-    def outcome(self, sequence: int) -> PartEnd | None:
+    def outcome(self, sequence: int) -> tuple[Payload, int] | None:
         """Return the outcome of a split message, or None if some of its parts are still missing. If any part failed or
         expired, the message's outcome is the outcome of the first such part. Otherwise the outcome is a tuple of the
         results of all parts, in order.
         """
-        outcomes = self.by_message[sequence].values
+        outcomes: list[Any] = self.by_message[sequence].values
         if not outcomes:
             return None
-        if not any(map(itemgetter(1), outcomes)):
-            return tuple(map(itemgetter(0), outcomes)), Status.MANY
-        for payload, status in outcomes:
-            if status not in (Status.OK, Status.EMPTY):
-                return payload, status
-        results = [payload for payload, status in outcomes if status == Status.OK and isinstance(payload, bytes)]
-        return tuple(results), Status.MANY
+        if NoResult not in set(map(type, outcomes)):
+            return tuple(outcomes), Status.MANY
+        for outcome in outcomes:
+            if type(outcome) is NoResult and outcome.status != Status.EMPTY:
+                return outcome.payload, outcome.status
+        return tuple(outcome for outcome in outcomes if type(outcome) is not NoResult), Status.MANY
 
     def forget(self, sequences: Sequence[int]) -> int:
         """Discard the buffered parts of messages that have ended, and return the total size of those parts in bytes."""

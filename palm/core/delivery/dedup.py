@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections import deque
-from itertools import filterfalse, groupby, repeat
+from itertools import compress, filterfalse, groupby, repeat, takewhile
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
-from palm.core.delivery.parts import sequence_of_part, sequences_of
+from palm.core.delivery.parts import Part, PartGroup, PartRange, PartRanges, parts_at, sequence_of_part, sequences_of
 from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
-from palm.core.message import Header, Payload, Peer, Status
+from palm.core.message import Header, Payload, Peer, Status, select_items
 
 
 class Answer(NamedTuple):
@@ -41,6 +41,7 @@ class DedupTable:
         "_destination_by_id",
         "_earlier_destinations",
         "_parts",
+        "_part_ranges",
         "_sent_parts",
         "_latest_attempts",
         "_rejected_attempts",
@@ -76,20 +77,24 @@ class DedupTable:
         # The ids of each split message's parts, by sequence number. A part's id does not compare equal to its sequence
         # number, so the parts could not be found without this index.
         self._parts: dict[int, list[int]] = {}
-        self._sent_parts: list[tuple[int, list[int], Peer]] = []
+        self._part_ranges: dict[int, dict[PartGroup, SequenceRanges[Peer | None]]] = {}
+        """Like `_ranges`, for parts: the ranges of positions in each split, by sequence number. No range is added for a
+        message that is in `_parts`.
+        """
+        self._sent_parts: list[tuple[int, Sequence[int], Peer]] = []
         """The batches of parts that were forwarded, each with its highest sequence number and its destination. They are
         moved to `_destination_by_id` only if a destination is looked up, which is rare.
         """
 
     @property
     def _outcomes(self) -> dict[int, bytes | Answer | None]:
-        if self._ranges.ranges:
+        if self._ranges.ranges or self._part_ranges:
             self._expand_ranges()
         return self._outcome_by_id
 
     @property
     def _destinations(self) -> dict[int, Peer]:
-        if self._ranges.ranges:
+        if self._ranges.ranges or self._part_ranges:
             self._expand_ranges()
         if self._sent_parts:
             self._index_sent_parts()
@@ -99,7 +104,7 @@ class DedupTable:
         """Return the dict that maps individual messages to their outcomes. If any of the messages in `sequences` are
         stored as part of a range, those ranges are first expanded into one dict entry per message.
         """
-        if self._ranges.ranges and sequences:
+        if (self._ranges.ranges or self._part_ranges) and sequences:
             self._expand_ranges(sequences)
         return self._outcome_by_id
 
@@ -111,6 +116,12 @@ class DedupTable:
             self._outcome_by_id.update(zip(span.sequences, span.payloads or repeat(None), strict=False))
             if span.location is not None:
                 self._destination_by_id.update(dict.fromkeys(span.sequences, span.location))
+        for sequence in dict.fromkeys(self._part_ranges if sequences is None else sequences_of(sequences)):
+            for group, spans in self._part_ranges.pop(sequence, {}).items():
+                for span in spans:
+                    parts = parts_at(sequence, group, span.sequences)
+                    self._outcome_by_id.update(zip(parts, span.payloads or repeat(None), strict=False))
+                    self.record_parts(parts)
 
     def __len__(self) -> int:
         return len(self._outcomes)
@@ -123,7 +134,7 @@ class DedupTable:
         self.floor = watermark
         if self._ranges.ranges:
             self._ranges.drop(range(watermark))
-        if self._parts or self._sent_parts:
+        if self._parts or self._part_ranges or self._sent_parts:
             self._forget_parts(watermark)
         if self.metadata:
             is_sparse = watermark - floor > len(self.metadata)
@@ -187,13 +198,39 @@ class DedupTable:
             and self._ranges.add(SequenceRange(sequences, [], None))
         ):
             return range(len(sequences))
-        outcomes = self._outcomes_with(sequences)
-        if outcomes.keys().isdisjoint(sequences) and min(sequences_of(sequences), default=0) >= self.floor:
-            marked = dict.fromkeys(sequences)
-            if len(marked) == len(sequences):
-                outcomes.update(marked)
-                return range(len(sequences))
-        return [i for i, sequence in enumerate(sequences) if self.mark_running(sequence)]
+        if type(sequences) is PartRanges:
+            count = sum(len(one.positions) for one in takewhile(self._add_part_range, sequences.ranges))
+            others = self.mark_all_running(list(sequences[count:])) if count < len(sequences) else ()
+            return [*range(count), *map(count.__add__, others)] if others else range(count)
+        outcomes, marked = self._outcomes_with(sequences), dict.fromkeys(sequences)
+        are_new = len(marked) == len(sequences) and outcomes.keys().isdisjoint(sequences)
+        if are_new and min(sequences_of(sequences), default=0) >= self.floor:
+            outcomes.update(marked)
+            indices: Sequence[int] = range(len(sequences))
+        else:
+            indices = [i for i, sequence in enumerate(sequences) if self.mark_running(sequence)]
+        if indices and isinstance(sequences[0], Part):
+            self.record_parts(select_items(sequences, indices))
+        return indices
+
+    def _add_part_range(self, parts: PartRange) -> bool:
+        """Mark the parts as running. Returns False, and changes nothing, if any of them may be a duplicate."""
+        if parts.sequence < self.floor or parts.sequence in self._parts:
+            return False
+        splits = self._part_ranges.setdefault(parts.sequence, {})
+        return splits.setdefault(parts.group, SequenceRanges()).add(SequenceRange(parts.positions, [], None))
+
+    def _find_ranges(self, sequences: Sequence[int]) -> list[SequenceRange[Peer | None]]:
+        """Return the stored ranges that cover exactly these messages or parts, in order, or [] if any is missing."""
+        if type(sequences) is not PartRanges:
+            return self._ranges.find(sequences)
+        found: list[SequenceRange[Peer | None]] = []
+        for parts in sequences.ranges:
+            stored = self._part_ranges.get(parts.sequence, {}).get(parts.group)
+            if stored is None or not (spans := stored.find(parts.positions)):
+                return []
+            found += spans
+        return found
 
     def has_message(self, item: int) -> bool:
         """Whether the message is running on this instance or has a cached outcome."""
@@ -264,12 +301,7 @@ class DedupTable:
 
     def record_answer(self, sequence: int, payload: Payload, status: int) -> bool:
         """Cache the outcome of a message. Returns False if the message was not marked as running."""
-        outcomes = self._outcomes_with((sequence,))
-        if outcomes.get(sequence, b"") is not None:
-            return False
-        plain = status == Status.OK and isinstance(payload, bytes)
-        outcomes[sequence] = payload if plain else Answer(payload, status)  # type: ignore[assignment]  # plain implies bytes
-        return True
+        return _store_answer(self._outcomes_with((sequence,)), sequence, payload, status)
 
     def record_answers(
         self, sequences: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int] | None
@@ -277,18 +309,19 @@ class DedupTable:
         """Cache the outcomes of the messages, and return the indices of the messages that were marked as running. If
         `statuses` is None, all messages succeeded.
         """
-        spans = self._ranges.find(sequences) if statuses is None else []
+        spans = self._find_ranges(sequences) if statuses is None else []
         if spans and not any(span.payloads for span in spans):
+            stop = 0
             for span in spans:
-                offset = span.start - sequences[0]
-                span.payloads = payloads[offset : offset + len(span)]  # type: ignore[assignment]  # OK payloads are bytes
+                start, stop = stop, stop + span.stop - span.start
+                span.payloads = payloads[start:stop]  # type: ignore[assignment]  # OK payloads are bytes
             return range(len(sequences))
         outcomes = self._outcomes_with(sequences)
         if statuses is None and list(map(outcomes.get, sequences, repeat(b""))).count(None) == len(sequences):
             outcomes.update(zip(sequences, payloads, strict=True))  # type: ignore[arg-type]  # OK payloads are bytes
             return range(len(sequences))
-        statuses = statuses or [Status.OK] * len(sequences)
-        return [i for i, sequence in enumerate(sequences) if self.record_answer(sequence, payloads[i], statuses[i])]
+        stored = map(_store_answer, repeat(outcomes), sequences, payloads, statuses or repeat(Status.OK))
+        return list(compress(range(len(sequences)), stored))
 
     def cached_answer(self, sequence: int) -> Answer | None:
         """Return the cached outcome of the message, or None."""
@@ -328,7 +361,8 @@ class DedupTable:
 
     def record_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
         """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
-        self._sent_parts.append((max(sequences_of(parts), default=0), list(parts), peer))
+        last = max(map(sequence_of_part, parts.ranges if type(parts) is PartRanges else parts), default=0)
+        self._sent_parts.append((last, parts[:], peer))
 
     def _index_sent_parts(self) -> None:
         for _, sent, peer in self._sent_parts:
@@ -339,6 +373,7 @@ class DedupTable:
 
     def _forget_parts(self, watermark: int) -> None:
         self._sent_parts = [sent for sent in self._sent_parts if sent[0] >= watermark]
+        _drop(self._part_ranges, list(filter(watermark.__gt__, self._part_ranges)))
         ended: list[int] = []
         for sequence in list(filter(watermark.__gt__, self._parts)):
             ended += self._parts.pop(sequence)
@@ -376,6 +411,13 @@ class DedupTable:
         """
         earlier = self._earlier_destinations.pop(peer, set()).difference(self.messages_at(peer))
         return sorted(sequence for sequence in earlier if sequence >= self.floor)
+
+
+def _store_answer(outcomes: dict[int, bytes | Answer | None], item: int, payload: Payload, status: int) -> bool:
+    if outcomes.get(item, b"") is not None:
+        return False
+    outcomes[item] = payload if not status and isinstance(payload, bytes) else Answer(payload, status)
+    return True
 
 
 def _drop(outcomes: dict[int, Any], sequences: Iterable[int]) -> None:

@@ -9,8 +9,9 @@ different attempts at a message are never mixed.
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from hashlib import blake2b
-from itertools import chain, groupby, repeat
+from itertools import accumulate, chain, groupby, repeat
 from operator import attrgetter
 from typing import Any, Collection, Generic, Iterable, Iterator, NamedTuple, Sequence, TypeVar
 
@@ -18,6 +19,9 @@ from msgspec import Struct
 
 MAX_PARTS = 65_536
 """The maximum number of parts into which one execution of a function may split a message."""
+
+MIN_RANGE_PARTS = 8
+"""The number of consecutive parts from which a `PartRange` is cheaper to handle than a list of their ids."""
 
 Value = TypeVar("Value")
 
@@ -85,6 +89,70 @@ class Part(Struct, frozen=True, gc=False):
         return self.sequence >= other
 
 
+class PartRange(Struct, frozen=True, gc=False):
+    """Consecutive parts of one split. A range is never empty."""
+
+    sequence: int
+    group: PartGroup
+    positions: range
+
+
+class PartRanges(Sequence[int]):
+    """An immutable sequence of part ids, which is to a list of parts what a `range` is to a list of numbers.
+
+    Code that handles every part of a job reads `ranges`, or takes slices. Any other access creates the `Part` objects.
+    `length` must be the total number of parts in `ranges`.
+    """
+
+    __slots__ = ("ranges", "_length", "_stops", "_parts")
+
+    def __init__(self, ranges: list[PartRange], length: int) -> None:
+        self.ranges = ranges
+        self._length = length
+        self._stops: list[int] = []
+        self._parts: list[int] = []
+
+    def __len__(self) -> int:
+        return self._length
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._as_list())
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if index == 0 and self.ranges:  # the first id tells whether a batch holds parts
+            return Part(self.ranges[0].sequence, self.ranges[0].group, self.ranges[0].positions.start)
+        if isinstance(index, slice) and (indices := range(self._length)[index]) and indices.step == 1:
+            return self if len(indices) == self._length else self._slice(indices.start, indices.stop)
+        return self._as_list()[index]
+
+    def __eq__(self, other: object) -> bool:
+        if isinstance(other, PartRanges):
+            return self.ranges == other.ranges or self._as_list() == other._as_list()
+        return self._as_list() == other
+
+    def __repr__(self) -> str:
+        return f"PartRanges({self.ranges}, {self._length})"
+
+    def index(self, value: Any, start: int = 0, stop: int | None = None) -> int:
+        return self._as_list().index(value, start, self._length if stop is None else stop)
+
+    def _as_list(self) -> list[int]:
+        if not self._parts:
+            lists = (make_parts(repeat(one.sequence), repeat(one.group), one.positions) for one in self.ranges)
+            self._parts = list(chain.from_iterable(lists))
+        return self._parts
+
+    def _slice(self, start: int, stop: int) -> PartRanges:
+        stops = self._stops = self._stops or list(accumulate(map(len, map(attrgetter("positions"), self.ranges))))
+        first, last = bisect_right(stops, start), bisect_left(stops, stop)
+        ranges = self.ranges[first : last + 1]
+        head = ranges[0]
+        ranges[0] = PartRange(head.sequence, head.group, head.positions[start - stops[first] :])
+        tail = ranges[-1]
+        ranges[-1] = PartRange(tail.sequence, tail.group, tail.positions[: stop - stops[last] or None])
+        return PartRanges(ranges, stop - start)
+
+
 sequence_of_part = attrgetter("sequence")
 position_of_part = attrgetter("position")
 group_of_part = attrgetter("group")
@@ -99,7 +167,24 @@ def make_parts(sequences: Iterable[int], groups: Iterable[PartGroup], positions:
 
 def sequences_of(items: Sequence[int]) -> Sequence[int]:
     """Return the sequence number of each id in a batch, which holds either only parts or only whole messages."""
+    if type(items) is PartRanges:
+        return list(chain.from_iterable(repeat(one.sequence, len(one.positions)) for one in items.ranges))
     return list(map(sequence_of_part, items)) if items and isinstance(items[0], Part) else items
+
+
+def concatenate_ids(first: Sequence[int], more: Sequence[int]) -> Sequence[int]:
+    """Return the ids of two batches as one sequence, which keeps ranges as ranges if it can. If `first` is a list, it
+    may be extended in place.
+    """
+    if type(first) is range and type(more) is range and first.stop == more.start:
+        return range(first.start, more.stop)
+    if type(more) is PartRanges and not first:
+        return more
+    if type(first) is PartRanges and type(more) is PartRanges:
+        return PartRanges(first.ranges + more.ranges, len(first) + len(more))
+    joined = first if isinstance(first, list) else list(first)
+    joined.extend(more)
+    return joined
 
 
 def path_of(item: int) -> Path:
@@ -119,21 +204,37 @@ def item_at(sequence: int, path: Path) -> int:
     return make_parts([int(sequence)], [PartGroup(path[:-1], stage, fork, parts)], [position])[0]
 
 
-def divide(item: int, stage: int, fork: int, count: int, positions: Sequence[int] | None = None) -> list[int]:
+def divide(item: int, stage: int, fork: int, count: int, positions: range | None = None) -> Sequence[int]:
     """Return the ids of the parts that result from splitting the message `item` into `count` parts. If `positions` is
     given, return only the ids of the parts with those indices. If `count` is 1, the only part keeps the id of `item`.
     """
     if count == 1:
         return [item]
-    group = PartGroup(path_of(item), stage, fork, count)
-    return make_parts(repeat(int(item)), repeat(group), positions or range(count))
+    return parts_at(int(item), PartGroup(path_of(item), stage, fork, count), positions or range(count))
 
 
-def sibling_runs(items: Sequence[int], values: Sequence[Value]) -> Iterator[tuple[list[int], Sequence[Value]]]:
+def parts_at(sequence: int, group: PartGroup, positions: range) -> Sequence[int]:
+    """Return the ids of consecutive parts of one split."""
+    if group.parts < MIN_RANGE_PARTS:
+        return make_parts(repeat(sequence), repeat(group), positions)
+    return PartRanges([PartRange(sequence, group, positions)], len(positions))
+
+
+def positions_of(siblings: Sequence[int]) -> Iterable[int]:
+    """Return the position of each part in its split."""
+    if type(siblings) is PartRanges:
+        return chain.from_iterable(one.positions for one in siblings.ranges)
+    return map(position_of_part, siblings)
+
+
+def sibling_runs(items: Sequence[int], values: Sequence[Value]) -> Iterator[tuple[Sequence[int], Sequence[Value]]]:
     """Yield the runs of consecutive ids that come from the same split, each with its share of `values`. A whole message
     is a run of its own.
     """
-    if items and isinstance(items[0], Part):
+    runs: Iterable[Sequence[int]]
+    if type(items) is PartRanges:
+        runs = (PartRanges([one], len(one.positions)) for one in items.ranges)
+    elif items and isinstance(items[0], Part):
         runs = (list(run) for _, run in groupby(items, _split_of_part))
     else:
         runs = ([item] for item in items)
@@ -180,13 +281,14 @@ class PartTree(Generic[Value]):
         if not isinstance(first, Part) or len(first.group.parent) < self._depth:
             self.values = [values[0]]
             return self.values
-        return self._add_to_group(first.group, dict(zip(map(position_of_part, siblings), values, strict=True)))
+        return self._add_to_group(first.group, dict(zip(positions_of(siblings), values, strict=True)))
 
     def _add_to_group(self, group: PartGroup, arrived: dict[int, Any]) -> Collection[Value]:
-        received = self._received.setdefault(group, {})
-        for duplicate in arrived.keys() & received.keys():
-            del arrived[duplicate]
-        received.update(arrived)
+        received = self._received.setdefault(group, arrived)
+        if received is not arrived:
+            for duplicate in arrived.keys() & received.keys():
+                del arrived[duplicate]
+            received.update(arrived)
         if arrived and len(received) >= group.parts:
             values = list(map(received.__getitem__, sorted(received)))
             if list in map(type, values):

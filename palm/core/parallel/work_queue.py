@@ -94,7 +94,7 @@ class WorkUnit:
         return Batch(
             self.header,
             messages.watermark,
-            list(messages.sequences),
+            messages.sequences[:],
             list(messages.payloads),
             None if self.expires is None else max(0, self.expires - now),
             None if messages.attempts is None else list(messages.attempts),

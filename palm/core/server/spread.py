@@ -9,7 +9,7 @@ from collections import defaultdict
 from operator import itemgetter
 from typing import Iterator, Sequence
 
-from palm.core.delivery.parts import Part, divide
+from palm.core.delivery.parts import Part, concatenate_ids, divide
 from palm.core.message import Header, Payload, PayloadForm, Split
 from palm.core.route import branches_after, stage_after
 
@@ -23,8 +23,8 @@ MAX_PACKED_BYTES = 1024 * 1024
 parts, so that they do not delay other messages.
 """
 
-Columns = tuple[list[int], list[Payload], list[int]]
-"""Three lists of equal length that hold the ids, payloads and statuses of some messages, in the same order."""
+Columns = tuple[Sequence[int], list[Payload], list[int]]
+"""Three columns of equal length that hold the ids, payloads and statuses of some messages, in the same order."""
 
 _Chunk = dict[tuple[int, bool, bool], Columns]
 """Results by their destination stage, by whether they are parts, and by whether they are packed."""
@@ -76,12 +76,19 @@ def spread(
 
 
 def _put(
-    chunk: _Chunk, stage: int, items: list[int], payloads: Sequence[Payload], status: int, *, is_packed: bool = False
+    chunk: _Chunk,
+    stage: int,
+    items: Sequence[int],
+    payloads: Sequence[Payload],
+    status: int,
+    *,
+    is_packed: bool = False,
 ) -> None:
-    columns = chunk[stage, isinstance(items[0], Part), is_packed]
-    columns[0].extend(items)
+    key = stage, isinstance(items[0], Part), is_packed
+    columns = chunk[key]
     columns[1].extend(payloads)
-    columns[2].extend([status] * len(items))
+    columns[2].extend([status] * len(payloads))
+    chunk[key] = concatenate_ids(columns[0], items), columns[1], columns[2]
 
 
 def _with_headers(header: Header, chunk: _Chunk) -> dict[Header, Columns]:
