@@ -154,8 +154,8 @@ BUGS = (
     # -- leaders and their workers -------------------------------------------------------------------------------------
     Planted(
         "answer-of-the-wrong-worker",
-        "core.parallel.dispatch:Dispatch.on_answered",
-        remove_statements("worker"),
+        "core.parallel.dispatch:Dispatch._pop_answered",
+        disable_condition("holder", "worker"),
         "a leader accepts a result from a worker after reassigning its message",
         {"real/worker-frozen": "Error", "butterfly/worker-frozen": "Error"},
     ),

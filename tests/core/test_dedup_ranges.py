@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import reduce
+from random import Random
 from typing import Sequence
 
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.parts import concatenate_ids, divide
 from palm.core.message import Status
 from tests.core.nodes import HEADER, peer_of
 from tests.support.examples import scaled
@@ -88,3 +91,29 @@ def test_range_stays_one_entry_on_the_normal_path() -> None:
     assert not table._outcome_by_id and not table._destination_by_id and len(table._ranges) == 3
     assert sum(len(run.payloads) for run in table._ranges.ranges) == 100
     assert table.last_sent_to(300) == peer_of("two") and len(table) == 200
+
+
+PARTS = reduce(concatenate_ids, [divide(sequence, 0, fork, 8) for sequence, fork in ((0, 9), (1, 9), (1, 7), (2, 9))])
+
+
+def test_ranges_of_parts_behave_like_single_parts() -> None:
+    random = Random(1)
+    for _ in range(150):
+        together, apart = DedupTable(HEADER), DedupTable(HEADER)
+        for operation in random.choices(["take", "answer", "fail", "advance", "give up"], [8, 6, 1, 1, 1], k=6):
+            start, stop = sorted(random.sample(range(0, 33, 4), 2))
+            what = random.randrange(3) if operation in ("advance", "give up") else PARTS[start:stop]
+            assert _does(together, operation, what, in_runs=True) == _does(apart, operation, what, in_runs=False)
+        assert _does(together, "look", PARTS, in_runs=True) == _does(apart, "look", PARTS, in_runs=False)
+        together.advance(3)
+        assert not len(together)
+
+
+def test_parts_stay_ranges_on_the_normal_path() -> None:
+    table = DedupTable(HEADER)
+    table.mark_all_running(PARTS)
+    for answered in (PARTS[:11], PARTS[11:]):
+        assert len(table.record_answers(answered, [b""] * len(answered), None)) == len(answered)
+        table.record_parts_sent(answered, peer_of("two"))
+    table.advance(2)
+    assert not table._outcome_by_id and list(table._part_ranges) == [2]

@@ -3,13 +3,24 @@
 from __future__ import annotations
 
 from fractions import Fraction
+from itertools import product
 from random import Random
 from typing import Any
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from palm.core.delivery.parts import FanOut, Part, PartTree, divide, execution_id_of, item_at, path_of
+from palm.core.delivery.parts import (
+    FanOut,
+    Part,
+    PartRanges,
+    PartTree,
+    concatenate_ids,
+    divide,
+    execution_id_of,
+    item_at,
+    path_of,
+)
 from tests.core.nodes import weight_of
 
 # A tree of fan-outs: a leaf, or two to four trees below it.
@@ -96,3 +107,11 @@ def test_executions_have_distinct_ids() -> None:
     """The id depends on the peer and the invocation id."""
     forks = {execution_id_of(peer, invoke_id) for peer in ("peer-a", "peer-b") for invoke_id in range(1000)}
     assert len(forks) == 2000 and all(0 <= fork < 1 << 64 for fork in forks)
+
+
+def test_part_ranges_slice_like_a_list() -> None:
+    ranges = concatenate_ids(concatenate_ids(divide(0, 0, 9, 8, range(5, 8)), divide(1, 0, 9, 8)), divide(2, 0, 9, 9))
+    parts = [part for sequence, count in enumerate((8, 8, 9)) for part in divide(sequence, 0, 9, count)][5:]
+    assert isinstance(ranges, PartRanges) and ranges == parts and ranges[0] == parts[0] and ranges[-1] == parts[-1]
+    for start, stop in product(range(-2, 22), repeat=2):
+        assert list(ranges[start:stop]) == parts[start:stop] and len(ranges[start:stop]) == len(parts[start:stop])

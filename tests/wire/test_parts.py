@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from functools import reduce
+
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from palm.core.delivery.parts import FanOut, Path, item_at, path_of
+from palm.core.delivery.parts import FanOut, PartRanges, Path, concatenate_ids, divide, item_at, path_of
 from palm.core.message import Batch, Header, JobId, Peer, Status
 from palm.core.route import Stage, parse_route
 from palm.errors import BadFrame
@@ -103,6 +105,26 @@ def test_paths_are_ordinary_protobuf_in_both_directions(parts: list[int]) -> Non
     """Older releases read and write paths with the protobuf library."""
     assert [pb.Path.FromString(path) for path in encoded(parts)] == list(map(canonical, parts))
     assert decode_paths(list(map(int, parts)), [canonical(part).SerializeToString() for part in parts]) == parts
+
+
+def test_consecutive_parts_travel_as_ranges_in_the_same_bytes() -> None:
+    """A range may end before its split does, and two messages may come from one execution."""
+    pieces = [divide(4, 0, 9, 300, range(290, 300)), divide(5, 0, 9, 300, range(140)), divide(6, 0, 9, 300)]
+    ranges = reduce(concatenate_ids, [*pieces, divide(pieces[0][3], 1, 8, 65_536, range(65_500, 65_536))])
+    header = Header(JOB, LINEAR, 1, parts=True)
+    frames = [list(Codec().encode([Batch(header, 0, ids, [b""] * len(ids))])) for ids in (ranges, list(ranges))]
+    assert frames[0] == frames[1]
+    (batch,) = Codec().decode(*frames[0])
+    assert isinstance(batch.sequences, PartRanges) and batch.sequences.ranges == ranges.ranges
+
+
+@pytest.mark.parametrize("index", [0, 1, 9, 10, 18, 19])
+@pytest.mark.parametrize("intruder", [divide(4, 0, 9, 20)[7], divide(5, 0, 9, 20)[9], divide(4, 0, 8, 20)[9]])
+def test_range_is_not_assumed_from_its_ends(index: int, intruder: int) -> None:
+    parts = list(divide(4, 0, 9, 20))
+    parts[index] = intruder
+    frames = Codec().encode([Batch(Header(JOB, LINEAR, 1, parts=True), 0, parts, [b""] * 20)])
+    assert list(Codec().decode(*frames)[0].sequences) == parts
 
 
 def test_padded_position_is_checked_too() -> None:

@@ -7,10 +7,13 @@ module does not deal with connections or elections.
 
 from __future__ import annotations
 
-from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
+from collections import defaultdict
+from itertools import filterfalse
+from typing import Collection, Iterable, Iterator, Mapping, NamedTuple, Sequence
 
 from msgspec import structs
 
+from palm.core.delivery.parts import concatenate_ids
 from palm.core.delivery.quarantine import is_poison
 from palm.core.message import Header, JobId, Peer, Recall, Retry, Status, TaskKind
 from palm.core.parallel.assigner import Assigned, Assigner, Assignments
@@ -136,36 +139,24 @@ class Dispatch:
         sequences: Sequence[int],
         statuses: Sequence[int] | None = None,
         now: int = 0,
-    ) -> list[tuple[int, list[int]]]:
+    ) -> list[tuple[int, Sequence[int]]]:
         """Record that a worker has finished these messages.
 
         Returns indices into `sequences`, grouped by the ID of the `Invoke` effect with which each message was queued.
         Messages that have since been reassigned or cancelled are left out of the result.
         """
-        unit_of = self.table.unit_of.get(header)
-        state = self.workers.get(worker)
-        if unit_of is None:
-            return []
-        groups: dict[int, list[int]] = {}
-        flow, count = None, 0
-        for index, sequence in enumerate(sequences):
-            unit = unit_of.get(sequence)
-            if unit is None or unit.worker != worker:
-                continue
+        groups: dict[int, Sequence[int]] = {}
+        state, flow, count = self.workers.get(worker), header.flow, 0
+        for unit, indices in self._pop_answered(worker, header, sequences):
             assert state is not None, "a lost worker's units are reassigned"
-            del unit_of[sequence]
-            unit.unfinished -= 1
-            flow, count = unit.flow, count + 1
+            unit.unfinished -= len(indices)
+            flow, count = unit.flow, count + len(indices)
             if not unit.unfinished:
                 del state.units[unit]
-            group = groups.get(unit.invoke_id)
-            if not unit.is_wanted:
-                continue
-            if group is None:
-                groups[unit.invoke_id] = [index]
-            else:
-                group.append(index)
-        if state is not None and flow is not None:
+            if unit.is_wanted:
+                earlier = groups.get(unit.invoke_id)
+                groups[unit.invoke_id] = indices if earlier is None else concatenate_ids(earlier, indices)
+        if state is not None and count:
             state.record_removed(flow, count)
             failed = min(count, statuses.count(Status.FAILED)) if statuses else 0
             ran = count - (statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) if statuses else 0)
@@ -174,13 +165,35 @@ class Dispatch:
             self._balancer.review_soon(now)
             if header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call and not failed:
                 self._assigner.preferred_worker = worker
+        if self.table.suspects.deaths:
+            for sequence in filterfalse(self.table.unit_of.get(header, {}).__contains__, sequences):
+                self.table.suspects.deaths.pop((header, sequence), None)
+        return list(groups.items())
+
+    def _pop_answered(
+        self, worker: Peer, header: Header, sequences: Sequence[int]
+    ) -> Iterator[tuple[WorkUnit, Sequence[int]]]:
+        """Remove those of the messages that are assigned to the worker. Yield their units, each with the indices of its
+        messages in `sequences`.
+        """
+        start = 0
+        while start < len(sequences) and (leading := self.table.pop_leading(worker, header, sequences, start)):
+            unit, count = leading
+            yield unit, range(start, start + count)
+            start += count
+        unit_of = self.table.unit_of.get(header) if start < len(sequences) else None
+        if unit_of is None:
+            return
+        indices_by_unit: dict[WorkUnit, list[int]] = defaultdict(list)
+        for index, sequence in enumerate(sequences[start:], start):
+            holder = unit_of.get(sequence)
+            if holder is None or holder.worker != worker:
+                continue
+            del unit_of[sequence]
+            indices_by_unit[holder].append(index)
         if not unit_of:
             del self.table.unit_of[header]
-        if self.table.suspects.deaths:
-            for sequence in sequences:
-                if sequence not in unit_of:
-                    self.table.suspects.deaths.pop((header, sequence), None)
-        return list(groups.items())
+        yield from indices_by_unit.items()
 
     def requeue_all_of(self, worker: Peer) -> None:
         """Requeue the messages of a worker that has become unable to run its functions. At-most-once messages are not

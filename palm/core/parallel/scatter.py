@@ -11,11 +11,22 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import repeat
-from typing import Collection, Iterable, NamedTuple, Sequence
+from typing import Any, Collection, Iterable, Mapping, NamedTuple, Sequence
 
 from msgspec import structs
 
-from palm.core.delivery.parts import Part, PartGroup, item_at, make_parts, path_of, sibling_runs
+from palm.core.delivery.parts import (
+    Part,
+    PartGroup,
+    concatenate_ids,
+    group_of_part,
+    item_at,
+    make_parts,
+    parts_at,
+    path_of,
+    positions_of,
+    sibling_runs,
+)
 from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
@@ -38,6 +49,8 @@ MAX_STALE_DEADLINES = 256
 """The number of stale entries that may accumulate in the queue of timeouts before the queue is compacted. An entry is
 stale if its message has already finished.
 """
+
+_NOT_SPLIT = PartGroup((), 0, 0, 0)
 
 
 class Task(NamedTuple):
@@ -74,7 +87,9 @@ class ScatterUpdate:
         """
         return list(self._tasks.values())
 
-    def start_task(self, message: OpenMessage, kind: TaskKind, items: list[int], payloads: Iterable[Payload]) -> None:
+    def start_task(
+        self, message: OpenMessage, kind: TaskKind, items: Sequence[int], payloads: Iterable[Payload]
+    ) -> None:
         """Start the next step of a message. Messages that arrived together and reach a step together share a task."""
         message.task = kind
         expires = message.expires
@@ -88,8 +103,7 @@ class ScatterUpdate:
             batch.metadata = message.metadata
             self._tasks[key] = Task(message.invoke_id, batch, expires)
         batch = self._tasks[key].batch
-        assert isinstance(batch.sequences, list), "the batch was created above"
-        batch.sequences += items
+        batch.sequences = concatenate_ids(batch.sequences, items)
         batch.payloads += payloads
         if batch.attempts is not None:
             batch.attempts += [message.attempt] * len(items)
@@ -123,10 +137,9 @@ class OpenMessage:
         "deaths",
         "metadata",
         "task",
-        "fork",
-        "count",
+        "group",
         "payloads",
-        "parts",
+        "queued",
         "parts_deadline",
         "results",
         "results_bytes",
@@ -143,18 +156,16 @@ class OpenMessage:
         self.deaths = batch.deaths
         self.metadata = batch.metadata
         self.task = TaskKind.SCATTER
-        self.fork = 0
-        """An ID for this run of the user's `scatter` function. If the message is retried, the ID keeps the parts from
-        different attempts apart.
+        self.group = _NOT_SPLIT
+        """The split that the user's `scatter` function made, which includes the number of parts and an ID for this run
+        of the function. If the message is retried, the ID keeps the parts from different attempts apart.
         """
-        self.count = 0
-        """The number of parts that the message was split into."""
         self.payloads: Sequence[tuple[int, bytes]] = ()
         """The pipeline stage and the payload of every part of the message. The payloads are released once the last part
         has been queued.
         """
-        self.parts: list[int] = []
-        """The ids of the parts queued so far, in order."""
+        self.queued = 0
+        """The number of parts queued so far."""
         self.parts_deadline: int | None = None
         """The time by which the message's parts must finish. The value is None if the parts have no time limit, or if
         the whole message has an earlier or equal deadline.
@@ -170,8 +181,9 @@ class OpenMessage:
         """Return the header and ids of the message's queued tasks that have not finished."""
         if self.task != TaskKind.PART:
             return self.header.with_task(self.task, self.item), [self.item]
-        items = [part for index, part in enumerate(self.parts) if index not in self.results]
-        return self.header.with_task(self.task, self.parts[0]), items
+        parts = make_parts(repeat(int(self.item)), repeat(self.group), range(self.queued))
+        items = [part for index, part in enumerate(parts) if index not in self.results]
+        return self.header.with_task(self.task, parts[0]), items
 
 
 class Scatter:
@@ -224,23 +236,21 @@ class Scatter:
         """
         update = ScatterUpdate()
         messages = self._open.get((header.job, header.stage), {})
-        kind, outcomes = header.task, list(zip(payloads, statuses or repeat(0), strict=False))
-        is_part, is_scatter = kind == TaskKind.PART, kind == TaskKind.SCATTER
-        for run, run_outcomes in sibling_runs(items, outcomes):
-            first = run[0]
-            whole = messages.get(item_at(first, first.group.parent)) if is_part and isinstance(first, Part) else None
-            for item, (payload, status) in zip(run, run_outcomes, strict=True):
-                message = whole if is_part else messages.get(item)
-                if message is None or message.task != kind:
-                    update.late_results += 1
-                elif status and status == Status.CANCELLED:  # the task never started, so its message is returned
-                    self._end(message, payload, status, update)
-                elif is_scatter:
-                    self._on_scattered(message, payload, status, update, now)
-                elif is_part and isinstance(item, Part):
-                    self._on_part_finished(message, item, payload, status, update)
-                else:
-                    self._end(message, payload, status, update)
+        if header.task == TaskKind.PART:
+            stop = 0
+            for siblings, results in sibling_runs(items, payloads):
+                first, start, stop = siblings[0], stop, stop + len(results)
+                message = messages.get(item_at(first.sequence, first.group.parent)) if isinstance(first, Part) else None
+                self._on_parts_finished(message, siblings, results, statuses and statuses[start:stop], update)
+            return update
+        for item, payload, status in zip(items, payloads, statuses or repeat(0), strict=False):
+            message = messages.get(item)
+            if message is None or message.task != header.task:
+                update.late_results += 1
+            elif header.task == TaskKind.SCATTER:
+                self._on_scattered(message, payload, status, update, now)
+            else:
+                self._end(message, payload, status, update)
         return update
 
     def tick(self, now: int) -> ScatterUpdate:
@@ -273,7 +283,9 @@ class Scatter:
             )
             self._end(message, _failure(message, "BAD_RESULT", "NoParts", text, "scatter"), Status.FAILED, update)
             return
-        message.fork, message.count, message.payloads = payload.fork, len(payload.results), payload.results
+        # Even a message with only one part records the part's position, so that the user's function can read its index.
+        message.group = PartGroup(path_of(message.item), message.header.stage, payload.fork, len(payload.results))
+        message.payloads = payload.results
         if self._policy.part_deadline is not None:
             due = now + self._policy.part_deadline
             if message.expires is None or due < message.expires:
@@ -285,14 +297,12 @@ class Scatter:
         """Queue the next chunk of a message's parts. A message can have 65,536 parts, and queuing them all at once
         would delay all other work.
         """
-        first = len(message.parts)
+        first = message.queued
         chunk = message.payloads[first : first + CHUNK_RESULTS]
-        # Even a message with only one part records the part's position, so that the user's function can read its index.
-        group = PartGroup(path_of(message.item), message.header.stage, message.fork, message.count)
-        parts = make_parts(repeat(int(message.item)), repeat(group), range(first, first + len(chunk)))
-        message.parts += parts
+        message.queued += len(chunk)
+        parts = parts_at(int(message.item), message.group, range(first, message.queued))
         update.start_task(message, TaskKind.PART, parts, [payload for _, payload in chunk])
-        if len(message.parts) < message.count:
+        if message.queued < message.group.parts:
             self._partly_queued.append(message)
             self._next_chunk_at = now
         else:
@@ -301,7 +311,7 @@ class Scatter:
     def _on_parts_timed_out(self, message: OpenMessage, update: ScatterUpdate) -> None:
         if self._policy.partial != "fail":
             update.cancelled_tasks.append(message.unfinished_tasks())
-        for index in [index for index in range(message.count) if index not in message.results]:
+        for index in [index for index in range(message.group.parts) if index not in message.results]:
             self._on_part_failed(message, index, self._timeout_failure(message), Status.FAILED, update)
             if message.task != TaskKind.PART:
                 break
@@ -311,50 +321,69 @@ class Scatter:
         text = f"did not finish within {self._policy.part_deadline / 1e9:g} s of being scattered"
         return _failure(message, "TIMED_OUT", "PartTimedOut", text, message.header.target.function)
 
-    def _on_part_finished(
-        self, message: OpenMessage, part: Part, payload: Payload, status: int, update: ScatterUpdate
+    def _on_parts_finished(
+        self,
+        message: OpenMessage | None,
+        siblings: Sequence[int],
+        payloads: Sequence[Any],
+        statuses: Sequence[int] | None,
+        update: ScatterUpdate,
     ) -> None:
-        if part.group.fork != message.fork or part.position in message.results:
+        """Record the outcomes of some parts of one split."""
+        if message is None or message.task != TaskKind.PART or group_of_part(siblings[0]) != message.group:
+            update.late_results += len(siblings)
+            return
+        results = dict(zip(positions_of(siblings), payloads, strict=True))
+        if not any(statuses or ()) and len(results) == len(payloads) and message.results.keys().isdisjoint(results):
+            self._add_results(message, results, sum(map(len, payloads)), update)
+            return
+        for index, payload, status in zip(positions_of(siblings), payloads, statuses or repeat(0), strict=False):
+            self._on_part_finished(message, index, payload, status, update)
+
+    def _on_part_finished(
+        self, message: OpenMessage, index: int, payload: Payload, status: int, update: ScatterUpdate
+    ) -> None:
+        if message.task != TaskKind.PART or index in message.results:
             update.late_results += 1
         elif not status and isinstance(payload, bytes):
-            self._add_result(message, part.position, payload, len(payload), update)
-        elif status == Status.EXPIRED and message.parts_deadline is None:
+            self._add_results(message, {index: payload}, len(payload), update)
+        elif status == Status.CANCELLED or (status == Status.EXPIRED and message.parts_deadline is None):
             self._end(message, payload, status, update)
         elif status == Status.EXPIRED:
-            self._on_part_failed(message, part.position, self._timeout_failure(message), Status.FAILED, update)
+            self._on_part_failed(message, index, self._timeout_failure(message), Status.FAILED, update)
         elif status == Status.EMPTY:
-            self._add_result(message, part.position, None, 0, update)
+            self._add_results(message, {index: None}, 0, update)
         else:
             assert isinstance(payload, Failure), "a failed part carries a Failure"
-            self._on_part_failed(message, part.position, payload, status, update)
+            self._on_part_failed(message, index, payload, status, update)
 
     def _on_part_failed(
         self, message: OpenMessage, index: int, failure: Failure, status: int, update: ScatterUpdate
     ) -> None:
-        text = f"part {index} of {message.count}: {failure.text}"
+        text = f"part {index} of {message.group.parts}: {failure.text}"
         labelled = failure._replace(text=text, indefinite=True)  # the other parts may take effect
         message.failure = message.failure or (labelled, status)
         if self._policy.partial == "fail":
             self._end(message, *message.failure, update)
         else:
             part_failed = PartFailed(index, failure.reason, failure.kind, failure.text)
-            self._add_result(message, index, part_failed, min(FAILED_BYTES, len(failure.text)), update)
+            self._add_results(message, {index: part_failed}, min(FAILED_BYTES, len(failure.text)), update)
 
-    def _add_result(
-        self, message: OpenMessage, index: int, result: bytes | None | PartFailed, size: int, update: ScatterUpdate
+    def _add_results(
+        self, message: OpenMessage, results: Mapping[int, bytes | None | PartFailed], size: int, update: ScatterUpdate
     ) -> None:
-        message.results[index] = result
+        message.results.update(results)
         message.results_bytes += size
         if message.results_bytes > GATHER_BYTES:
             text = (
                 f"the results of the message's parts exceed {GATHER_BYTES} bytes in total: return less from each part"
             )
             self._end(message, _failure(message, "TOO_LARGE", "PayloadTooLarge", text, "gather"), Status.FAILED, update)
-        elif len(message.results) == message.count:
+        elif len(message.results) == message.group.parts:
             self._gather(message, update)
 
     def _gather(self, message: OpenMessage, update: ScatterUpdate) -> None:
-        results: Joined = tuple(map(message.results.__getitem__, range(message.count)))
+        results: Joined = tuple(map(message.results.__getitem__, range(message.group.parts)))
         if self._policy.partial == "skip":
             results = tuple(result for result in results if not isinstance(result, PartFailed))
         if not results:
@@ -362,7 +391,7 @@ class Scatter:
             self._end(message, *message.failure, update)
             return
         update.start_task(message, TaskKind.GATHER, [message.item], [results])
-        message.results, message.parts = {}, []
+        message.results = {}
 
     def _end(self, message: OpenMessage, payload: Payload, status: int, update: ScatterUpdate) -> None:
         self._forget(message, update.cancelled_tasks)
@@ -374,7 +403,7 @@ class Scatter:
         """
         if message.task == TaskKind.PART:
             cancelled_tasks.append(message.unfinished_tasks())
-        message.task, message.results, message.parts, message.payloads = TaskKind.RUN, {}, [], ()
+        message.task, message.results, message.payloads = TaskKind.RUN, {}, ()
         key = (message.header.job, message.header.stage)
         messages = self._open[key]
         del messages[message.item]

@@ -6,7 +6,7 @@ from heapq import heapify, heappop, heappush
 from typing import Collection, Iterable, NamedTuple, Sequence
 
 from palm.core.delivery.quarantine import dead_instances_at_target
-from palm.core.message import Batch, Death, Header, TaskKind, select_messages
+from palm.core.message import Batch, Death, Header, Peer, TaskKind, select_messages
 from palm.core.parallel.suspects import Suspects
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 
@@ -37,14 +37,26 @@ class UnitTable:
     """
 
     def __init__(self) -> None:
-        self.unit_of: dict[Header, dict[int, WorkUnit]] = {}
-        """The `WorkUnit` of each unfinished message, indexed by the message's header and sequence number."""
+        self._unit_of: dict[Header, dict[int, WorkUnit]] = {}
+        self._unit_starting_at: dict[tuple[Header, int], WorkUnit] = {}
+        """The units whose messages have no entries in `_unit_of` yet, by header and first message. Workers usually
+        answer in order, so most units end without ever being indexed. All messages of these units are unfinished.
+        """
         self.queue = Backlog()
         """The waiting messages that are not suspected of crashing a worker."""
         self.suspects = Suspects()
         self.delayed: list[tuple[int, int, WorkUnit]] = []
         """A heap of the failed messages that are waiting for their retry delay to pass."""
         self._delay_counter = 0
+
+    @property
+    def unit_of(self) -> dict[Header, dict[int, WorkUnit]]:
+        """The `WorkUnit` of each unfinished message, indexed by the message's header and id."""
+        if self._unit_starting_at:
+            units, self._unit_starting_at = self._unit_starting_at, {}
+            for unit in units.values():
+                self.index(unit)
+        return self._unit_of
 
     def waiting_units(self) -> list[WorkUnit]:
         return [*self.queue, *self.suspects, *(unit for _, _, unit in self.delayed)]
@@ -71,13 +83,36 @@ class UnitTable:
             self.queue.appendleft(unit)
         else:
             self.queue.append(unit)
-        self.index(unit)
+        self._index_lazily(unit)
         if batch.deaths:
             self.record_deaths(batch.header, unit.messages.sequences, batch.deaths)
 
     def index(self, unit: WorkUnit) -> None:
         """Record that the messages in `unit` now belong to it."""
         self.unit_of.setdefault(unit.header, {}).update(dict.fromkeys(unit.messages.sequences, unit))
+
+    def _index_lazily(self, unit: WorkUnit) -> None:
+        if self._unit_starting_at.setdefault(_start_of(unit), unit) is not unit:
+            self.index(unit)
+
+    def pop_leading(
+        self, worker: Peer, header: Header, items: Sequence[int], start: int
+    ) -> tuple[WorkUnit, int] | None:
+        """If `items[start:]` begins like an unindexed unit of the worker, remove the messages that they have in common.
+        Return the unit and the number of messages removed, or None if there is no such unit.
+        """
+        unit = self._unit_starting_at.get((header, items[start : start + 1][0]))
+        if unit is None or unit.worker != worker:
+            return None
+        answered = items[start : start + unit.unfinished]
+        count, leading = len(answered), unit.messages.sequences[: len(answered)]
+        if answered != leading and list(answered) != list(leading):
+            return None
+        del self._unit_starting_at[_start_of(unit)]
+        if count < unit.unfinished:
+            unit.messages = select_messages(unit.messages, range(count, unit.unfinished))
+            self._index_lazily(unit)
+        return unit, count
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
         """Record the worker crashes that the client has reported for these messages. The client may know of crashes
@@ -115,8 +150,11 @@ class UnitTable:
         if head.unfinished <= max_count:
             return head
         unit, rest = head.subset(range(max_count)), head.subset(range(max_count, head.unfinished))
-        self.index(unit)
-        self.index(rest)
+        is_indexed = self._unit_starting_at.get(_start_of(head)) is not head
+        if not is_indexed:
+            del self._unit_starting_at[_start_of(head)]
+        for piece in (unit, rest):
+            (self.index if is_indexed else self._index_lazily)(piece)
         backlog.put_back(rest)
         return unit
 
@@ -141,3 +179,7 @@ class UnitTable:
             self.suspects.deaths.pop((header, sequence), None)
         if not unit_of:
             del self.unit_of[header]
+
+
+def _start_of(unit: WorkUnit) -> tuple[Header, int]:
+    return unit.header, unit.messages.sequences[0]
