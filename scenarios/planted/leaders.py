@@ -155,7 +155,7 @@ BUGS = (
     Planted(
         "answer-of-the-wrong-worker",
         "core.parallel.dispatch:Dispatch._pop_answered",
-        disable_condition("holder", "worker"),
+        remove_statements("worker"),
         "a leader accepts a result from a worker after reassigning its message",
         {"real/worker-frozen": "Error", "butterfly/worker-frozen": "Error"},
     ),
