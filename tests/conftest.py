@@ -1,4 +1,4 @@
-"""Settings for all tests, their distribution over xdist processes (see tools/test.sh), and a report of their CPU time.
+"""Settings for all tests, the option `--workers` (see tools/test.sh), and a report of their CPU time.
 
 Dead letters and the default journal go to temporary folders instead of the user's state directory. Hypothesis has no
 deadline, because the machine may be busy, and generates the same examples every time, so that a failure points to the
@@ -19,9 +19,8 @@ from collections.abc import Generator, Iterator
 import psutil
 import pytest
 from hypothesis import Phase, settings
-from xdist.scheduler import LoadScopeScheduling
 
-from tests.support.cluster import fork_server
+from tests.support.cluster import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
     pgbouncer_url,
@@ -30,6 +29,7 @@ from tests.support.services import (  # noqa: F401  # fixtures
     redis_url,
     replicated_postgres,
 )
+from tests.support.workers import run_in_workers
 
 settings.register_profile("palm", deadline=None, derandomize=True)
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
@@ -66,26 +66,42 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--workers", type=int, default=1, metavar="N", help="number of processes that run the tests")
+
+
+def pytest_runtestloop(session: pytest.Session) -> bool | None:
+    count = session.config.getoption("--workers", 1)
+    if count == 1 or session.testsfailed or session.config.option.collectonly:
+        return None
+    run_in_workers(session, count)
+    return True
+
+
 REPORT_THRESHOLD_S = 60.0
 """A run that takes more CPU time than this reports where the time went."""
 
 
 def cpu_s() -> float:
     """Return the CPU time of this process, its finished children, and its fork server's children."""
-    others = psutil.Process(fork_server().pid).cpu_times()[:4] if fork_server.cache_info().currsize else ()
+    others = [seconds for server in fork_servers for seconds in psutil.Process(server.pid).cpu_times()[:4]]
     return sum([*os.times()[:4], *others])
 
 
-last_cpu_s = cpu_s()
+_CPU_S_AT_SETUP = pytest.StashKey[float]()
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_protocol(item: pytest.Item) -> None:
+    item.stash[_CPU_S_AT_SETUP] = cpu_s()
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
-    """Attach the CPU time spent since the previous report."""
-    global last_cpu_s
+def pytest_runtest_makereport(item: pytest.Item) -> Generator[None, pytest.TestReport, pytest.TestReport]:
+    """Attach the test's CPU time to its last report. A file's last test also pays for the processes of its fixtures."""
     report = yield
-    before, last_cpu_s = last_cpu_s, cpu_s()
-    report.user_properties.append(("cpu_s", last_cpu_s - before))
+    if report.when == "teardown":
+        report.user_properties.append(("cpu_s", cpu_s() - item.stash[_CPU_S_AT_SETUP]))
     return report
 
 
@@ -101,57 +117,3 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
         terminalreporter.section(f"{tests.total():.0f} s of CPU time")
         for name, seconds in [*files.most_common(40), *tests.most_common(40)]:
             terminalreporter.write_line(f"{seconds:6.1f} s  {name}")
-
-
-SWEEP = ("tests/scenarios/test_sweep.py", "tests/scenarios/test_planted.py")
-SLOWEST_FILES = (
-    "containers",
-    "tests/hosts/test_outsiders.py",
-    "tests/conformance/test_scenarios_real.py",
-    "tests/hosts/test_faults.py",
-    "tests/languages/test_clients.py",
-    "tests/client/test_faults.py",
-    "tests/system/test_generated_clusters.py",
-    "tests/conformance/test_child_processes_real.py",
-    "tests/languages/test_servers.py",
-    "tests/conformance/test_etcd_machine.py",
-    "tests/process/test_secure.py",
-    "tests/conformance/test_butterfly.py",
-    "tests/lab/test_score.py",
-    "tests/lab/test_shrink.py",
-    "tests/test_portability.py",
-    "tests/bench/test_bench_smoke.py",
-    "tests/cli/test_demo.py",
-    "tests/test_tutorial.py",
-    "tests/test_house.py",
-)
-"""The files (and the `containers` group) that start first, so that none is left running alone at the end."""
-
-
-class FileScheduling(LoadScopeScheduling):  # type: ignore[misc]  # xdist has no types
-    """Keeps each file in one process, so that shared fixtures start once. All files that use Docker also stay together.
-
-    Scenario tests share nothing, and are scheduled individually. They are CPU-bound while most other tests wait, so
-    they use only one process as long as other work remains. xdist's `loadgroup` has no effect with pytest 9.2, which
-    does not let it change a test's id.
-    """
-
-    def _split_scope(self, nodeid: str) -> str:
-        file = nodeid.partition("::")[0]
-        if file.endswith("_in_containers.py"):
-            return "containers"
-        return nodeid if file in SWEEP else file
-
-    def _assign_work_unit(self, node: object) -> None:
-        others = [work for worker, work in self.assigned_work.items() if worker is not node]
-        sweeping = any(scope.startswith(SWEEP) and not all(work[scope].values()) for work in others for scope in work)
-        waiting = [scope for scope in SLOWEST_FILES if scope in self.workqueue] + list(self.workqueue)
-        wanted = next((scope for scope in waiting if scope.startswith(SWEEP) != sweeping), None)
-        if wanted is not None:
-            self.workqueue.move_to_end(wanted, last=False)
-        super()._assign_work_unit(node)
-
-
-@pytest.hookimpl(optionalhook=True)
-def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> FileScheduling:
-    return FileScheduling(config, log)

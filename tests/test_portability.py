@@ -27,7 +27,7 @@ QUICK = (
     "tests/conformance/test_child_processes_real.py::test_killed_child_is_replaced",
     "tests/cli/test_run.py::test_dead_worker_is_restarted",
 )
-TOOLS = ("numpy", "psutil", "pytest-timeout", "pytest-xdist")
+TOOLS = ("numpy", "psutil", "pytest-timeout")
 
 
 def run_quick_tests(python: str, **environment: str) -> None:

@@ -8,12 +8,14 @@ cd "$(dirname "$0")/.."
 }
 # The tests start hundreds of processes, so let them share compiled bytecode.
 unset PYTHONDONTWRITEBYTECODE
+# NumPy would start a thread for each core, which spins for a while in every process that imports it.
+export OPENBLAS_NUM_THREADS=1
 # uv is three times as fast as pip but ignores pip's settings, so fall back to pip if uv finds no packages.
 pip=(.venv/bin/pip install --quiet --disable-pip-version-check)
 [ -x .venv/bin/uv ] || "${pip[@]}" uv
-.venv/bin/uv pip install --quiet --python .venv --compile-bytecode --editable '.[dev]' 2>/dev/null ||
+.venv/bin/uv pip install --quiet --python .venv --editable '.[dev]' 2>/dev/null ||
   "${pip[@]}" --editable '.[dev]'
-# By default, run six workers on two cores, since most tests wait for processes, leases and timeouts. Tests marked
+# By default, run seven workers on two cores, since most tests wait for processes, leases and timeouts. Tests marked
 # `long` are left to `nox -s whole`. Any arguments replace these defaults.
-[ $# -gt 0 ] || set -- --numprocesses 6 --dist loadscope -m "not long"
+[ $# -gt 0 ] || set -- --workers=7 -m "not long"
 exec .venv/bin/python -m pytest "$@"

@@ -31,8 +31,7 @@ def classes(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the class path. The first process of a test run compiles everything, with warnings as errors."""
     if shutil.which("javac") is None and not os.environ.get("CI"):
         pytest.skip("no JDK on this machine (`javac`)")
-    own = tmp_path_factory.getbasetemp()
-    folder = (own.parent if "PYTEST_XDIST_WORKER" in os.environ else own) / "classes"
+    folder = tmp_path_factory.getbasetemp() / "classes"
     with open(f"{folder}.lock", "w") as lock:
         flock(lock, LOCK_EX)
         if not folder.exists():

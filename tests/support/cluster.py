@@ -14,7 +14,6 @@ import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from functools import cache
 from pathlib import Path
 from typing import IO, Literal
 
@@ -143,9 +142,14 @@ def palm(
         return subprocess.CompletedProcess(command(*arguments), code, out.read(), errors.read())
 
 
-@cache
+fork_servers: list[ForkServer] = []
+"""This process's fork server, once it has started. `functools.cache` would lose it, because `explore` clears caches."""
+
+
 def fork_server() -> ForkServer:
-    return ForkServer([sys.executable, "-P", "-m", "tests.support.palm_process"])
+    if not fork_servers:
+        fork_servers.append(ForkServer([sys.executable, "-P", "-m", "tests.support.palm_process"]))
+    return fork_servers[0]
 
 
 def start_palm(

@@ -12,6 +12,7 @@ import socket
 import sys
 import threading
 from importlib import import_module
+from importlib.util import find_spec
 
 from palm.cli.main import main
 from palm.cli.subcommands import SUBCOMMANDS
@@ -19,11 +20,19 @@ from palm.net.children.fork_server import run_fork_server
 from palm.net.system.forks import flush_and_exit
 from palm.process.palm_command import command
 from palm.process.parent import PARENT
+from tests.support.unused_grpc import keep_inherited_grpc
 
 PRELOADED_SUBCOMMANDS = ("run", "call", "job", "store", "ps", "drain", "dlq", "registry", "gateway")
 assert set(PRELOADED_SUBCOMMANDS) < set(SUBCOMMANDS)
-PRELOADED_MODULES = ("palm.net.zmq.transport", "palm.wire.etcd", "palm.fake_etcd.member")
-"""Lazily imported modules to preload. Those that import gRPC are excluded, because it does not survive a fork."""
+PRELOADED_MODULES = (
+    "palm.dev_registry.registry",
+    "palm.journal.sqlite",
+    "palm.net.etcd.registry",
+    "palm.net.zmq.transport",
+    "rich.table",
+    *(["palm.gateway.serve"] if find_spec("aiohttp") else []),
+)
+"""Modules that the subcommands import lazily."""
 
 CLONE_NEWNET, CLONE_NEWUTS = 0x40000000, 0x04000000
 
@@ -41,6 +50,7 @@ if __name__ == "__main__":
     for name in (*(f"palm.cli.{subcommand}" for subcommand in PRELOADED_SUBCOMMANDS), *PRELOADED_MODULES):
         import_module(name)
     request_fd, *streams = run_fork_server(int(sys.argv[1]))
+    keep_inherited_grpc()
     for number, fd in enumerate(streams):
         os.dup2(fd, number)
         os.close(fd)

@@ -26,6 +26,9 @@ from tests.support.etcd import free_ports
 START_S = 120.0
 KAFKA_JARS = Path(os.environ.get("PALM_KAFKA_JARS") or Path.home() / ".cache/palm/kafka")
 
+_PYTEST = psutil.Process()
+"""pytest's main process, which imports this module before it forks the workers."""
+
 # Runs a server until pytest's main process has exited, however it exits, and then removes the server's folder.
 _UNTIL_PYTEST_EXITS = """
 pytest=$1 signal=$2 folder=$3; shift 3
@@ -175,19 +178,14 @@ def _start_kafka(folder: Path) -> int:
 
 def _shared(name: str, start: Callable[[Path], int]) -> int:
     """Return the port of this run's server called `name`, starting the server if no other test process has."""
-    main = _pytest_process()
     # Use the system's folder for temporary files, because the user postgres may have no access to TMPDIR.
-    folder = Path("/tmp", f"palm-{name}-{main.pid}-{main.create_time():.0f}")
+    folder = Path("/tmp", f"palm-{name}-{_PYTEST.pid}-{_PYTEST.create_time():.0f}")
     folder.mkdir(exist_ok=True)
     with open(folder / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "port").exists():
             (folder / "port").write_text(str(start(folder)))
         return int((folder / "port").read_text())
-
-
-def _pytest_process() -> psutil.Process:
-    return psutil.Process(os.getppid() if "PYTEST_XDIST_WORKER" in os.environ else os.getpid())
 
 
 def _installed(program: str | None, missing: str) -> str:
@@ -203,7 +201,7 @@ def _run(command: list[str], folder: Path) -> None:
 
 
 def _spawn(command: list[str], folder: Path, stop_signal: str) -> subprocess.Popen[bytes]:
-    watchdog = ["sh", "-c", _UNTIL_PYTEST_EXITS, "sh", str(_pytest_process().pid), stop_signal, str(folder), *command]
+    watchdog = ["sh", "-c", _UNTIL_PYTEST_EXITS, "sh", str(_PYTEST.pid), stop_signal, str(folder), *command]
     with open(folder / "log", "ab") as log:
         return subprocess.Popen(
             watchdog, cwd=folder, stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True

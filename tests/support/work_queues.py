@@ -1,0 +1,82 @@
+"""The order in which worker processes run the tests.
+
+Tests on real processes spend most of their time waiting, so they start first, and one worker uses the spare CPU time
+for tests in the simulator. The run ends with many short simulator tests, which keep all cores busy to the end.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+
+import pytest
+
+CPU_BOUND = (
+    *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "observe", "runtime", "scenario")),
+    *(f"tests/{name}/" for name in ("scenarios", "sim", "streams", "system", "testing", "wire")),
+    "examples/",
+    "tests/test_house.py",
+)
+INDEPENDENT_TESTS = ("tests/scenarios/test_sweep.py", "tests/scenarios/test_planted.py")
+"""The files whose tests share no fixtures, and are scheduled individually."""
+
+SLOWEST = (
+    "containers",
+    "tests/hosts/test_outsiders.py",
+    "tests/conformance/test_scenarios_real.py",
+    "tests/hosts/test_faults.py",
+    "tests/languages/test_clients.py",
+    "tests/client/test_faults.py",
+    "tests/conformance/test_child_processes_real.py",
+    "tests/languages/test_servers.py",
+    "tests/conformance/test_etcd_machine.py",
+    "tests/process/test_secure.py",
+    "tests/conformance/test_butterfly.py",
+    "tests/test_portability.py",
+    "tests/test_examples.py",
+    "tests/test_tutorial.py",
+    "tests/test_house.py",
+    "tests/system/test_generated_clusters.py",
+    "tests/sim/test_scheduling.py",
+    "tests/lab/",
+    "tests/testing/",
+    "examples/",
+)
+"""The groups and folders that start first, so that none is left running alone at the end."""
+
+
+class WorkQueues:
+    """Groups of tests, as indexes into `items`. A group runs in one process, so that its fixtures start only once."""
+
+    def __init__(self, items: Sequence[pytest.Item]) -> None:
+        groups: dict[str, list[int]] = {}
+        for index, item in enumerate(items):
+            groups.setdefault(_group_of(item.nodeid), []).append(index)
+        names = sorted(groups, key=_rank)
+        self._cpu_bound = deque(groups[name] for name in names if name.startswith(CPU_BOUND))
+        self._others = deque(groups[name] for name in names if not name.startswith(CPU_BOUND))
+
+    def __bool__(self) -> bool:
+        return bool(self._cpu_bound or self._others)
+
+    def pop(self, prefers_cpu_bound: bool) -> list[int]:
+        """Remove and return the next group, or an empty list if none is left."""
+        queue = (self._cpu_bound or self._others) if prefers_cpu_bound else (self._others or self._cpu_bound)
+        return queue.popleft() if queue else []
+
+    def put_back(self, group: list[int]) -> None:
+        if group:
+            self._others.appendleft(group)
+
+
+def _group_of(nodeid: str) -> str:
+    file = nodeid.partition("::")[0]
+    if file.endswith("_in_containers.py"):
+        return "containers"
+    return nodeid if file in INDEPENDENT_TESTS else file
+
+
+def _rank(group: str) -> int:
+    if group.startswith(INDEPENDENT_TESTS):
+        return len(SLOWEST) + 1
+    return next((rank for rank, prefix in enumerate(SLOWEST) if group.startswith(prefix)), len(SLOWEST))
