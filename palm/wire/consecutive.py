@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from functools import lru_cache
 
 _FIRST_BYTES = [bytes([0x80 | low]) for low in range(0x80)]
@@ -25,14 +24,6 @@ def packed_field(number: int, values: range) -> bytes:
         value += stop - low
     packed = b"".join(parts)
     return varint(number << 3 | 2) + varint(len(packed)) + packed
-
-
-def as_range(sequences: Sequence[int]) -> Sequence[int]:
-    """Return the sequence numbers as a range if they are consecutive, and unchanged otherwise."""
-    if isinstance(sequences, range):
-        return sequences
-    expected = range(sequences[0], sequences[0] + len(sequences))
-    return expected if sequences[-1] == expected[-1] and sequences == list(expected) else sequences
 
 
 def varint(value: int) -> bytes:

@@ -7,9 +7,10 @@ from urllib.parse import quote
 
 from google.protobuf.message import DecodeError
 
+from palm.core.delivery.sequence_ranges import as_range
 from palm.errors import BadFrame, BadRequest, DeadlineExpired, HandlerFailed, PalmError, WaitTimeout
 from palm.wire import gateway_pb2 as pb
-from palm.wire.consecutive import as_range, packed_field
+from palm.wire.consecutive import packed_field
 from palm.wire.failure import shorten
 
 SERVICE = pb.DESCRIPTOR.services_by_name["Gateway"].full_name

@@ -1,114 +1,149 @@
-"""Parsing and validation of routes with branches."""
+"""Batches of messages that are copied to branches and joined again."""
 
 from __future__ import annotations
 
-from typing import Any
+from random import Random
 
 import pytest
 
-from palm.core.route import (
-    Branching,
-    Stage,
-    branches_after,
-    build_route,
-    cut_route,
-    parse_route,
-    stage_after,
-    stages_before,
-)
-from palm.errors import BadRequest
+from palm.core.delivery.dedup import DedupTable
+from palm.core.delivery.joins import JoinInOrder, Zip
+from palm.core.delivery.part_collector import PartCollector
+from palm.core.delivery.parts import PartGroup, divide, path_of
+from palm.core.effect import Invoke, Send
+from palm.core.event import BatchReceived, Finished
+from palm.core.message import Batch, Direction, Header, Split, Status
+from palm.core.route import parse_route
+from palm.core.server import dedup_tables
+from palm.core.server.dedup_tables import DedupTables
+from palm.core.server.results import ResultSender
+from tests.core.nodes import CLIENT, JOB, Server, batch_of, peer_of
+
+ROUTE = parse_route(["one.f", [["two.f"], ["three.f"]], "four.f"])
+SOURCE, SINK = Header(JOB, ROUTE, 0), Header(JOB, ROUTE, 3, parts=True)
 
 
-def branching(*route: Any) -> Branching:
-    parsed = parse_route(list(route))
-    assert isinstance(parsed, Branching)
-    return parsed
+def source():
+    server = Server()
+    server.expect("two", "three", "four")
+    for name in ("two", "three", "four"):
+        server.up(name)
+    return server
 
 
-def test_branches_start_after_a_stage_and_join_at_the_next() -> None:
-    route = branching("a.split", [["b.left"], ["c.right", "d.more"]], "e.join")
-    assert [str(stage) for stage in route] == ["a.split", "b.left", "c.right", "d.more", "e.join"]
-    assert route.shape == ".[.|..]." and route.after == (4, 4, 3, 4, 5)
-    assert [(branch.name, branch.first) for branch in branches_after(route, 0)] == [("b.left", 1), ("c.right", 2)]
-    assert route.joins == {4: 0} and route.within == {1: 0, 2: 0, 3: 0}
-    assert [list(stages_before(route, stage)) for stage in range(1, 5)] == [[0], [0], [2], [0, 1, 3]]
+def sent(server):
+    """Return the id, payload and status of everything that was sent, by stage."""
+    rows = {}
+    for send in server.of(Send):
+        batch = send.batch
+        rows.setdefault(batch.header.stage, []).extend(zip(batch.sequences, batch.outcomes(), strict=True))
+    return rows
 
 
-def test_branches_can_end_at_the_caller_be_named_and_be_nested() -> None:
-    """A mapping names them. Two that start with the same stage have no name."""
-    route = branching("a.s", {"x": ["b.f", [["c.g"], ["c.g"]], "d.j"], "y": ["e.h"]})
-    assert route.shape == ".[x:.[.|.].|y:.]"
-    assert route.after == (6, 4, 4, 4, 6, 6) and route.joins == {4: 1}
-    assert [branch.name for branch in branches_after(route, 0)] == ["x", "y"]
-    assert [branch.name for branch in branches_after(route, 1)] == ["", ""]
-    assert build_route(list(route), route.shape) == route
+def test_single_results_are_copied_to_every_branch_and_other_outcomes_are_not() -> None:
+    server = source()
+    server.receive(0, 1, 2, 3, header=SOURCE)
+    (invoke,) = server.of(Invoke)
+    payloads = [b"a", b"", Split(9, ((2, b"named"),)), b"d"]
+    server.post(Finished(invoke.invoke_id, [0, 1, 2, 3], payloads, [Status.OK, Status.EMPTY, Status.MANY, Status.OK]))
+    rows = sent(server)
+    fork = path_of(rows[1][0][0])[0].fork
+    first, last = divide(0, 0, fork, 2), divide(3, 0, fork, 2)
+    assert rows[1] == [(first[0], (b"a", 0)), (last[0], (b"d", 0))]
+    assert dict(rows[2]) == {first[1]: (b"a", 0), 2: (b"named", 0), last[1]: (b"d", 0)}
+    assert rows[3] == [(1, (b"", Status.EMPTY))]
 
 
-def test_route_without_branches_is_a_plain_tuple() -> None:
-    """Such routes pay nothing for the feature."""
-    route = parse_route(["a.f", "b.g"])
-    assert type(route) is tuple and stage_after(route, 0) == 1 and branches_after(route, 0) == ()
-    assert branching("a.f", [["b.g"], ["c.h"]]) != parse_route(["a.f", "b.g", "c.h"])
+def test_copies_keep_their_ids_when_resent_but_not_when_the_function_runs_again() -> None:
+    """A sink could otherwise run twice, or join the branches of two executions."""
+    server, attempts = source(), []
+    for _ in range(2):
+        server.post(BatchReceived(CLIENT, Batch(SOURCE, 0, range(20), [b"x"] * 20)))
+        (invoke,) = server.of(Invoke)
+        server.post(Finished(invoke.invoke_id, range(20), [b"y"] * 20, None))
+        attempts.append(sent(server))
+        server.forget()
+        server.receive(*range(5, 8), header=SOURCE)
+        assert sent(server) == {stage: rows[5:8] for stage, rows in attempts[-1].items()} and not server.of(Invoke)
+        server.node._forget_job(JOB)
+        server.forget()
+    assert len(attempts[1][1]) == 20 and not set(attempts[0][1]) & set(attempts[1][1])
 
 
-@pytest.mark.parametrize(
-    ("route", "expected_text"),
-    [
-        ([[["a.f"], ["b.g"]]], "must follow a stage"),
-        (["a.f", [["b.g"], ["c.h"]], [["b.g"], ["c.h"]]], "must follow a stage"),
-        (["a.f", [["b.g"]]], "2 to 64 branches, this one has 1"),
-        (["a.f", [["b.g"], []]], "a branch of the route has no stage"),
-        (["a.f", ["b.g", "c.h"]], "a list of stages, not 'b.g'"),
-        (["a.f", {"x y": ["b.g"], "z": ["c.h"]}], "branch 'x y' is not a name"),
-        (["a.f", 5], "stage 5 of the route"),
-        (5, "a list of stages, not 5"),
-        ("a.f, b.g", r"write several stages as a list, \['a.f', 'b.g'\]"),
-        ([b"x", b"y"], r"b'x' is not a stage.*wrong order. It is client.map\(payloads, route\)"),
-        (b"x", r"b'x' is not a stage.* and client.call\(route, payload\)"),
-        ((payload for payload in (b"x", b"y")), "<generator .* is not a stage.*wrong order"),
-    ],
-)
-def test_invalid_route_explains_the_problem(route: Any, expected_text: str) -> None:
-    """Each error shows the input and how to fix it."""
-    with pytest.raises(BadRequest, match=expected_text):
-        parse_route(route)
+def test_result_for_branches_is_not_evicted(monkeypatch) -> None:
+    """The copies of a second execution would have the same ids."""
+    monkeypatch.setattr(dedup_tables, "MAX_CACHED_BYTES", 0)
+    for header, is_kept in ((SOURCE, True), (Header(JOB, ROUTE, 3), False)):
+        tables, large = DedupTables(), bytes(dedup_tables.LARGE_RESULT_BYTES)
+        table = tables.create_table(header)
+        table.add_result(0, large)
+        tables.limit_cache_size(header, [0], [large])
+        assert table.has_message(0) == is_kept
 
 
-@pytest.mark.parametrize("named", [False, True])
-def test_branch_nesting_is_limited(named: bool) -> None:
-    """Deeper routes are rejected at any depth, including those from the wire."""
-
-    def nested(depth: int) -> Any:
-        route: Any = ["a.f"]
-        for _ in range(depth):
-            route = ["a.f", {"x": route, "y": ["b.g"]} if named else [route, ["b.g"]]]
-        return route
-
-    shape = branching(*nested(8)).shape
-    assert build_route([Stage("a", "f")] * 17, shape)
-    for depth in (9, 2_000):
-        with pytest.raises(BadRequest, match="8 deep"):
-            parse_route(nested(depth))
-    with pytest.raises(BadRequest, match="8 deep"):
-        build_route([Stage("a", "f")] * 19, f".[{shape}|.]")
-    with pytest.raises(BadRequest):
-        build_route([Stage("a", "f")] * 200, ".[" * 200)
+def test_former_leader_gives_its_successor_the_result_for_each_branch() -> None:
+    """A leader of an earlier release would send a single result past the branches."""
+    batches = []
+    sender = ResultSender(peer_of("one"), None, None, lambda batch: batches.append(batch) or [])
+    table = DedupTable(SOURCE.with_direction(Direction.TO_WORKER, 5))
+    sender.forward(table, SOURCE, [0, 1], [b"a", b""], [Status.OK, Status.EMPTY], None, 0, None)
+    [batch] = batches
+    assert batch.statuses == [Status.MANY, Status.EMPTY] and batch.payloads[0].results == ((1, b"a"), (2, b"a"))
 
 
-@pytest.mark.parametrize(
-    "shape",
-    [".[.|.]..", ".[.|.]...", ".[.|.|.|.]", ".[.|.]", ".[.|.", ".[.|.].]", ".[.|.][.|.]", ".[.|"]
-    + [".[x.|.].", ".[xy.|.].", ".[x y:.|.]."],
-)
-def test_shape_that_does_not_match_the_stages_is_rejected(shape: str) -> None:
-    """Shapes arrive over the wire."""
-    with pytest.raises(BadRequest):
-        build_route([Stage("a", "f")] * 4, shape)
+def execution(sequence, fork, random):
+    """Return the parts of one execution of the route. The second branch splits some messages again."""
+    first, second = divide(sequence, 0, fork, 2)
+    return [first, *divide(second, 2, fork, random.choice([1, 1, 3]))]
 
 
-def test_route_can_be_cut_after_a_stage_outside_branches() -> None:
-    """Each half keeps its own branches."""
-    first, second = ["a.s", [["b.f"], ["c.g"]], "d.j"], ["e.s", [["f.l"], ["g.m"]]]
-    assert cut_route(branching(*first, *second), 3) == (branching(*first), branching(*second))
-    assert cut_route(branching(*first), 3) == (branching(*first), ())
-    assert cut_route(parse_route(["a.f", "b.g"]), 0) == (parse_route("a.f"), parse_route("b.g"))
+@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("make_join", [Zip, JoinInOrder])
+def test_join_releases_one_whole_execution_of_each_message(make_join, seed) -> None:
+    """Parts arrive in batches, in any order and more than once. A message's second execution may lack a part."""
+    random, join, table = Random(seed), make_join(), DedupTable(SINK)
+    executions = [[execution(sequence, fork, random) for fork in (1, 2)] for sequence in range(40)]
+    arrivals = [part for both in executions for part in both[0] + both[1][random.randrange(2) :]]
+    arrivals += random.sample(arrivals, 30)
+    random.shuffle(arrivals)
+    if seed % 2:
+        arrivals.sort(key=lambda part: (part.group.fork, part.group.stage, part.position, part.sequence))
+    payload_of = {part: b"%d" % index for index, part in enumerate(arrivals)}
+    released = []
+    while arrivals:
+        count = random.randint(1, 60)
+        items, arrivals = arrivals[:count], arrivals[count:]
+        batch = batch_of(*items, header=SINK, payloads=[payload_of[part] for part in items])
+        for ready in join.add_batch(SINK, table, batch, 0).ready:
+            released += zip(ready.sequences, ready.payloads, strict=True)
+    if make_join is Zip:
+        assert sorted(sequence for sequence, _ in released) == list(range(40))
+        for sequence, payloads in released:
+            assert payloads in [tuple(map(payload_of.get, parts)) for parts in executions[sequence]]
+        assert join.release(table) == []
+    else:
+        assert all(payload_of[part] == payload for part, payload in released)
+        ids = [part for part, _ in released]
+        assert len(set(ids)) == len(ids)
+        starts = [next(index for index, part in enumerate(ids) if int(part) == sequence) for sequence in range(40)]
+        assert starts == sorted(starts)
+        for start, both in zip(starts, executions, strict=True):
+            assert any(ids[start : start + len(parts)] == parts for parts in both)
+
+
+def test_zip_fails_only_the_messages_of_a_batch_that_have_a_failed_part() -> None:
+    join, table = Zip(), DedupTable(SINK)
+    firsts, seconds = zip(*(divide(sequence, 0, 9, 2) for sequence in range(4)), strict=True)
+    statuses = [Status.OK, Status.FAILED, Status.EMPTY, Status.EMPTY]
+    assert not join.add_batch(SINK, table, batch_of(*firsts, payloads=[b"a"] * 4, statuses=statuses), 0).ready
+    batch = batch_of(*seconds, payloads=[b"b"] * 4, statuses=[0, 0, 0, Status.EMPTY])
+    [ready] = join.add_batch(SINK, table, batch, 0).ready
+    assert ready.outcomes() == [((b"a", b"b"), 0), (b"a", Status.FAILED), ((None, b"b"), 0), (b"", Status.EMPTY)]
+
+
+def test_collector_discards_the_parts_of_ended_messages() -> None:
+    collector, group = PartCollector(), PartGroup((), 0, 9, 2)
+    collector.add(group, range(4), [0] * 4, "abcd")
+    collector.forget(3)
+    assert collector.incomplete() == [(group, 3)]
+    assert collector.add(group, [3], [1], "e") == ([3], [("d", "e")]) and not collector.incomplete()

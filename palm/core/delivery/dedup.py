@@ -236,6 +236,11 @@ class DedupTable:
         """Whether the message is running on this instance or has a cached outcome."""
         return item in self._outcomes
 
+    def known_among(self, items: Sequence[int]) -> set[int]:
+        """Return those of the messages that are running on this instance or have a cached outcome."""
+        outcomes = self._outcomes_with(items)
+        return outcomes.keys() & items if outcomes else set()
+
     def unmark_running(self, sequence: int) -> None:
         """Remove a message that was marked as running and will not run after all."""
         if self._outcomes.get(sequence, b"") is None:

@@ -9,14 +9,25 @@ also limits the size of their buffers.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import groupby, repeat
+from itertools import chain, count, groupby, repeat, takewhile
 from operator import itemgetter
-from typing import Iterable, Iterator, Literal, Sequence
+from typing import Any, Iterable, Literal, Sequence
 from zlib import crc32
 
-from palm.core.delivery.dedup import DedupTable
-from palm.core.delivery.parts import Part, PartGroup, PartTree, item_at, path_of, sibling_runs
-from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_messages
+from palm.core.delivery.dedup import Answer, DedupTable
+from palm.core.delivery.part_collector import PartCollector
+from palm.core.delivery.parts import (
+    Part,
+    PartGroup,
+    Path,
+    group_runs,
+    item_at,
+    items_at,
+    positions_of,
+    sequences_of,
+)
+from palm.core.delivery.sequence_ranges import as_range
+from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_items, select_messages
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Stage
 from palm.errors import did_you_mean
@@ -24,8 +35,8 @@ from palm.errors import did_you_mean
 Join = Literal["arrival", "order", "zip"]
 JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
 
-Outcome = tuple[Payload, int]
-"""The payload and status with which a message or part has arrived."""
+_Outcome = Payload | Answer
+"""The payload of a part that has succeeded, or the payload and status of any other part."""
 
 _Held = tuple[int, Payload, int, int | None]
 """The id, payload, status and deadline of a message or part that is waiting for its turn."""
@@ -64,7 +75,7 @@ class JoinResult:
         remaining: int | None,
     ) -> None:
         last = self.ready[-1] if self.ready else None
-        if last is None or last.header is not header or last.remaining != remaining:
+        if last is None or last.header != header or last.remaining != remaining:
             last = Batch(header, watermark, [], [], remaining, None, [])
             self.ready.append(last)
         assert last.statuses is not None
@@ -80,10 +91,7 @@ class Zip:
     """
 
     def __init__(self) -> None:
-        self._open: dict[int, dict[int, PartTree[Outcome]]] = {}
-        """The parts received so far. The outer key is the sequence number, and the inner key is the id that the parts
-        will have once they are joined.
-        """
+        self._parts = PartCollector[_Outcome]()
 
     def kept_splits(self, header: Header, group: PartGroup) -> int:
         """Return how many of the splits that produced a part are not undone by this join.
@@ -112,51 +120,62 @@ class Zip:
 
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
         joined = JoinResult()
-        duplicates: dict[int, None] = {}
-        whole, part = header.for_item(0), header
-        for base, items, outcomes in self._by_joined_id(header, batch):
-            if base < table.floor:
-                joined.stale += len(items)
-            elif table.has_message(base):
-                duplicates[base] = None
-            else:
-                waiting = self._open.setdefault(int(base), {})
-                tree = waiting.get(base) or waiting.setdefault(base, PartTree(len(path_of(base))))
-                tree.add(items, outcomes)
-                if tree.values:
-                    del waiting[base]
-                    table.mark_running(base)
-                    payload, status = _joined(tree.values)
-                    item_header = part if isinstance(base, Part) else whole
-                    joined.add(item_header, [base], [payload], [status], batch.watermark, batch.remaining)
-        for ready in joined.ready:
-            if ready.header.parts:
-                table.record_parts(ready.sequences)
-        joined.duplicates = list(duplicates)
+        all_outcomes: Sequence[_Outcome] = batch.payloads
+        if batch.statuses is not None:
+            all_outcomes = [Answer(payload, status) if status else payload for payload, status in batch.outcomes()]
+        for group, items, outcomes in group_runs(batch.sequences, all_outcomes):
+            ids, rows = self._add_run(header, table, group, items, outcomes, joined)
+            if not ids:
+                continue
+            ids = as_range(ids)
+            new_indices = table.mark_all_running(ids)  # a batch may hold a message twice
+            ids, rows = select_items(ids, new_indices), select_items(rows, new_indices)
+            payloads: Sequence[Any] = rows
+            statuses: Sequence[int] = [Status.OK] * len(rows)
+            if Answer in map(type, chain.from_iterable(rows)):
+                payloads, statuses = zip(*map(_joined, rows), strict=True)
+            joined.add(header.for_item(ids[0]), ids, payloads, statuses, batch.watermark, batch.remaining)
+        joined.duplicates = list(dict.fromkeys(joined.duplicates))
         return joined
 
-    def _by_joined_id(self, header: Header, batch: Batch) -> Iterator[tuple[int, list[int], Sequence[Outcome]]]:
-        """Yield the runs of parts that will be joined with one another, each after the id that it will have."""
-        kept_by_group: dict[PartGroup, int] = {}
-        for items, outcomes in sibling_runs(batch.sequences, batch.outcomes()):
-            first = items[0]
-            if isinstance(first, Part):
-                if (kept := kept_by_group.get(group := first.group)) is None:
-                    kept = kept_by_group[group] = self.kept_splits(header, group)
-                if kept <= len(group.parent):
-                    yield item_at(first.sequence, group.parent[:kept]), items, outcomes
-                    continue
-            yield from ((item, [item], [outcome]) for item, outcome in zip(items, outcomes, strict=True))
+    def _add_run(
+        self,
+        header: Header,
+        table: DedupTable,
+        group: PartGroup | None,
+        items: Sequence[int],
+        outcomes: Sequence[_Outcome],
+        joined: JoinResult,
+    ) -> tuple[Sequence[int], list[tuple[_Outcome, ...]]]:
+        """Add the parts of one group, or whole messages, and record the stale and duplicate ones in `joined`. Return
+        the id of each message that is now complete, and the outcomes of its parts.
+        """
+        kept = 0 if group is None else self.kept_splits(header, group)
+        base: Path | None = None if group is None or kept > len(group.parent) else group.parent[:kept]
+        sequences = sequences_of(items)
+        ids = items if base is None else items_at(sequences, base)
+        if (known := table.known_among(ids)) or min(sequences) < table.floor:
+            current = [index for index, sequence in enumerate(sequences) if sequence >= table.floor]
+            joined.stale += len(items) - len(current)
+            joined.duplicates += [ids[index] for index in current if ids[index] in known]
+            new = [index for index in current if ids[index] not in known]
+            items, sequences, outcomes = (select_items(column, new) for column in (items, sequences, outcomes))
+        if group is None or base is None or not items:
+            return items, list(zip(outcomes, strict=True))
+        complete, rows = self._parts.add(group, sequences, positions_of(items), outcomes, kept)
+        return items_at(complete, base), rows
 
     def forget(self, watermark: int) -> None:
-        for sequence in [sequence for sequence in self._open if sequence < watermark]:
-            del self._open[sequence]
+        self._parts.forget(watermark)
 
     def release(self, table: DedupTable) -> list[int]:
         """Remove and return all split messages that are still waiting for some of their parts."""
-        held = [base for waiting in self._open.values() for base in waiting]
-        self._open = {}
-        return held
+        held = dict.fromkeys(
+            item_at(sequence, group.parent[: self.kept_splits(table.header, group)])
+            for group, sequence in self._parts.incomplete()
+        )
+        self._parts = PartCollector()
+        return [item for item in held if not table.has_message(item)]  # another execution may have completed it
 
 
 class JoinInOrder:
@@ -167,8 +186,9 @@ class JoinInOrder:
     def __init__(self) -> None:
         self._next = 0
         """The sequence number of the next message to release. All earlier messages have been released."""
-        self._held: dict[int, PartTree[_Held]] = {}
-        """The messages that are waiting for earlier messages or for their own missing parts, by sequence number."""
+        self._parts = PartCollector[_Held]()
+        self._held: dict[int, tuple[_Held, ...]] = {}
+        """The complete messages that are waiting for earlier messages, by sequence number."""
 
     def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
         return table.has_message(item)
@@ -183,37 +203,44 @@ class JoinInOrder:
             joined.duplicates = [item for item in known if item >= table.floor]
             joined.stale = len(known) - len(joined.duplicates)
             batch = select_messages(batch, new_indices)
-        if batch.sequences and isinstance(batch.sequences[0], Part):
-            table.record_parts(batch.sequences)
         rows = list(zip(batch.sequences, batch.payloads, batch.statuses or repeat(0), repeat(expires), strict=False))
         released: list[_Held] = []
-        for items, run in sibling_runs(batch.sequences, rows):
-            sequence = int(items[0])
-            if sequence < self._next:
-                released += run  # another attempt at a message that was already released need not wait
+        if min(sequences_of(batch.sequences), default=self._next) < self._next:
+            # Another attempt at a message that was already released need not wait.
+            released = [row for row in rows if row[0] < self._next]
+            rows = [row for row in rows if row[0] >= self._next]
+        for group, items, run in group_runs(list(map(itemgetter(0), rows)), rows):
+            if group is None:
+                complete = dict(zip(items, zip(run, strict=True), strict=True))
             else:
-                self._held.setdefault(sequence, PartTree()).add(items, run)
-        while (next_tree := self._held.get(self._next)) is not None and next_tree.values:
-            del self._held[self._next]
-            self._next += 1
-            released += next_tree.values
+                sequences, messages = self._parts.add(group, sequences_of(items), positions_of(items), run)
+                complete = dict(zip(sequences, messages, strict=True))
+            for repeated in complete.keys() & self._held.keys():  # the first complete execution wins
+                del complete[repeated]
+            self._held.update(complete)
+        due = list(takewhile(self._held.__contains__, count(self._next)))
+        self._next += len(due)
+        released += chain.from_iterable(map(self._held.pop, due))
         # A batch has one deadline, and never mixes parts and whole messages.
-        kinds = zip(map(type, map(itemgetter(0), released)), map(itemgetter(3), released), strict=True)
-        for (_, until), pairs in groupby(zip(kinds, released, strict=True), itemgetter(0)):
-            ids, payloads, statuses, _ = zip(*map(itemgetter(1), pairs), strict=True)
-            remaining = None if until is None else max(0, until - now)
-            joined.add(header.for_item(ids[0]), ids, payloads, statuses, batch.watermark, remaining)
+        for until, same_deadline in groupby(released, itemgetter(3)):
+            ids, payloads, statuses, _ = zip(*same_deadline, strict=True)
+            remaining, stop = None if until is None else max(0, until - now), 0
+            for _, same_type in groupby(ids, type):
+                start, stop = stop, stop + len(list(same_type))
+                columns = ids[start:stop], payloads[start:stop], statuses[start:stop]
+                joined.add(header.for_item(ids[start]), *columns, batch.watermark, remaining)
         return joined
 
     def forget(self, watermark: int) -> None:
-        for sequence in [sequence for sequence in self._held if sequence < watermark]:
-            del self._held[sequence]
+        self._parts.forget(watermark)
+        if watermark > self._next:  # otherwise no held message is below it
+            self._held = {sequence: rows for sequence, rows in self._held.items() if sequence >= watermark}
 
     def release(self, table: DedupTable) -> list[int]:
         """Remove and return all waiting messages. Call this method only when none of the previously released messages
         is still running.
         """
-        self._held = {}
+        self._held, self._parts = {}, PartCollector()
         return table.running()
 
 
@@ -259,20 +286,16 @@ def _in_a_branch(stage: Stage) -> str:
     )
 
 
-def _joined(outcomes: Sequence[Outcome]) -> Outcome:
+def _joined(outcomes: Sequence[_Outcome]) -> tuple[Payload, int]:
     """Return the payloads of all parts of a split message, and the status of the whole message. A part without a result
     has None as its payload.
 
     If any part failed or expired, the outcome of the first such part is returned instead. If no part has a result, the
     status is `Status.EMPTY`.
     """
-    if not any(map(itemgetter(1), outcomes)):
-        return tuple(map(itemgetter(0), outcomes)), 0
-    for payload, status in outcomes:
-        if status not in (Status.OK, Status.EMPTY):
-            return payload, status
-    if all(status == Status.EMPTY for _, status in outcomes):
+    for outcome in outcomes:
+        if isinstance(outcome, Answer) and outcome.status != Status.EMPTY:
+            return outcome
+    if all(isinstance(outcome, Answer) for outcome in outcomes):
         return b"", Status.EMPTY
-    return tuple(
-        payload if status == Status.OK and isinstance(payload, bytes) else None for payload, status in outcomes
-    ), 0
+    return tuple(outcome if isinstance(outcome, bytes) else None for outcome in outcomes), Status.OK

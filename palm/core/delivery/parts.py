@@ -198,10 +198,15 @@ def item_at(sequence: int, path: Path) -> int:
     """Return the id of the message part that was produced by the sequence of splits in `path`. If `path` is empty,
     return the message's plain sequence number.
     """
+    return items_at([int(sequence)], path)[0]
+
+
+def items_at(sequences: Sequence[int], path: Path) -> Sequence[int]:
+    """Return the result of `item_at` for each of these sequence numbers."""
     if not path:
-        return int(sequence)
+        return sequences
     stage, fork, position, parts = path[-1]
-    return make_parts([int(sequence)], [PartGroup(path[:-1], stage, fork, parts)], [position])[0]
+    return make_parts(sequences, repeat(PartGroup(path[:-1], stage, fork, parts)), repeat(position))
 
 
 def divide(item: int, stage: int, fork: int, count: int, positions: range | None = None) -> Sequence[int]:
@@ -225,6 +230,32 @@ def positions_of(siblings: Sequence[int]) -> Iterable[int]:
     if type(siblings) is PartRanges:
         return chain.from_iterable(one.positions for one in siblings.ranges)
     return map(position_of_part, siblings)
+
+
+def divide_each(items: Sequence[int], stage: int, fork: int, count: int) -> list[Sequence[int]]:
+    """Split each message of a batch into `count` parts, as `divide` does. Return the ids for each position."""
+    if count == 1:
+        return [items]
+    if isinstance(items[0], Part):
+        groups = [PartGroup(path_of(item), stage, fork, count) for item in items]
+    else:
+        groups = [PartGroup((), stage, fork, count)] * len(items)
+    return [make_parts(sequences_of(items), groups, repeat(position)) for position in range(count)]
+
+
+def group_runs(
+    items: Sequence[int], values: Sequence[Value]
+) -> Iterator[tuple[PartGroup | None, Sequence[int], Sequence[Value]]]:
+    """Yield the runs of consecutive ids that share a `PartGroup`, each after its group and with its share of `values`.
+    A batch of whole messages is one run, without a group.
+    """
+    if items and not isinstance(items[0], Part):
+        yield None, items, values
+        return
+    stop = 0
+    for group, run in groupby(items, group_of_part):
+        start, stop = stop, stop + len(list(run))
+        yield group, items[start:stop], values[start:stop]
 
 
 def sibling_runs(items: Sequence[int], values: Sequence[Value]) -> Iterator[tuple[Sequence[int], Sequence[Value]]]:

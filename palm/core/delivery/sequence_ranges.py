@@ -10,7 +10,18 @@ from bisect import bisect_left, bisect_right
 from operator import attrgetter
 from typing import Generic, Iterable, Iterator, Sequence, TypeVar
 
+MIN_RANGE_LENGTH = 16
+"""The minimum number of consecutive sequence numbers that are worth storing as a `range` instead of a list."""
+
 Location = TypeVar("Location")
+
+
+def as_range(items: Sequence[int]) -> Sequence[int]:
+    """Return the ids as a range if they are a long series of consecutive sequence numbers, and unchanged otherwise."""
+    if isinstance(items, range) or len(items) < MIN_RANGE_LENGTH or type(items[0]) is not int:
+        return items
+    expected = range(items[0], items[0] + len(items))
+    return expected if items[-1] == expected[-1] and items == list(expected) else items
 
 
 class SequenceRange(Generic[Location]):

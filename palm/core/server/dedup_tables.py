@@ -10,6 +10,7 @@ from typing import Iterable, Sequence
 
 from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId, Payload, Peer
+from palm.core.route import branches_after
 
 MAX_ENDED_JOBS = 4_096
 """The number of ended jobs that an instance remembers, so that the instance does not run a duplicate message that
@@ -73,9 +74,12 @@ class DedupTables:
         """Add newly cached results to the client's total, and evict the oldest large results while the total exceeds
         `MAX_CACHED_BYTES`.
 
-        Results of at-most-once messages and of parts of split messages are never evicted.
+        Results of at-most-once messages and of parts of split messages are never evicted. Nor are results that go to
+        branches, because a second execution would get the same execution id.
         """
         if header.at_most_once or header.parts or max(map(len, payloads), default=0) < LARGE_RESULT_BYTES:
+            return
+        if branches_after(header.route, header.stage):
             return
         large, key = self._large.setdefault(header.job.client, LargeResults()), table_key(header)
         for sequence, payload in zip(sequences, payloads, strict=True):

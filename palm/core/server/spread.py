@@ -6,11 +6,12 @@ The common case, with one result per message and a single next stage, bypasses t
 from __future__ import annotations
 
 from collections import defaultdict
+from itertools import groupby, repeat
 from operator import itemgetter
-from typing import Iterator, Sequence
+from typing import Iterable, Iterator, Sequence
 
-from palm.core.delivery.parts import Part, concatenate_ids, divide
-from palm.core.message import Header, Payload, PayloadForm, Split
+from palm.core.delivery.parts import Part, concatenate_ids, divide, divide_each
+from palm.core.message import Header, Payload, PayloadForm, Split, Status
 from palm.core.route import branches_after, stage_after
 
 CHUNK_RESULTS = 2_048
@@ -29,6 +30,9 @@ Columns = tuple[Sequence[int], list[Payload], list[int]]
 _Chunk = dict[tuple[int, bool, bool], Columns]
 """Results by their destination stage, by whether they are parts, and by whether they are packed."""
 
+_Piece = Iterable[tuple[int, Sequence[int], Sequence[Payload]]]
+"""Results that belong in the same chunk: the destination stage, ids and payloads of each run of them."""
+
 
 def targets_of(header: Header) -> list[int]:
     """Return the default destinations of this stage's results: the next stage, or the first stage of each branch."""
@@ -37,58 +41,85 @@ def targets_of(header: Header) -> list[int]:
 
 
 def spread(
-    header: Header, items: Sequence[int], payloads: Sequence[Payload], statuses: Sequence[int], *, may_pack: bool
+    header: Header,
+    items: Sequence[int],
+    payloads: Sequence[Payload],
+    statuses: Sequence[int],
+    fork: int,
+    *,
+    may_pack: bool,
 ) -> Iterator[dict[Header, Columns]]:
     """Yield the results of the messages in order, in chunks of about `CHUNK_RESULTS` results. Within a chunk, the
     results are grouped by their outgoing header.
 
-    A message that produced no result skips any branches of the route, and goes directly to the stage that joins the
-    branches. If `may_pack` is true, the results of a message stay together as one payload (`PayloadForm.PARTS`).
+    A single result (`Status.OK`) is copied to every branch of the route, and `fork` is the execution id of the copies.
+    A message that produced no result skips any branches, and goes directly to the stage that joins them. If `may_pack`
+    is true, the results of a message stay together as one payload (`PayloadForm.PARTS`).
     """
     chunk: _Chunk = defaultdict(lambda: ([], [], []))
-    next_stage = stage_after(header.route, header.stage)
-    size = 0
-    for item, payload, status in zip(items, payloads, statuses, strict=True):
-        if not isinstance(payload, Split):
-            _put(chunk, next_stage, [item], [payload], status)
-            continue
-        count = len(payload.results)
-        is_packed = may_pack and sum(map(len, map(itemgetter(1), payload.results))) <= MAX_PACKED_BYTES
-        step = count if is_packed else CHUNK_RESULTS
-        for first in range(0, count, step):
+    size = stop = 0
+    for status, run in groupby(statuses):
+        start, stop = stop, stop + len(list(run))
+        if status == Status.MANY:
+            pieces = _split_pieces(header, items[start:stop], payloads[start:stop], may_pack=may_pack)
+        else:
+            pieces = _copied_pieces(header, items[start:stop], payloads[start:stop], status, fork)
+        for piece in pieces:
             if size >= CHUNK_RESULTS:
                 yield _with_headers(header, chunk)
                 chunk.clear()
                 size = 0
-            stages, results = zip(*payload.results[first : first + step], strict=True)
-            size += len(results)
-            if is_packed:
-                _put(chunk, next_stage, [item], [results], 0, is_packed=True)
-                continue
-            positions = range(first, first + len(results))
-            parts = divide(item, header.stage, payload.fork, count, positions)
-            if stages.count(stages[0]) == len(stages):
-                _put(chunk, stages[0], parts, results, 0)
-                continue
-            for stage, part, result in zip(stages, parts, results, strict=True):
-                _put(chunk, stage, [part], [result], 0)
+            for stage, ids, results in piece:
+                is_packed = type(results[0]) is tuple
+                key = stage, isinstance(ids[0], Part), is_packed
+                columns = chunk[key]
+                columns[1].extend(results)
+                columns[2].extend([Status.OK if status == Status.MANY else status] * len(results))
+                chunk[key] = concatenate_ids(columns[0], ids), columns[1], columns[2]
+                size += len(results[0]) if is_packed else len(results)
     yield _with_headers(header, chunk)
 
 
-def _put(
-    chunk: _Chunk,
-    stage: int,
-    items: Sequence[int],
-    payloads: Sequence[Payload],
-    status: int,
-    *,
-    is_packed: bool = False,
-) -> None:
-    key = stage, isinstance(items[0], Part), is_packed
-    columns = chunk[key]
-    columns[1].extend(payloads)
-    columns[2].extend([status] * len(payloads))
-    chunk[key] = concatenate_ids(columns[0], items), columns[1], columns[2]
+def as_splits(
+    header: Header, payloads: Sequence[Payload], statuses: Sequence[int], fork: int
+) -> tuple[list[Payload], list[int]]:
+    """Replace each single result with a `Split` that has a copy for every branch, which is the form in which a worker
+    sends it to its leader. Return the payloads and statuses.
+    """
+    targets = targets_of(header)
+    splits: list[Payload] = [
+        Split(fork, tuple(zip(targets, repeat(payload)))) if isinstance(payload, bytes) and not status else payload
+        for payload, status in zip(payloads, statuses, strict=True)
+    ]
+    return splits, [status or Status.MANY for status in statuses]
+
+
+def _copied_pieces(
+    header: Header, items: Sequence[int], payloads: Sequence[Payload], status: int, fork: int
+) -> Iterator[_Piece]:
+    targets = targets_of(header) if status == Status.OK else [stage_after(header.route, header.stage)]
+    step = -(-CHUNK_RESULTS // len(targets))
+    for first in range(0, len(items), step):
+        copies = divide_each(items[first : first + step], header.stage, fork, len(targets))
+        yield zip(targets, copies, repeat(payloads[first : first + step]))
+
+
+def _split_pieces(
+    header: Header, items: Sequence[int], splits: Sequence[Payload], *, may_pack: bool
+) -> Iterator[_Piece]:
+    for item, split in zip(items, splits, strict=True):
+        assert isinstance(split, Split), "the status is MANY"
+        if may_pack and sum(map(len, map(itemgetter(1), split.results))) <= MAX_PACKED_BYTES:
+            yield [(stage_after(header.route, header.stage), [item], [tuple(map(itemgetter(1), split.results))])]
+            continue
+        count = len(split.results)
+        for first in range(0, count, CHUNK_RESULTS):
+            stages, results = zip(*split.results[first : first + CHUNK_RESULTS], strict=True)
+            parts = divide(item, header.stage, split.fork, count, range(first, first + len(results)))
+            if stages.count(stages[0]) == len(stages):
+                yield [(stages[0], parts, results)]
+            else:
+                yield zip(stages, zip(parts, strict=True), zip(results, strict=True), strict=True)
 
 
 def _with_headers(header: Header, chunk: _Chunk) -> dict[Header, Columns]:
