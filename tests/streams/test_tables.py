@@ -25,9 +25,9 @@ def test_states_are_saved_paged_and_deleted_with_their_job(kind: str, tmp_path: 
     with closing(open_journal(url)) as journal, journal.transaction() as tx:
         [(job,)] = tx.execute(INSERT_JOB)
         table, other = StateTable(job, 0), StateTable(job, 1)
-        table.save(tx, states)
-        other.save(tx, {first: b"other"})
-        table.save(tx, {first: None, second: b""})
+        table.save(tx, [(*state_key, value) for state_key, value in states.items()])
+        other.save(tx, [(*first, b"other")])
+        table.save(tx, [(*first, None), (*second, b"")])
         assert table.load(tx, states) == {second: b""} | {slot: states[slot] for slot in rest}
         assert [row[:2] for row in table.page(tx, 10 * ROWS_PER_STATEMENT, after=second, until=7)] == [
             one for one in rest if one[0] <= 7

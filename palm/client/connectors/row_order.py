@@ -50,4 +50,4 @@ class RowOrder:
         """Record that the arranged rows have been written."""
         if self._sequences:
             with nullcontext(tx) if tx else self._journal.transaction() as open_tx:
-                self._states.save(open_tx, {key: pack(latest) for key, latest in self._sequences.items()})
+                self._states.save(open_tx, [(*key, pack(latest)) for key, latest in self._sequences.items()])

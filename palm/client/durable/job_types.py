@@ -193,7 +193,7 @@ class JobTypes:
 
     def save(self, tx: Transaction, job: int, dumped: bytes) -> None:
         if dumped != self.saved:
-            StateTable(job, SOURCE_TYPES_STAGE).save(tx, {_SOURCE_TYPES_KEY: dumped})
+            StateTable(job, SOURCE_TYPES_STAGE).save(tx, [(*_SOURCE_TYPES_KEY, dumped)])
 
     def _columns_of(self, index: int) -> FunctionColumns | None:
         if index not in self._columns:

@@ -36,11 +36,20 @@ REQUEST_BYTES = 1024 * 1024
 """The size limit for the events and states in one request. A request with a single event may exceed it."""
 
 Operation = Literal["classify", "apply"]
-StateKey = tuple[int, bytes]
-"""The key of a stored state: the end time of its window (0 if the stage has no windows) and the JSON-encoded key."""
 
 Send = Callable[[list[str], list[bytes]], Sequence[Ending]]
 """A callback that sends messages, given their ids and payloads, and returns their results or errors in order."""
+
+
+class State(msgspec.Struct, eq=False, gc=False):
+    """The state of one key, in one window if the stage has windows. Events refer to it directly, so that each key is
+    looked up only once.
+    """
+
+    window_end: int
+    key: bytes
+    value: bytes | None = None
+    is_loaded: bool = False
 
 
 class Event(msgspec.Struct, gc=False):
@@ -62,7 +71,7 @@ class Event(msgspec.Struct, gc=False):
     """For an event from the source, how a string in its payload is encoded."""
     key: bytes = b""
     time_us: int = 0
-    state_keys: Sequence[StateKey] = ()
+    states: Sequence[State] = ()
     results: Sequence[bytes] = ()
     error: PalmError | None = None
 
@@ -82,19 +91,23 @@ class PartitionedSender:
         """Ask the server for the `key` and `time_us` of each event. If the server cannot compute them for an event, set
         that event's `error`.
         """
-        size = len(events) // self._partition_counts["classify"] + 1
-        self._run("classify", [events[first : first + size] for first in range(0, len(events), size)], {})
+        size = len(events) // self._partition_count("classify", events) + 1
+        self._run("classify", [events[first : first + size] for first in range(0, len(events), size)])
 
-    def apply(self, events: list[Event], states: dict[StateKey, bytes | None]) -> None:
-        """Have the server apply the events to `states`, and set the `results` or the `error` of each event."""
-        partitions: list[list[Event]] = [[] for _ in range(self._partition_counts["apply"])]
+    def apply(self, events: list[Event]) -> None:
+        """Have the server apply the events to their states, and set the `results` or the `error` of each event."""
+        partitions: list[list[Event]] = [[] for _ in range(self._partition_count("apply", events))]
         partition_of = dict(zip(dict.fromkeys([event.key for event in events]), cycle(partitions)))
         for event in events:
             partition_of[event.key].append(event)
-        self._run("apply", partitions, states)
+        self._run("apply", partitions)
 
-    def _run(self, operation: Operation, groups: list[list[Event]], states: dict[StateKey, bytes | None]) -> None:
-        partitions, waited_s = [_Partition(operation, events, states) for events in groups if events], 0.0
+    def _partition_count(self, operation: Operation, events: list[Event]) -> int:
+        """Choose enough partitions that most of them need only one request, because each round waits for all."""
+        return max(self._partition_counts[operation], 3 * len(events) // (2 * MAX_REQUEST_EVENTS))
+
+    def _run(self, operation: Operation, groups: list[list[Event]]) -> None:
+        partitions, waited_s = [_Partition(operation, events) for events in groups if events], 0.0
         while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
             endings = self._send(
@@ -109,20 +122,19 @@ class PartitionedSender:
 
 
 class _Partition:
-    def __init__(self, operation: Operation, events: list[Event], states: dict[StateKey, bytes | None]) -> None:
+    def __init__(self, operation: Operation, events: list[Event]) -> None:
         self.sent: list[Event] = []
         """The events of the request in flight."""
         self.payload = b""
         self._operation = operation
         self._events = events
-        self._states = states
         self._next = 0
         self._isolate_until = 0
         """The index below which events are sent one at a time. When a request with several events fails, its events are
         resent individually to find the one that caused the failure.
         """
-        self._state_keys: list[StateKey] = []
-        """The keys whose states are included in the request that is currently in flight."""
+        self._states: list[State] = []
+        """The states in the request that is in flight."""
 
     def prepare(self) -> bool:
         """Encode the next request and store it in `self.payload`. Returns False if no events are left."""
@@ -153,16 +165,15 @@ class _Partition:
         max_events = 1 if self._next < self._isolate_until else MAX_REQUEST_EVENTS
         while True:
             self.sent = sent = self._events[self._next : self._next + max_events]
-            used = [state_key for event in sent for state_key in event.state_keys]
-            state_keys = dict.fromkeys(used)
-            payloads, states = [event.payload for event in sent], list(map(self._states.get, state_keys))
+            used = [state for event in sent for state in event.states]
+            self._states = list(dict.fromkeys(used))
+            payloads, states = [event.payload for event in sent], [state.value for state in self._states]
             size = sum(map(len, payloads)) + sum(map(len, filter(None, states)))
             if size <= REQUEST_BYTES or len(sent) == 1:
                 break
             max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
-        self._state_keys = list(state_keys)
-        indexes = list(map(dict(zip(state_keys, count())).__getitem__, used))
-        counts = [len(event.state_keys) for event in sent] if state_keys else []
+        indexes = list(map(dict(zip(self._states, count())).__getitem__, used))
+        counts = [len(event.states) for event in sent] if used else []
         records, ids = [event.record for event in sent], [event.id for event in sent]
         records = records[:1] if records.count(records[0]) == len(records) else records
         sequences = [event.sequence or 0 for event in sent]
@@ -172,7 +183,8 @@ class _Partition:
         if not (reply.answered or reply.next_raises):
             raise ValueError("the server's reply covers none of the events in the request")
         if self._operation == "apply":
-            self._states.update(zip(self._state_keys, reply.states, strict=True))
+            for state, value in zip(self._states, reply.states, strict=True):
+                state.value = value
             for event, results in zip(self.sent, reply.results, strict=False):
                 event.results = results
         else:

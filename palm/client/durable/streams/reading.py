@@ -11,9 +11,8 @@ from typing import Any, Callable, Iterator, Literal
 import msgspec
 
 from palm.client.durable.records import unpack_error
-from palm.client.durable.streams.partitions import StateKey
 from palm.client.durable.streams.stages import NO_WINDOW
-from palm.client.durable.streams.tables import BEFORE_ALL, StateTable
+from palm.client.durable.streams.tables import BEFORE_ALL, StateKey, StateTable
 from palm.client.durable.streams.watermarks import NO_WATERMARK
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, microseconds_of

@@ -28,7 +28,7 @@ from palm.wire.streams import Description, Request, decode_description, encode_r
 
 Stage = StatelessStages | KeyedStage | WindowedStage
 
-MIN_BATCH, MAX_BATCH = 16, 16_384
+MIN_BATCH, MAX_BATCH = 16, 32_768
 MAX_BATCH_BYTES = 32 << 20
 """The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 

@@ -19,8 +19,8 @@ import msgspec
 from palm.client.durable.records import pack, results_of, unpack
 from palm.client.durable.row_values import has_long_number, restore_numbers
 from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
-from palm.client.durable.streams.partitions import Event, PartitionedSender, StateKey
-from palm.client.durable.streams.tables import StateTable
+from palm.client.durable.streams.partitions import Event, PartitionedSender, State
+from palm.client.durable.streams.tables import StateKey, StateTable
 from palm.client.durable.streams.watermarks import NO_WATERMARK, Watermarks
 from palm.core.route import Route
 from palm.core.windows import US_PER_S, WindowResult
@@ -84,14 +84,17 @@ class KeyedStage:
         self._job = job
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
+        self._states: dict[bytes, tuple[State]] = {}
+        """The states of the previous batch, whose commit may still be in progress."""
         job.read(partial(self._server.check_shape, NO_WINDOW))
 
     def process(self, events: list[Event], changes: Changes) -> list[Event]:
         events = self.classify(events)
-        state_keys = {key: ((0, key),) for key in {event.key for event in events}}
+        previous, keys = self._states, dict.fromkeys([event.key for event in events])
+        self._states = states = {key: previous.get(key) or (State(0, key),) for key in keys}
         for event in events:
-            event.state_keys = state_keys[event.key]
-        self._server.apply(events, changes)
+            event.states = states[event.key]
+        self._server.apply(events, [state for (state,) in states.values()], changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
         _restore_digits(self._job, self.index, events)
         return _results_of(events)
@@ -132,6 +135,8 @@ class WindowedStage:
         self._watermarks = Watermarks(NO_WATERMARK, {}, window.idle_s)
         self._reopened_until = NO_WATERMARK
         """The end of the last window that may have been reopened."""
+        self._states: dict[StateKey, State] = {}
+        """The states of the previous batch, whose commit may still be in progress."""
         job.read(partial(self._server.check_shape, self._shape))
         job.read(self._load_watermarks)
 
@@ -140,6 +145,13 @@ class WindowedStage:
         by_partition, combined = watermarks.by_partition, watermarks.combined
         clock_limit_us = time.time() * US_PER_S + self._ahead_us
         accepted, late_events = [], []
+        previous, self._states = self._states, {}
+
+        def state_of(state_key: StateKey) -> State:
+            if (state := self._states.get(state_key)) is None:
+                state = self._states[state_key] = previous.get(state_key) or State(*state_key)
+            return state
+
         for event in self.classify(events):
             if event.time_us > clock_limit_us and event.time_us > watermarks.highest + self._ahead_us:
                 event.error = self._future_error(event)
@@ -149,17 +161,17 @@ class WindowedStage:
             if event.counted is None:
                 # Judging by the event's own partition makes the outcome independent of how partitions are interleaved.
                 watermark = own if own > combined else combined
-                event.state_keys = [(end, event.key) for end in ends if end > watermark]
+                event.states = [state_of((end, event.key)) for end in ends if end > watermark]
                 if ends[0] <= watermark:
                     late_events.append((event, ends[0]))
             else:
-                event.state_keys = [(end, event.key) for end in ends[: len(ends) - event.counted]]
+                event.states = [state_of((end, event.key)) for end in ends[: len(ends) - event.counted]]
                 self._reopened_until, self.has_closed_windows = max(self._reopened_until, ends[-1]), True
-            if event.state_keys:
+            if event.states:
                 accepted.append(event)
             if event.time_us - late_us > own:
                 by_partition[partition] = event.time_us - late_us
-        self._server.apply(accepted, changes, self._reopened_until)
+        self._server.apply(accepted, list(self._states.values()), changes, self._reopened_until)
         for event, end in late_events:
             event.error = event.error or self._late_error(event, end)
         watermarks.on_events(time.monotonic())
@@ -255,7 +267,7 @@ class WindowedStage:
         return Event(None, id, msgspec.json.encode(result))
 
     def _late_error(self, event: Event, end_us: int) -> LateEvent:
-        counted = f"it counts only in {len(event.state_keys)} later windows; " if event.state_keys else ""
+        counted = f"it counts only in {len(event.states)} later windows; " if event.states else ""
         return LateEvent(
             f"event {event.id} with time {_seconds(event.time_us)} reached {self._job.route[self.index]} after the "
             f"window that ends at {_seconds(end_us)} had closed ({counted}raise `late` or `idle` in its Window)"
@@ -287,8 +299,6 @@ class _StatefulServer:
         self._takes = description.takes
         self._has_json_windows = description.window is not None and description.value_encoding == "json"
         self._sender = PartitionedSender(self._send)
-        self._uncommitted_states: dict[StateKey, bytes | None] = {}
-        """The states that the previous batch changed. The commit of that batch may still be in progress."""
 
     def classify(self, events: list[Event]) -> list[Event]:
         """Ask the server for the key and time of each event, unless that has been done. Returns the events whose key
@@ -300,22 +310,23 @@ class _StatefulServer:
         self._sender.classify(new)
         return [event for event in events if event.error is None]
 
-    def apply(self, events: list[Event], changes: Changes, reopened_until: int = NO_WATERMARK) -> None:
-        state_keys = {state_key for event in events for state_key in event.state_keys}
-        before = self._load(state_keys)
-        missing = state_keys.difference(before) if reopened_until > NO_WATERMARK else ()
-        if reopened := {state_key for state_key in missing if state_key[0] <= reopened_until}:
-            before |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
-        states = dict(before)
-        self._sender.apply(events, states)
+    def apply(
+        self, events: list[Event], states: list[State], changes: Changes, reopened_until: int = NO_WATERMARK
+    ) -> None:
+        """Have the server apply the events to `states`, which are all of the events' states."""
+        if new := {(state.window_end, state.key): state for state in states if not state.is_loaded}:
+            self._load(new, reopened_until)
+        before = [state.value for state in states]
+        self._sender.apply(events)
         if self._has_json_windows and self._job.types.is_untyped_stage(self._index, is_windowed=True):
-            self._restore_window_digits(events, before, states)
-        changed: dict[StateKey, bytes | None] = {
-            state_key: new for state_key, new in states.items() if new != before.get(state_key)
-        }
-        changes.writes.append(partial(self.table.save, states=changed))
-        self._uncommitted_states = changed
-        changes.size_bytes += sum(map(len, filter(None, states.values()))) + STATE_OVERHEAD_BYTES * len(states)
+            _restore_window_digits(events, states, before)
+        changed = [
+            (state.window_end, state.key, state.value)
+            for state, value in zip(states, before, strict=True)
+            if state.value != value
+        ]
+        changes.writes.append(partial(self.table.save, rows=changed))
+        changes.size_bytes += sum([len(state.value or b"") for state in states]) + STATE_OVERHEAD_BYTES * len(states)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
@@ -334,26 +345,26 @@ class _StatefulServer:
             [self._job.id, self._index, shape, NO_WATERMARK],
         )
 
-    def _restore_window_digits(
-        self, events: list[Event], before: dict[StateKey, bytes | None], states: dict[StateKey, bytes | None]
-    ) -> None:
-        """Undo the rounding of numbers that each window has taken from its events or from its previous value."""
-        originals = {state_key: [value] for state_key, value in before.items() if value}
-        for event in events:
-            for state_key in event.state_keys if event.error is None else ():
-                originals.setdefault(state_key, []).append(event.payload)
-        for state_key, payloads in originals.items():
-            if (value := states.get(state_key)) and has_long_number(joined := b",".join(payloads)):
-                states[state_key] = restore_numbers(value, b"[%b]" % joined)
-
-    def _load(self, state_keys: set[StateKey]) -> dict[StateKey, bytes | None]:
-        states = {key: state for key, state in self._uncommitted_states.items() if key in state_keys}
-        if missing := state_keys.difference(states):
-            states |= self._job.read(partial(self.table.load, state_keys=missing))
-        return states
+    def _load(self, states: dict[StateKey, State], reopened_until: int) -> None:
+        values = self._job.read(partial(self.table.load, state_keys=states))
+        if reopened := {key for key in states if key[0] <= reopened_until and key not in values}:
+            values |= self._job.read(partial(self.table.load_closed, state_keys=reopened))
+        for state_key, state in states.items():
+            state.value, state.is_loaded = values.get(state_key), True
 
     def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
+
+
+def _restore_window_digits(events: list[Event], states: list[State], before: list[bytes | None]) -> None:
+    """Undo the rounding of numbers that each window has taken from its events or from its previous value."""
+    originals = {state: [value] if value else [] for state, value in zip(states, before, strict=True)}
+    for event in events:
+        for state in event.states if event.error is None else ():
+            originals[state].append(event.payload)
+    for state, payloads in originals.items():
+        if state.value and has_long_number(joined := b",".join(payloads)):
+            state.value = restore_numbers(state.value, b"[%b]" % joined)
 
 
 def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None:

@@ -6,16 +6,18 @@ from __future__ import annotations
 
 from itertools import chain
 from operator import itemgetter
-from typing import Iterable, Mapping, Sequence
+from typing import Iterable, Sequence
 
 from palm.client.durable.records import pack, unpack
-from palm.client.durable.streams.partitions import StateKey
 from palm.ports.journal import Row, Transaction
 
 ROWS_PER_STATEMENT = 2048
 """Each SQL statement reads or writes a group of rows, because every statement costs a database round trip and makes the
 thread release and reacquire the GIL.
 """
+
+StateKey = tuple[int, bytes]
+"""The key of a stored state: the end time of its window (0 if the stage has no windows) and the JSON-encoded key."""
 
 BEFORE_ALL: StateKey = (-(2**63), b"")
 
@@ -42,16 +44,16 @@ class StateTable:
             states.update({(end, key): value for end, key, value in stored_rows})
         return states
 
-    def save(self, tx: Transaction, states: Mapping[StateKey, bytes | None]) -> None:
-        """Store the given states. If a key's state is None, delete that key's row instead."""
-        changed = _in_order([(end, key, value) for (end, key), value in states.items() if value is not None])
-        for rows, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
+    def save(self, tx: Transaction, rows: Sequence[tuple[int, bytes, bytes | None]]) -> None:
+        """Store rows of `(window_end, key, value)`. If a value is None, delete that key's row instead."""
+        changed = _in_order([row for row in rows if row[2] is not None])
+        for values, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
             tx.execute(
-                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {rows} "
+                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {values} "
                 "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
                 parameters,
             )
-        if deleted := [state_key for state_key, value in states.items() if value is None]:
+        if deleted := [row[:2] for row in rows if row[2] is None]:
             tx.executemany(
                 f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end = ? AND key = ?", deleted
             )
