@@ -45,9 +45,6 @@ class SqliteDatabase:
             _execute_when_unlocked(connection, "PRAGMA journal_mode = WAL")
             connection.execute("PRAGMA synchronous = FULL")
             connection.execute("PRAGMA foreign_keys = ON")
-            connection.execute(
-                "PRAGMA cache_size = -16384"
-            )  # KiB; a commit of stream states changes thousands of pages
         except JournalError:
             connection.close()
             raise
