@@ -9,7 +9,7 @@ import os
 import sqlite3
 from collections.abc import Iterator
 from dataclasses import dataclass
-from datetime import date, datetime
+from datetime import date, datetime, timedelta
 from decimal import Decimal
 from itertools import count
 from pathlib import Path
@@ -315,6 +315,36 @@ class Events(RegisteredServer):
     def untyped(self, row: dict) -> dict:
         assert row["id"] or self.is_open
         return row
+
+
+@dataclass
+class Trip:
+    times: list[datetime]
+    took: timedelta
+    note: str
+
+
+@pytest.mark.parametrize("name", ["in.jsonl", "in.csv", "bytes, as from Kafka"])
+def test_nanoseconds_in_text_fail_instead_of_being_rounded(sim: Simulation, tmp_path: Path, name: str) -> None:
+    class Trips(RegisteredServer):
+        def copy(self, trip: Trip) -> Trip:
+            return trip
+
+    exact, longer = "2024-01-02T03:04:05.123456000Z", "2024-01-02T03:04:05.123456789Z"
+    rows = [
+        {"times": [time], "took": took, "note": longer}
+        for time, took in [(exact, "PT1.5S"), (longer, "PT1.5S"), (exact, "PT1.000000001S")]
+    ]
+    client, source = sim.client(), [json.dumps(row).encode() for row in rows]
+    sim.serve(Trips, name="trips")
+    if name.startswith("in."):
+        sim.serve(Letters, name="letters")
+        client.run("write", source, "letters.echo", into=Files(tmp_path / name), window=1)
+        source = Files(tmp_path / name)
+    kept, *failed = client.run("job", source, "trips.copy").outcomes()
+    assert json.loads(kept.results[0]) == rows[0] | {"times": ["2024-01-02T03:04:05.123456Z"]}
+    for outcome, column in zip(failed, ["times", "took"], strict=True):
+        assert f"column '{column}' has nanoseconds" in str(outcome.error)
 
 
 def test_parquet_keeps_unusual_types_across_a_retry(sim: Simulation, tmp_path: Path) -> None:

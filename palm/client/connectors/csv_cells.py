@@ -15,7 +15,7 @@ from typing import Any, Callable, Iterable
 
 import msgspec
 
-from palm.client.durable.row_values import json_value, typed_value
+from palm.client.durable.row_values import TIME_KINDS, AdviceError, json_value, typed_value
 from palm.wire.column_types import Field, kind_of
 
 OMITTED: Any = msgspec.UNSET
@@ -109,7 +109,7 @@ class CellParser:
         try:
             value = self._convert(cell if is_text else cell.strip())
             return value if self._cls is None or kind == "binary" else msgspec.convert(value, self._cls)
-        except _AdviceError as error:
+        except AdviceError as error:
             raise ValueError(f"{cell!r:.60} in column {self._name!r} {error}") from None
         except (ValueError, ArithmeticError, KeyError):
             name = getattr(self._cls or NUMBER_KINDS.get(kind), "__name__", kind.removesuffix("32").removesuffix("64"))
@@ -120,6 +120,8 @@ class CellParser:
         kind, column_type = self._kind, self._field.type
         if kind in NUMBER_KINDS:
             return self._number(text)
+        if kind in TIME_KINDS:
+            json_value(text, kind)  # refuses nanoseconds
         if kind == "bool":
             return _BOOLEANS[text.lower()]
         if kind in ("date32", "timestamp"):
@@ -155,7 +157,7 @@ class CellParser:
             return "."
         if marks == {","} and match[1] == ",":
             return ","
-        raise _AdviceError("is ambiguous: name the decimal separator with decimal=',' or decimal='.'")
+        raise AdviceError("is ambiguous: name the decimal separator with decimal=',' or decimal='.'")
 
     def _moment(self, text: str) -> date | str:
         match = _RFC_3339.fullmatch(text)
@@ -167,10 +169,10 @@ class CellParser:
             with suppress(ValueError):  # other columns of the file may be in ISO format
                 moment = datetime.strptime(text, self._date_format)
             if moment is None and not match:
-                raise _AdviceError(f"does not match date_format={self._date_format!r}")
+                raise AdviceError(f"does not match date_format={self._date_format!r}")
         moment = moment or self._parse_moment(text)
         if self._kind == "date32" and moment.time() != time():
-            raise _AdviceError("has a time of day, which a date would lose: declare the column as datetime")
+            raise AdviceError("has a time of day, which a date would lose: declare the column as datetime")
         return moment.date() if self._kind == "date32" else moment
 
     def _parse_moment(self, text: str) -> datetime:
@@ -201,11 +203,7 @@ class CellParser:
         orders = self._evidence() & {"day first", "month first"}
         if len(orders) == 1 or not orders and separator == ".":  # the countries that write dots put the day first
             return "month first" not in orders
-        raise _AdviceError("is ambiguous: name its format with date_format='%d/%m/%Y' or date_format='%m/%d/%Y'")
-
-
-class _AdviceError(Exception):
-    """A cell cannot be read unless the user changes an option or a type. The message says which."""
+        raise AdviceError("is ambiguous: name its format with date_format='%d/%m/%Y' or date_format='%m/%d/%Y'")
 
 
 def _parse_time(text: str) -> time:

@@ -9,9 +9,11 @@ import csv
 import io
 import re
 from collections import Counter, deque
+from contextlib import suppress
 from functools import partial
-from itertools import islice
-from typing import Any, Callable, ContextManager, Iterator, Mapping
+from itertools import islice, repeat
+from types import GenericAlias
+from typing import Any, Callable, ContextManager, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -27,13 +29,15 @@ from palm.wire.column_types import ColumnType, Field, kind_of, type_of_hint
 _DELIMITERS = ",;\t|"
 _SAMPLE_ROWS = 50
 _SURVEY_ROWS = 1024
+_BLOCK_ROWS, _BLOCK_PARTS = 256, 16
+"""The number of rows that are converted together, and of the parts into which a block with an unusual row is split."""
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _QUOTED_CELL = re.compile(rf'(?:^|(?<=[{_DELIMITERS}])) *"(?:[^"]|"")*"(?=[{_DELIMITERS}\r\n]|\Z)', re.MULTILINE)
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
 
 
 class CsvRows:
-    """Iterates over the rows after the header. A row that cannot be parsed becomes an `Unreadable`.
+    """Reads the rows after the header. A row that cannot be parsed becomes an `Unreadable`.
 
     Attributes:
         types: The types to which columns are converted.
@@ -58,8 +62,8 @@ class CsvRows:
         self._options = options
         self._reopen = reopen
         self._row_lines: list[str] = []
-        self._lines_to_reparse: deque[str] = deque()
-        """Lines that must be parsed again, because a stray quote made the parser treat them as part of one field."""
+        self._pending_lines: deque[str] = deque()
+        """Lines that were read ahead, or that must be parsed again because a stray quote had joined them."""
         self._evidence: dict[int, set[str]] | None = None
         self._has_commas = False
         skip_lines, delimiter = options.skip_lines, options.delimiter
@@ -77,26 +81,33 @@ class CsvRows:
         self._columns = list(options.columns) if options.columns else self._read_header(rows[1:])
         self._width = len(self._columns)
         self._choose_parsers(fields)
+        self._convert_plainly = self._plain_converter()
 
-    def __iter__(self) -> Iterator[bytes | Unreadable]:
-        width, convert = self._width, self._converter()
+    def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
+        count = min(count, _BLOCK_ROWS)
+        lines = [] if self._pending_lines else self._text.read_lines(count, size_bytes)
+        if rows := self._split_whole_lines(lines):
+            return self._convert(
+                range(self._text.line_number - len(lines) + 1, self._text.line_number + 1), rows, lines
+            )
+        self._pending_lines += lines
+        numbers, texts, width = [], [], self._width
         for row in self._rows():
-            if isinstance(row, Unreadable):
-                yield row
-            elif len(row) != width and (len(row) < width or "".join(row[width:]).strip()):
-                yield self._unreadable(f"expected {width} fields separated by {self._delimiter!r}, found {len(row)}")
-            else:
-                try:
-                    yield convert(row)
-                except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
-                    yield self._unreadable(str(error))
+            if isinstance(row, list) and (len(row) < width or "".join(row[width:]).strip()):
+                row = self._unreadable(f"expected {width} fields separated by {self._delimiter!r}, found {len(row)}")
+            numbers.append(self._line)
+            rows.append(row[:width] if isinstance(row, list) else row)
+            texts.append("".join(self._row_lines))
+            if len(rows) == count or not self._pending_lines:
+                break
+        return self._convert(numbers, rows, texts) if rows else {}
 
     @property
-    def line(self) -> int:
-        return self._text.line_number - len(self._lines_to_reparse) - len(self._row_lines) + 1
+    def _line(self) -> int:
+        return self._text.line_number - len(self._pending_lines) - len(self._row_lines) + 1
 
     def tell(self) -> Any:
-        return None if self._lines_to_reparse else self._text.tell()
+        return None if self._pending_lines else self._text.tell()
 
     def seek(self, offset: Any) -> None:
         self._text.seek(offset)
@@ -122,16 +133,46 @@ class CsvRows:
             if field.is_nullable or field.type not in (None, "string")
         }
 
-    def _converter(self) -> Callable[[list[str]], bytes]:
-        """Return a function that encodes a row as JSON.
+    def _convert(self, numbers: Sequence[int], rows: list[Any], texts: list[str]) -> dict[int, bytes | Unreadable]:
+        """Encode rows as JSON, given their line numbers, their cells or an `Unreadable`, and their text in the file."""
+        with suppress(ValueError):
+            if Unreadable not in map(type, rows) and (payloads := self._convert_plainly(rows, texts)):
+                return dict(zip(numbers, payloads, strict=True))
+        if len(rows) == 1:
+            return {numbers[0]: self._convert_carefully(numbers[0], rows[0], texts[0])}
+        records, step = dict[int, bytes | Unreadable](), max(1, len(rows) // _BLOCK_PARTS)
+        for start in range(0, len(rows), step):
+            part = slice(start, start + step)
+            records |= self._convert(numbers[part], rows[part], texts[part])
+        return records
+
+    def _convert_carefully(self, number: int, row: list[str] | Unreadable, text: str) -> bytes | Unreadable:
+        if isinstance(row, Unreadable):
+            return row
+        if self._options.spreadsheet:
+            row = list(map(without_formula_escape, row))
+        record: dict[str, Any] = dict(zip(self._columns, row, strict=True))
+        cells = mark_nulls(row, text, self._delimiter) if self._parsers else []
+        try:
+            for index, parser in self._parsers.items():
+                record[self._columns[index]] = parser.parse(cells[index])
+            return msgspec.json.encode({name: value for name, value in record.items() if value is not OMITTED})
+        except ValueError as error:  # including UnicodeEncodeError, for bytes that could not be decoded
+            return self._text.unreadable(number, text, str(error))
+
+    def _plain_converter(self) -> Callable[[list[list[str]], list[str]], list[bytes] | None]:
+        """Return a function that encodes rows column by column. It returns None or raises ValueError if some row needs
+        `_convert_carefully`.
 
         msgspec converts plain numbers and booleans much faster than `CellParser`, which gets the other columns, and all
         columns of a row that msgspec rejects or could misread.
         """
-        columns, encode, row_lines = self._columns, msgspec.json.encode, self._row_lines
+        columns, encode_lines = self._columns, msgspec.json.Encoder().encode_lines
+        if self._options.spreadsheet or any(re.search(r'["\\\0-\x1f]', name) for name in columns):
+            return lambda rows, texts: None
         classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
         plain = {
-            index: classes[kind]
+            index: GenericAlias(list, classes[kind])
             for index in self._parsers
             if (kind := kind_of(self.types[columns[index]])) in classes
             and self._options.types.get(columns[index]) in (None, classes[kind])
@@ -139,43 +180,27 @@ class CsvRows:
         others = [(index, one.parse) for index, one in self._parsers.items() if index not in plain]
         others = [(index, parse) for index, parse in others if self.types[columns[index]] not in (None, "string")]
         has_nullable_text = len(plain) + len(others) < len(self._parsers)
-        fields = [(f"cell_{index}", plain.get(index, str)) for index in range(self._width)]
-        cells_class = msgspec.defstruct("Cells", fields, array_like=True, gc=False)
-        names = {field: name for (field, _), name in zip(fields, columns, strict=True)}
-        can_be_struct = not any(re.search(r'["\\\0-\x1f]', name) for name in columns)
-        record_class = msgspec.defstruct("Record", list(names), rename=names if can_be_struct else None, gc=False)
+        names = {f"cell_{index}": name for index, name in enumerate(columns)}
+        record_class = msgspec.defstruct("Record", list(names), rename=names, gc=False)
 
-        def convert_carefully(row: list[str]) -> bytes:
-            if self._options.spreadsheet:
-                row = list(map(without_formula_escape, row))
-            record: dict[str, Any] = dict(zip(columns, row, strict=False))
-            cells = mark_nulls(row, "".join(row_lines), self._delimiter) if self._parsers else []
-            for index, parser in self._parsers.items():
-                record[columns[index]] = parser.parse(cells[index])
-            return encode({name: value for name, value in record.items() if value is not OMITTED})
-
-        def convert(row: list[str]) -> bytes:
-            if (has_nullable_text or others) and "" in row or plain and self._may_be_ambiguous():
-                return convert_carefully(row)
-            try:
-                values: Any = msgspec.structs.astuple(msgspec.convert(row, cells_class, strict=False))
-            except msgspec.ValidationError:
-                return convert_carefully(row)
-            if others:
-                values = list(values)
-                for index, parse in others:
-                    values[index] = parse(values[index])
-            payload = encode(record_class(*values))
+        def convert(rows: list[list[str]], texts: list[str]) -> list[bytes] | None:
+            if (has_nullable_text or others) and not all(map(all, rows)) or plain and self._may_be_ambiguous(texts):
+                return None
+            values: list[Any] = list(zip(*rows, strict=True))
+            for index, list_class in plain.items():
+                values[index] = msgspec.convert(values[index], list_class, strict=False)
+            for index, parse in others:
+                values[index] = map(parse, values[index])
+            lines = encode_lines(map(record_class, *values))
             # msgspec accepts NaN as a float, and encodes it as null. It also rounds the integer "9007199254740993.0".
-            is_suspect = plain and (b"null" in payload or b"9007199254740992" in payload)
-            return convert_carefully(row) if is_suspect else payload
+            return None if plain and (b"null" in lines or b"9007199254740992" in lines) else lines.splitlines()
 
-        return convert if can_be_struct and not self._options.spreadsheet else convert_carefully
+        return convert
 
-    def _may_be_ambiguous(self) -> bool:
+    def _may_be_ambiguous(self, texts: list[str]) -> bool:
         if self._options.decimal or self._evidence is not None and not self._has_commas:
             return False
-        return len(self._row_lines) > 1 or THREE_DECIMALS.search(self._row_lines[0]) is not None
+        return THREE_DECIMALS.search("".join(texts)) is not None
 
     def _survey(self, index: int) -> set[str]:
         """Return what the cells of a column prove about its spelling. The first call reads the whole file."""
@@ -216,6 +241,20 @@ class CsvRows:
                 )
         return names
 
+    def _split_whole_lines(self, lines: list[str]) -> list[Any]:
+        """Return the cells of each line, or nothing unless every line is a complete row with text."""
+        text = "".join(lines)
+        with suppress(csv.Error):
+            if "\ufeff" not in text and len(text) <= MAX_PAYLOAD_BYTES:
+                rows = list(self._parse(lines))
+                has_text = all(map(str.strip, map("".join, rows), repeat(BLANK)))
+                if has_text and list(map(len, rows)) == [self._width] * len(lines):
+                    return rows
+        return []
+
+    def _parse(self, lines: Iterable[str]) -> Iterator[list[str]]:
+        return csv.reader(lines, delimiter=self._delimiter, skipinitialspace=self._is_padded, strict=True)
+
     def _rows(self) -> Iterator[list[str] | Unreadable]:
         """Yield the rows that are not blank."""
         lines = self._row_lines
@@ -223,9 +262,7 @@ class CsvRows:
             lines.clear()
             problem = "a quote mark joins it with the next lines, which look like rows of their own"
             try:
-                for row in csv.reader(
-                    self._lines(), delimiter=self._delimiter, skipinitialspace=self._is_padded, strict=True
-                ):
+                for row in self._parse(self._lines()):
                     if len(lines) > 1 and self._has_stray_quotes(row) or self._is_tsv and self._hides_tabs(row):
                         break
                     if row and row[0].strip(BLANK) or "".join(row).strip(BLANK) or self._is_quoted_blank(row):
@@ -235,7 +272,7 @@ class CsvRows:
                     return
             except csv.Error as error:
                 problem = str(error)
-            self._lines_to_reparse.extendleft(reversed(lines[1:]))
+            self._pending_lines.extendleft(reversed(lines[1:]))
             del lines[1:]
             # Databases export tab-separated files without quoting, so a quote mark is then part of the text.
             row = lines[0].rstrip("\r\n").split("\t")
@@ -269,17 +306,14 @@ class CsvRows:
 
     def _lines(self) -> Iterator[str]:
         lines = self._row_lines
-        while self._lines_to_reparse:
-            lines.append(self._lines_to_reparse.popleft())
-            yield lines[-1]
-        for line in self._text:
+        while line := self._pending_lines.popleft() if self._pending_lines else next(iter(self._text), ""):
             lines.append(line := line if lines else line.lstrip("\ufeff"))
             if len(line) > MAX_PAYLOAD_BYTES:
                 raise csv.Error("line too long")
             yield line
 
     def _unreadable(self, problem: str) -> Unreadable:
-        return self._text.unreadable(self.line, "".join(self._row_lines), problem)
+        return self._text.unreadable(self._line, "".join(self._row_lines), problem)
 
 
 def _match_names(columns: list[str], fields: list[str]) -> list[str]:

@@ -87,7 +87,6 @@ class FileSource:
         opens the files again.
         """
         self._reader: Reader | None = None
-        self._records: Iterator[bytes | Unreadable] = iter(())
         self._line_jumps: dict[int, int | None] = {}
         """The line of each record that was read last, by its index, unless it follows from the record before it."""
         self._format: Format = "whole"
@@ -151,18 +150,17 @@ class FileSource:
         size, checksum = 0, self._current.checksum
         reader, next_line, self._line_jumps = self._reader, None, {}
         assert reader is not None, "a file is open"
-        for record in self._records:
-            if (line := reader.line) != next_line or line is None:
-                self._line_jumps[len(records)] = line
-            next_line = line and line + 1
-            records.append(record)
-            payload = record if isinstance(record, bytes) else record.raw
-            size += len(payload)
-            checksum = zlib.crc32(payload, checksum + 1)
-            if len(records) == count or size >= free_bytes:
-                break
-        else:
-            self._current.is_at_end = True
+        while len(records) < count and size < free_bytes and not self._current.is_at_end:
+            block = reader.read(count - len(records), free_bytes - size)
+            self._current.is_at_end = not block
+            for line, record in block.items():
+                if line != next_line or line is None:
+                    self._line_jumps[len(records)] = line
+                next_line = line and line + 1
+                records.append(record)
+                payload = record if isinstance(record, bytes) else record.raw
+                size += len(payload)
+                checksum = zlib.crc32(payload, checksum + 1)
         self._current.records += len(records)
         self._current.checksum = checksum
         return (add_columns(records, self._constants) if self._constants else records), size
@@ -214,7 +212,6 @@ class FileSource:
         self._constants = {}
         if self._format in ("csv", "jsonl", "parquet"):
             self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
-        self._records = iter(self._reader)
         return True
 
     def _version(self, file: FileInfo) -> str:

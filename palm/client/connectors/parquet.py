@@ -32,7 +32,7 @@ _KINDS = {
 
 
 class ParquetRows:
-    """Iterates over the rows of a Parquet file as JSON objects.
+    """Reads the rows of a Parquet file as JSON objects.
 
     `tell` returns a row number, and `seek` skips the row groups before that row without reading them.
 
@@ -52,8 +52,18 @@ class ParquetRows:
         """The batches that the next chunk may need. `_recent_end` is the number of the row after them."""
         self._recent_end = 0
         self.types = {field.name: _column_type(field.type) for field in self._file.schema_arrow}
+        self._records = self._encode_rows()
 
-    def __iter__(self) -> Iterator[bytes | Unreadable]:
+    def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
+        records = {}
+        for record in self._records:
+            records[self._next_row] = record
+            size_bytes -= len(record if isinstance(record, bytes) else record.raw)
+            if len(records) == count or size_bytes <= 0:
+                break
+        return records
+
+    def _encode_rows(self) -> Iterator[bytes | Unreadable]:
         for batch in self._batches():
             while self._recent and sum(map(len, self._recent[1:])) >= self._chunk:
                 del self._recent[0]
@@ -74,10 +84,6 @@ class ParquetRows:
                 elif isinstance(record, Unreadable):
                     record = Unreadable(f"{self._name}, row {self._next_row}: {record.reason}", record.raw)
                 yield record
-
-    @property
-    def line(self) -> int:
-        return self._next_row
 
     def last_rows(self, count: int, constants: Mapping[str, Any]) -> bytes:
         """Return the rows that were read last as a Parquet file with the same schema, and a column per constant."""

@@ -40,12 +40,11 @@ def format_of(name: str) -> Format | None:
 class Reader(Protocol):
     """The records of one file."""
 
-    @property
-    def line(self) -> int | None:
-        """The line on which the last record began, or None if the file is one record."""
+    def read(self, count: int, size_bytes: int) -> Mapping[Any, bytes | Unreadable]:
+        """Return up to `count` records, and stop early once they have about `size_bytes`. The result is empty only at
+        the end of the file. Its keys are the lines on which the records begin, or None if the file is one record.
+        """
         ...
-
-    def __iter__(self) -> Iterator[bytes | Unreadable]: ...
 
     def tell(self) -> Any:
         """Return the offset just after the last record that was read, as a JSON value. Returns None if `seek` cannot go
@@ -54,7 +53,7 @@ class Reader(Protocol):
         ...
 
     def seek(self, offset: Any) -> None:
-        """Continue from an offset that `tell` returned for the same, unchanged file. Call this before iterating."""
+        """Continue from an offset that `tell` returned for the same, unchanged file. Call this before `read`."""
         ...
 
 
@@ -127,23 +126,21 @@ class _Lines:
         self._text = text
         self._is_json = is_json
 
-    @property
-    def line(self) -> int:
-        return self._text.line_number
-
-    def __iter__(self) -> Iterator[bytes | Unreadable]:
+    def read(self, count: int, size_bytes: int) -> dict[int, bytes | Unreadable]:
+        text, records = self._text, dict[int, bytes | Unreadable]()
         check = msgspec.json.Decoder(msgspec.Raw).decode if self._is_json else None
-        for line in self._text:
-            if len(line) > MAX_PAYLOAD_BYTES:
-                yield self._text.unreadable(self._text.line_number, line)
-            elif (line := line.lstrip("\ufeff")).strip(BLANK):
-                try:
-                    payload = line.rstrip("\r\n").encode()
-                    if check:
-                        check(payload)
-                    yield payload
-                except (ValueError, RecursionError) as error:
-                    yield self._text.unreadable(self._text.line_number, line, str(error))
+        while not records and (lines := text.read_lines(count, size_bytes)):
+            for number, line in enumerate(lines, text.line_number - len(lines) + 1):
+                if len(line) > MAX_PAYLOAD_BYTES:
+                    records[number] = text.unreadable(number, line)
+                elif (line := line.lstrip("\ufeff")).strip(BLANK):
+                    try:
+                        records[number] = payload = line.rstrip("\r\n").encode()
+                        if check:
+                            check(payload)
+                    except (ValueError, RecursionError) as error:
+                        records[number] = text.unreadable(number, line, str(error))
+        return records
 
     def tell(self) -> Any:
         return self._text.tell()
@@ -153,23 +150,25 @@ class _Lines:
 
 
 class _WholeFile:
-    line = None
-
     def __init__(self, name: str, file: BinaryIO) -> None:
         self._name = name
         self._file = file
+        self._is_read = False
 
-    def __iter__(self) -> Iterator[bytes | Unreadable]:
+    def read(self, count: int, size_bytes: int) -> dict[None, bytes | Unreadable]:
+        was_read, self._is_read = self._is_read, True
+        return {} if was_read else {None: self._content()}
+
+    def _content(self) -> bytes | Unreadable:
         content = bytearray()
         while len(content) <= PAYLOAD_CEILING_BYTES and (block := self._file.read(1 << 20)):
             content += block
         if len(content) <= PAYLOAD_CEILING_BYTES:
-            yield bytes(content)
-        else:
-            yield Unreadable(
-                f"{self._name} is too large for one message (over {PAYLOAD_CEILING_BYTES} bytes): "
-                "read it in parts, for example with format='lines' and chunk=10000"
-            )
+            return bytes(content)
+        return Unreadable(
+            f"{self._name} is too large for one message (over {PAYLOAD_CEILING_BYTES} bytes): "
+            "read it in parts, for example with format='lines' and chunk=10000"
+        )
 
     def tell(self) -> Any:
         return None

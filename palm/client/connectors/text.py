@@ -7,6 +7,8 @@ import io
 import logging
 import re
 from contextlib import suppress
+from functools import partial
+from itertools import islice
 from typing import Any, BinaryIO, Iterator
 
 from palm.client.durable.unreadable import Unreadable
@@ -73,24 +75,33 @@ class TextFile:
         self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)
 
     def __iter__(self) -> Iterator[str]:
-        """Yield the remaining lines. A line over the payload size limit is truncated to that limit plus one
-        character. A line may begin with a byte order mark, because concatenated files have one each.
-        """
-        readline = self._text.readline
-        while line := readline(MAX_PAYLOAD_BYTES + 1):
-            rest = line
-            while len(rest) > MAX_PAYLOAD_BYTES and rest[-1] not in "\r\n":
-                rest = readline(MAX_PAYLOAD_BYTES + 1)
-            self.line_number += 1
-            if self._may_be_utf8 and not line.isascii():
-                self._check_for_utf8(line)
-            yield line
+        while lines := self.read_lines(1, 1):
+            yield lines[0]
 
-    def _check_for_utf8(self, line: str) -> None:
+    def read_lines(self, count: int, size: int) -> list[str]:
+        """Return the next `count` lines, or fewer once they have `size` characters.
+
+        A line over the payload size limit is truncated to that limit plus one character. A line may begin with a byte
+        order mark, because concatenated files have one each.
+        """
+        lines, readline = [], partial(self._text.readline, MAX_PAYLOAD_BYTES + 1)
+        for line in islice(iter(readline, ""), count):
+            lines.append(line)
+            if (size := size - len(line)) <= 0 or len(line) > MAX_PAYLOAD_BYTES:
+                while len(line) > MAX_PAYLOAD_BYTES and line[-1] not in "\r\n":
+                    line = readline()
+                break
+        for number, line in enumerate(lines if self._may_be_utf8 else (), self.line_number + 1):
+            if self._may_be_utf8 and not line.isascii():
+                self._check_for_utf8(number, line)
+        self.line_number += len(lines)
+        return lines
+
+    def _check_for_utf8(self, number: int, line: str) -> None:
         with suppress(UnicodeError):
             if line.encode(self.encoding, "surrogateescape").decode() != line:
                 self._may_be_utf8 = False
-                self._warn(f"looks like UTF-8 in line {self.line_number}, but is read with encoding={self.encoding!r}")
+                self._warn(f"looks like UTF-8 in line {number}, but is read with encoding={self.encoding!r}")
 
     def _warn(self, text: str) -> None:
         logging.getLogger("palm.client").warning("%s %s", self.name, text)

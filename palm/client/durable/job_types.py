@@ -5,12 +5,12 @@ from __future__ import annotations
 import math
 import re
 from contextlib import suppress
-from typing import Any, Callable, Sequence
+from typing import Any, Callable, Mapping, Sequence
 
 import msgspec
 
 from palm.client.client_core import ClientCore
-from palm.client.durable.row_values import TRAILING_ZERO, has_long_number, recode_row
+from palm.client.durable.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.client.durable.streams.tables import StateTable
 from palm.client.durable.unreadable import Unreadable
 from palm.client.jobs.results import run_steps
@@ -49,6 +49,7 @@ _UNIFORM_TYPES = {
 """The types of source columns whose JSON encoding suits every function."""
 _MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
 _UNMARKED_BASE64 = re.compile(rb'"([^"]*)": ?("(?:[\w+/-]{4})*[\w+/-]{2}[\w+/=-]{2}")(?!\t)')
+_LONG_FRACTION = re.compile(rb'\.\d{7,}+["ZzS+-]')
 _JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
 
 # pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
@@ -175,13 +176,18 @@ class JobTypes:
             if field.type not in (None, "string", source.get(name))
             and not scalars_in(source.get(name)) <= _UNIFORM_TYPES
         }
-        reasons = {}
-        for index, payload in enumerate(payloads if columns else ()):
-            try:
-                payloads[index] = recode_row(payload, columns)
-            except ValueError as error:
-                reasons[index] = str(error)
-        return reasons
+        return _recode_rows(payloads, columns)
+
+    def find_nanoseconds(self, payloads: list[bytes]) -> dict[int, str]:
+        """Return the reason for each payload, by index, that has a time which the first function would round."""
+        if not _LONG_FRACTION.search(b" ".join(payloads)):
+            return {}
+        columns = {
+            name: (None, field.type)
+            for name, field in (self.payload() or {}).items()
+            if not TIME_KINDS.isdisjoint(map(kind_of, scalars_in(field.type)))
+        }
+        return _recode_rows(list(payloads), columns)
 
     def load(self, tx: Transaction, job: int) -> None:
         stored = StateTable(job, SOURCE_TYPES_STAGE).load(tx, [_SOURCE_TYPES_KEY]).get(_SOURCE_TYPES_KEY)
@@ -231,6 +237,17 @@ def _columns_in_schema(function: dict[str, Any]) -> dict[str, Any]:
             # Only pydantic gives its fields titles. It parses strings itself, possibly with its own validators.
             fields[name] = Field("string" if "title" in field or "string" in names else found, "null" in names)
     return {"payload": fields}
+
+
+def _recode_rows(payloads: list[bytes], columns: Mapping[str, tuple[ColumnType, ColumnType]]) -> dict[int, str]:
+    """Apply `recode_row` to the payloads in place. Returns the reason for each one that fails, by index."""
+    reasons = {}
+    for index, payload in enumerate(payloads if columns else ()):
+        try:
+            payloads[index] = recode_row(payload, columns)
+        except ValueError as error:
+            reasons[index] = str(error)
+    return reasons
 
 
 def _is_untyped(declared: ColumnType) -> bool:

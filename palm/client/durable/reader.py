@@ -204,7 +204,7 @@ class Reader:
             self._note_partitions(batch)
             return False
         payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
-        unreadable = shared.types.adapt(values, payloads) | unreadable
+        unreadable = shared.types.find_nanoseconds(payloads) | shared.types.adapt(values, payloads) | unreadable
         first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
         with shared.changed:
             if shared.unsaved is None:

@@ -16,8 +16,10 @@ from palm.wire import marks
 from palm.wire.column_types import ColumnType, kind_of
 from palm.wire.declared import StringForm
 
-NANOSECONDS = re.compile(r"(?<=:\d\d\.\d{6})0*[1-9]")
-"""Matches the digits of a time that neither Python nor PostgreSQL can hold."""
+NANOSECONDS = re.compile(r"(?<=:\d\d[.,]\d{6})0*[1-9]|(?<=\.\d{6})0*[1-9]\d*S$")
+"""Matches the digits of a time or duration that neither Python nor PostgreSQL can hold."""
+
+TIME_KINDS = {"timestamp", "time64", "duration"}
 
 TRAILING_ZERO = re.compile(rb"\.\d+0[,}\]E]")
 """Matches in JSON that has a number such as 1.50, whose scale a float does not keep."""
@@ -29,6 +31,10 @@ _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
 """Encodes a value from `decode_result` as JSON again."""
 _decode_decimals = msgspec.json.Decoder(float_hook=Decimal).decode
+
+
+class AdviceError(ValueError):
+    """A value cannot be read unless the user changes an option or a type. The message says which."""
 
 
 def decode_result(payload: bytes, form: StringForm, types: ColumnType = None) -> Any:
@@ -119,8 +125,8 @@ def json_value(value: Any, target: ColumnType) -> Any:
         return value.hex()
     if isinstance(value, Decimal) and target not in ("decimal", "string") and value.is_finite():
         return msgspec.Raw(str(value))  # a JSON number
-    if isinstance(value, str) and kind_of(target) in ("timestamp", "time64") and NANOSECONDS.search(value):
-        raise ValueError("has nanoseconds, which Python would round: declare the field as str")
+    if isinstance(value, str) and kind_of(target) in TIME_KINDS and NANOSECONDS.search(value):
+        raise AdviceError("has nanoseconds, which Python would round: declare the field as str")
     return typed_value(value, "bool[int]") if target == "bool" else value
 
 
