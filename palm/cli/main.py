@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import gc
 import os
 import sys
 from collections.abc import Collection, Sequence
@@ -37,6 +38,9 @@ def main(argv: Sequence[str] | None = None) -> int:
     if isinstance(sys.stdout, TextIOWrapper):
         sys.stdout.reconfigure(errors="backslashreplace")  # escape unencodable characters, as stderr does
     try:
+        end_with_parent()
+        if argv is None:
+            _import_subcommand(sys.argv[1:])
         code = _main(list(sys.argv[1:] if argv is None else argv))
         sys.stdout.flush()
         return code
@@ -49,6 +53,17 @@ def main(argv: Sequence[str] | None = None) -> int:
         _discard_output()
         print(f"palm: cannot write the output: {error.strerror}", file=sys.stderr)
         return 1
+
+
+def _import_subcommand(arguments: list[str]) -> None:
+    """Import the subcommand, and exclude the imported modules from garbage collection. Scanning them during the import
+    and at exit would take a quarter of a short command's CPU time.
+    """
+    if arguments and arguments[0] in SUBCOMMANDS:
+        gc.disable()
+        import_module(f"palm.cli.{arguments[0]}")
+        gc.freeze()
+        gc.enable()
 
 
 def _open_streams() -> None:
@@ -70,7 +85,6 @@ def _discard_output() -> None:
 
 
 def _main(arguments: list[str]) -> int:
-    end_with_parent()
     if arguments in (["help"], ["version"]):  # accept `palm help` and `palm version`
         arguments = [f"--{arguments[0]}"]
     # Import only the requested subcommand, so that `palm run` does not pay for the imports of `palm simulate`.
