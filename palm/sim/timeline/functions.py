@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Generator, Iterator
 from contextlib import aclosing
 from functools import wraps
 from types import coroutine
-from typing import Any
+from typing import Any, cast
 
 from palm.runtime.user_code.declarations.functions import Function
 from palm.sim.cluster import Cluster
@@ -19,7 +19,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, Timeline, show
 from palm.sim.timing import task_start_delay
 from palm.sim.user_code import effects
-from palm.sim.user_code.origin import SourceLine, current_origin
+from palm.sim.user_code.origin import SourceLine, current_message
 from palm.sim.user_code.real_io import RealIO
 from palm.sim.user_code.user_files import is_user_file
 
@@ -64,7 +64,7 @@ class FunctionTracer:
         process = effects.current_process()
         if process is None or self._timeline.is_full:
             return None
-        message = current_origin().message
+        message = current_message()
         payload = ", ".join(map(show, payloads))
         job, stage, sequence = (message.header.job, message.header.stage, message.sequence) if message else (None, 0, 0)
         identity = ((message and message.id) or (job, sequence), stage, function, payload)
@@ -85,14 +85,14 @@ class FunctionTracer:
 
     def _returned(self, execution: Execution, result: str) -> None:
         self._timeline.end(execution, "returned", result)
-        effects.end(effects.begin(RETURN, f"returns {result}", writes=False))
+        _report_blocking(RETURN, f"returns {result}")
 
     def _raised(self, execution: Execution, error: BaseException) -> None:
         text = f"{type(error).__name__}: {error}".removesuffix(": ").partition("\n")[0][:200]
         execution.line = _raised_at(error) or execution.line
         execution.error_types = tuple(kind.__name__ for cause in causes(error) for kind in type(cause).__mro__)
         self._timeline.end(execution, "raised", text)
-        effects.end(effects.begin(RETURN, f"raises {text}", writes=False))
+        _report_blocking(RETURN, f"raises {text}")
 
     # -- plain functions ----------------------------------------------------------------------------------------------
 
@@ -101,7 +101,7 @@ class FunctionTracer:
             execution = begin(payloads)
             if execution is None:
                 return function(*payloads)
-            effects.end(effects.begin(START, f"starts {execution.function}", writes=False))
+            _report_blocking(START, f"starts {execution.function}")
             try:
                 result = function(*payloads)
             except Exception as error:  # recorded, and raised again
@@ -185,9 +185,14 @@ class FunctionTracer:
             await asyncio.sleep(delay_ns / NANOSECONDS)
 
 
+def _report_blocking(kind: str, description: str) -> None:
+    for delay_ns in effects.report_moment(kind, description):
+        cast(effects.Process, effects.current_process()).block(delay_ns)
+
+
 async def _report(kind: str, description: str) -> None:
-    async with effects.async_effect(kind, description, writes=False):
-        pass
+    for delay_ns in effects.report_moment(kind, description):
+        await asyncio.sleep(delay_ns / NANOSECONDS)
 
 
 @coroutine

@@ -8,14 +8,13 @@ in `World.observers` are called before and after each effect, and may return a f
 
     world.observers.append(kill_after_commit)
 
-Code that performs an effect reports it with `effect`, `async_effect`, or `begin` and `end`.
+Code that performs an effect reports it with `effect`, or with `begin` and `end`.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Literal, Protocol, cast
 
@@ -23,7 +22,7 @@ from palm.ports.host import Timer
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS, Kernel
 from palm.sim.user_code.environment import current_environment, outside_user_code
-from palm.sim.user_code.origin import Message, SourceLine, current_origin, is_importing
+from palm.sim.user_code.origin import Message, SourceLine, current_message, current_origin, is_importing
 from palm.sim.user_code.process_state import ProcessState
 from palm.sim.user_code.stacks import Stacks
 
@@ -95,6 +94,7 @@ class LoseReply:
 
 Fault = Kill | Pause | Delay | Refuse | LoseReply
 Phase = Literal["before", "after"]
+_PHASES: tuple[Phase, ...] = ("before", "after")
 
 MIN_DURATION_NS, MAX_DURATION_NS = 20_000, 200_000
 """The minimum and maximum simulated time (ns) that passes before a blocking side effect, such as a commit. Each
@@ -165,24 +165,17 @@ def effect(kind: str, description: str, *, writes: bool = True, takes_time: bool
     end(started)
 
 
-@asynccontextmanager
-async def async_effect(kind: str, description: str, *, writes: bool = True) -> AsyncIterator[Effect | None]:
-    """Report the body of an `async with` block as a side effect of user code, such as a commit or a request.
+def report_moment(kind: str, description: str) -> Iterator[int]:
+    """Report a moment at which faults can be injected although nothing is done, such as the start of a function.
 
-    An injected delay suspends only the current task, and does not block the event loop.
+    Yields:
+        Each injected delay (ns), which the caller must wait for before it continues the iteration.
     """
-    started = _describe(kind, description, writes)
-    if started is None:
-        yield None
-        return
-    await _sleep(_observe(started, "before"))
-    try:
-        yield started
-    except Exception as error:  # noted for the observers, and raised again
-        started.outcome = f"raised {type(error).__name__}: {error}"
-        await _sleep(_observe(started, "after"))
-        raise
-    await _sleep(_observe(started, "after"))
+    if (process := _live_process()) is not None:
+        moment = Effect(process, kind, description, False, current_message(), None)
+        for phase in _PHASES:
+            if isinstance(fault := _observe(moment, phase), Delay):
+                yield fault.duration_ns
 
 
 def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool = False) -> Effect | None:
@@ -197,13 +190,15 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     """
     if takes_time:
         _spend_time()
-    started = _describe(kind, description, writes)
-    if started is not None:
-        fault = _observe(started, "before")
-        if kind in REQUEST_KINDS:
-            started.fault = fault
-        elif isinstance(fault, Delay):
-            started.process.block(fault.duration_ns)
+    process = _live_process()
+    if process is None or not process.observers or is_importing():
+        return None
+    started = Effect(process, kind, description, writes, *current_origin())
+    fault = _observe(started, "before")
+    if kind in REQUEST_KINDS:
+        started.fault = fault
+    elif isinstance(fault, Delay):
+        process.block(fault.duration_ns)
     return started
 
 
@@ -229,22 +224,19 @@ def end_nowait(started: Effect | None, outcome: str = "") -> int:
 
 def _spend_time() -> None:
     environment, process = current_environment(), current_process()
-    if environment is None or process is None or current_origin().message is None or is_importing():
+    if environment is None or process is None or current_message() is None or is_importing():
         return
     draw = DrawKey(process.kernel.seed, f"{process.label}/effects").unit(process.state.next_serial())
     share = environment.unspent_service_ns() * (0.2 + 0.3 * draw)
     process.block(round(MIN_DURATION_NS + draw * (MAX_DURATION_NS - MIN_DURATION_NS) + share))
 
 
-def _describe(kind: str, description: str, writes: bool) -> Effect | None:
+def _live_process() -> Process | None:
+    """Return the current process. If it is dead, this function never returns."""
     process = current_process()
-    if process is None:
-        return None
-    if not process.alive:
+    if process is not None and not process.alive:
         process.stacks.abandon()
-    if not process.observers or is_importing():
-        return None
-    return Effect(process, kind, description, writes, *current_origin())
+    return process
 
 
 def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | None:
@@ -269,8 +261,3 @@ def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | Non
     if process.frozen:
         process.block(0)
     return caller_fault
-
-
-async def _sleep(fault: Fault | None) -> None:
-    if isinstance(fault, Delay):
-        await asyncio.sleep(fault.duration_ns / NANOSECONDS)

@@ -43,6 +43,8 @@ class FileVersions:
 
     def find_changed(self) -> list[str]:
         """Return the files that are not empty and have changed since the last call, other than by simulated writes."""
+        if self.folder is None and not self._paths:
+            return []
         in_folder = (os.path.join(parent, name) for parent, _, names in os.walk(self.folder or "") for name in names)
         paths = list(islice(chain(self._paths, in_folder), MAX_COMPARED_FILES + 1))
         changed = []

@@ -52,15 +52,17 @@ source line that submitted it.
 
 def current_origin() -> Origin:
     """Return the current message and the innermost line of the user's own code."""
-    inherited = INHERITED.get()
+    return Origin(current_message(), _users_line() or INHERITED.get().source)
+
+
+def current_message() -> Message | None:
     work = CURRENT.get()
-    message = inherited.message
-    if work is not None:
-        batch, index = work.batch, work.index
-        envelope = Envelope(work, index)
-        assigned_id = envelope.id if batch.header.metadata else ""
-        message = Message(batch.header, batch.sequences[index], envelope.attempt, batch.payloads[index], assigned_id)
-    return Origin(message, _users_line() or inherited.source)
+    if work is None:
+        return INHERITED.get().message
+    batch, index = work.batch, work.index
+    envelope = Envelope(work, index)
+    assigned_id = envelope.id if batch.header.metadata else ""
+    return Message(batch.header, batch.sequences[index], envelope.attempt, batch.payloads[index], assigned_id)
 
 
 def _users_line() -> SourceLine | None:

@@ -155,7 +155,7 @@ class RealIO:
         """Attribute what has happened since the last check to the code in `frame`, or to nobody if it is None."""
         changes = [
             (f"used a real connection to {self._peers[descriptor]}, which was opened earlier: {_ADVICE}", True)
-            for descriptor, _ in self._poller.poll(0)
+            for descriptor, _ in (self._poller.poll(0) if self._peers else ())
             if descriptor in self._peers
         ]
         posix.close(lowest_free := posix.dup(self._poller.fileno()))

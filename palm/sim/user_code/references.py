@@ -11,6 +11,7 @@ import gc
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache, partial
+from itertools import compress
 from types import FunctionType, MemberDescriptorType, ModuleType
 from typing import Any, NamedTuple
 
@@ -66,7 +67,8 @@ _unfreeze_once = cache(gc.unfreeze)  # `gc.freeze` hides objects from a search o
 def instances_of(kind: type) -> list[Any]:
     """Search the whole heap for the instances of a class, which takes some tens of milliseconds."""
     _unfreeze_once()
-    return [value for value in gc.get_objects() if issubclass(type(value), kind)]
+    objects = gc.get_objects()
+    return list(compress(objects, map(partial(type.__subclasscheck__, kind), map(type, objects))))
 
 
 def _is_plain_object(kind: type) -> bool:

@@ -10,6 +10,7 @@ import gc
 import threading
 from types import CellType
 from typing import Any
+from weakref import WeakValueDictionary
 
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.references import attributes_of, instances_of
@@ -17,6 +18,7 @@ from palm.sim.user_code.user_files import TOOLS, package_of
 
 _NativeLocal = threading.local
 _SKIPPED = TOOLS | {"palm", "asyncio", "threading"}
+_replaced: WeakValueDictionary[int, threading.local] = WeakValueDictionary()
 
 
 def separate_thread_locals() -> None:
@@ -24,7 +26,8 @@ def separate_thread_locals() -> None:
 
     The replacement is never undone, because later imports copy it. Real threads see no difference.
     """
-    found = [local for local in instances_of(_NativeLocal) if _is_wanted(type(local))]
+    found = [local for local in instances_of(_NativeLocal) if id(local) not in _replaced and _is_wanted(type(local))]
+    _replaced.update({id(local): local for local in found})
     proxies = {id(local): _LocalProxy(local) for local in found}
     for owner in gc.get_referrers(*found) if found else ():
         if type(owner) is dict:
