@@ -24,11 +24,7 @@ have many failed parts.
 
 
 def encode_split(split: Split) -> bytes:
-    return SplitMessage(
-        fork=split.fork,
-        stage=[stage for stage, _ in split.results],
-        result=[result for _, result in split.results],
-    ).SerializeToString()
+    return SplitMessage(fork=split.fork, stage=split.stages, result=split.results).SerializeToString()
 
 
 def decode_split(payload: bytes, header: Header) -> Split:
@@ -47,10 +43,12 @@ def decode_split(payload: bytes, header: Header) -> Split:
         first = last = header.stage
     if header.task == TaskKind.PART or not first <= min(stages) <= max(stages) <= last:
         raise BadFrame("a result is addressed to a stage that is not on the route")
-    return Split(message.fork, tuple(zip(stages, results, strict=True)))
+    return Split(message.fork, tuple(stages), tuple(results))
 
 
 def encode_joined(joined: Joined) -> bytes:
+    if set(map(type, joined)) == {bytes}:
+        return JoinedMessage(result=joined).SerializeToString()  # type: ignore[arg-type]  # checked above
     failed = [
         PartFailedMessage(
             place=index,
@@ -74,7 +72,7 @@ def decode_joined(payload: bytes) -> Joined:
         message = JoinedMessage.FromString(payload)
     except DecodeError as error:
         raise BadFrame("cannot parse the parts of a message") from error
-    parts: list[bytes | None | PartFailed] = [*message.result]
+    parts: list[bytes | None | PartFailed] = [*message.result[:]]
     if not 1 <= len(parts) <= MAX_PARTS:
         raise BadFrame(f"a message has {len(parts)} parts; 1 to {MAX_PARTS} are allowed")
     if len(message.none) + len(message.failed) > len(parts) or any(index >= len(parts) for index in message.none):

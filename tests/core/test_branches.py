@@ -44,7 +44,7 @@ def test_single_results_are_copied_to_every_branch_and_other_outcomes_are_not() 
     server = source()
     server.receive(0, 1, 2, 3, header=SOURCE)
     (invoke,) = server.of(Invoke)
-    payloads = [b"a", b"", Split(9, ((2, b"named"),)), b"d"]
+    payloads = [b"a", b"", Split(9, (2,), (b"named",)), b"d"]
     server.post(Finished(invoke.invoke_id, [0, 1, 2, 3], payloads, [Status.OK, Status.EMPTY, Status.MANY, Status.OK]))
     rows = sent(server)
     fork = path_of(rows[1][0][0])[0].fork
@@ -88,7 +88,7 @@ def test_former_leader_gives_its_successor_the_result_for_each_branch() -> None:
     table = DedupTable(SOURCE.with_direction(Direction.TO_WORKER, 5))
     sender.forward(table, SOURCE, [0, 1], [b"a", b""], [Status.OK, Status.EMPTY], None, 0, None)
     [batch] = batches
-    assert batch.statuses == [Status.MANY, Status.EMPTY] and batch.payloads[0].results == ((1, b"a"), (2, b"a"))
+    assert batch.statuses == [Status.MANY, Status.EMPTY] and batch.payloads[0][1:] == ((1, 2), (b"a", b"a"))
 
 
 def execution(sequence, fork, random):

@@ -757,7 +757,7 @@ def test_leader_forwards_a_workers_many_results_as_parts():
     node.elect(term=5)
     node.add_worker()
     node.receive(0)
-    split = Split(77, ((1, b"a"), (1, b"b")))
+    split = Split(77, (1, 1), (b"a", b"b"))
     answer = batch_of(
         0, header=PLAIN.with_direction(Direction.FROM_WORKER, 5), payloads=[split], statuses=[Status.MANY]
     )
@@ -775,7 +775,7 @@ def test_worker_sends_many_results_to_its_leader_unsplit():
     node.sibling(LEADER, "leader", 5)
     direction = PLAIN.with_direction(Direction.TO_WORKER, 5)
     node.receive(0, header=direction, peer=LEADER)
-    split = Split(77, ((1, b"a"), (1, b"b")))
+    split = Split(77, (1, 1), (b"a", b"b"))
     node.post(Finished(node.of(Invoke)[0].invoke_id, [0], [split], [Status.MANY]))
     node.receive(0, header=direction, peer=LEADER)
     assert [(item.payload, item.status) for item in node.sent_to(LEADER)] == [(split, Status.MANY)] * 2

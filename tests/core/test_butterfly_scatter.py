@@ -19,7 +19,7 @@ from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, PLAIN, WORKER, ButterflyHarness
 from tests.core.nodes import CLIENT, JOB, batch_of
 
-MANY = Split(77, ((0, b"a"), (0, b"b")))
+MANY = Split(77, (0, 0), (b"a", b"b"))
 FIRST_PART, SECOND_PART = (item_at(0, (FanOut(0, 77, index, 2),)) for index in (0, 1))
 
 

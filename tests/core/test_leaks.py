@@ -62,7 +62,7 @@ def test_server_keeps_nothing_of_ended_jobs(said: str, once: bool) -> None:
         header = Header(identity, BOTH, 0, at_most_once=once)
         server.receive(0, 1, 2, header=header, attempts=[2, 1, 1])
         invoke_id = server.of(Invoke)[-1].invoke_id
-        split = Split(9, ((1, b"x"), (1, b"y")))
+        split = Split(9, (1, 1), (b"x", b"y"))
         server.post(Finished(invoke_id, [0, 1], [b"", split], [Status.OK, Status.MANY]))
         server.receive(3, header=Header(identity, parse_route("one.f"), 0))
         server.post(Finished(invoke_id + 1, [3], [b""], None))

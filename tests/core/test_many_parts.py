@@ -16,13 +16,17 @@ from tests.core.nodes import BOTH, CLIENT, FIRST, JOB, Server, batch_of, latest_
 from tests.core.test_dispatch import A
 
 
+def _empty_results(count: int) -> Split:
+    return Split(9, (1,) * count, (b"",) * count)
+
+
 def test_other_messages_are_answered_between_chunks() -> None:
     """No step sends more than one chunk, and each result is sent once, in order."""
     server = Server()
     server.receive(0, 1)
     [invoke] = server.of(Invoke)
     count = 4 * CHUNK_RESULTS + 1
-    split = Split(9, tuple((1, b"%d" % place) for place in range(count)))
+    split = Split(9, (1,) * count, tuple(b"%d" % place for place in range(count)))
     step = server.node.handle(Finished(invoke.invoke_id, [0], [split], [Status.MANY]), 0)
     steps = [step, server.node.handle(Finished(invoke.invoke_id, [1], [b"quick"], None), 0)]
     assert [send.batch.payloads for send in steps[1] if isinstance(send, Send)] == [[b"quick"]]
@@ -38,7 +42,7 @@ def test_duplicate_is_ignored_while_results_are_being_sent() -> None:
     server = Server()
     server.receive(0)
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(2 * CHUNK_RESULTS)))
+    split = _empty_results(2 * CHUNK_RESULTS)
 
     def sent(*events: Event) -> int:
         effects = [effect for event in events for effect in server.node.handle(event, 0)]
@@ -59,7 +63,7 @@ def test_results_wait_for_room_at_the_next_stage() -> None:
     server.up("two", 1, functions=("f",))  # it has room, but lacks the function
     server.receive(0, header=Header(JOB, BOTH, 0), remaining=NS)
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(4 * CHUNK_RESULTS)))
+    split = _empty_results(4 * CHUNK_RESULTS)
     server.post(Finished(invoke.invoke_id, [0], [split], [Status.MANY]))
     before = latest_ping(server, two)
     server.advance(0.05)
@@ -77,7 +81,7 @@ def test_results_for_the_caller_do_not_wait_for_another_jobs_next_stage() -> Non
     server.receive(0, header=Header(JOB._replace(number=2), BOTH, 0))
     server.finish()
     server.receive(0)
-    split = Split(9, tuple((1, b"") for _ in range(CHUNK_RESULTS)))
+    split = _empty_results(CHUNK_RESULTS)
     server.post(Finished(1, [0], [split], [Status.MANY]))
     assert len(server.sent_to(CLIENT)) == CHUNK_RESULTS
 
@@ -90,7 +94,7 @@ def test_blocked_chunk_may_include_results_for_the_caller() -> None:
     server.post(ControlReceived(two, Pong(1, in_flight=CHUNK_RESULTS)))
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(CHUNK_RESULTS)))
+    split = _empty_results(CHUNK_RESULTS)
     server.post(Finished(invoke.invoke_id, [0, 1], [b"", split], [Status.EMPTY, Status.MANY]))
     server.advance(0.1)
     assert server.sent() == []
@@ -103,7 +107,7 @@ def test_messages_are_sent_one_at_a_time_per_job_and_jobs_take_turns() -> None:
     """A client needs all results of a message before it can use any."""
     server = Server()
     other = JOB._replace(number=JOB.number + 1)
-    split = Split(9, tuple((1, b"") for _ in range(3 * CHUNK_RESULTS)))
+    split = _empty_results(3 * CHUNK_RESULTS)
     server.receive(0, 1)
     server.receive(2, header=Header(other, FIRST, 0))
     sends: list[Effect] = []
@@ -122,7 +126,7 @@ def test_ended_job_sends_no_more_chunks() -> None:
     server = Server()
     server.receive(0)
     [invoke] = server.of(Invoke)
-    split = Split(9, tuple((1, b"") for _ in range(2 * CHUNK_RESULTS)))
+    split = _empty_results(2 * CHUNK_RESULTS)
     server.node.handle(Finished(invoke.invoke_id, [0], [split], [Status.MANY]), 0)
     server.node._forget_job(JOB)
     assert not any(isinstance(effect, Send) for effect in server.node.handle(Tick(), 0))

@@ -20,6 +20,7 @@ from palm.core.delivery.parts import (
     execution_id_of,
     item_at,
     path_of,
+    ranges_of,
 )
 from tests.core.nodes import weight_of
 
@@ -27,6 +28,7 @@ from tests.core.nodes import weight_of
 trees: st.SearchStrategy[Any] = st.recursive(
     st.none(), lambda below: st.lists(below, min_size=2, max_size=4), max_leaves=24
 )
+splits = trees.filter(bool)
 
 
 def leaves(tree: Any, item: int, fork: int, depth: int = 0) -> list[int]:
@@ -43,7 +45,7 @@ def test_weights_of_all_parts_add_up_to_one(tree: Any) -> None:
     assert sum(map(weight_of, leaves(tree, 7, fork=1)), Fraction(0)) == 1
 
 
-@given(trees, st.randoms(use_true_random=False), st.data())
+@given(splits, st.randoms(use_true_random=False), st.data())
 def test_part_tree_completes_with_the_last_part_and_yields_in_order(
     tree: Any, random: Random, data: st.DataObject
 ) -> None:
@@ -54,15 +56,15 @@ def test_part_tree_completes_with_the_last_part_and_yields_in_order(
     seen: set[int] = set()
     for part in arrivals:
         assert not gathering.values
-        assert gathering.add([part], [parts.index(part)])
+        assert gathering.add(*ranges_of([part]), [parts.index(part)])
         seen.add(part)
         assert bool(gathering.values) == (sum(map(weight_of, seen)) == 1)
         again = data.draw(st.sampled_from(sorted(seen, key=parts.index)))
-        assert not gathering.add([again], [-1])
+        assert not gathering.add(*ranges_of([again]), [-1])
     assert gathering.values == list(range(len(parts)))
 
 
-@given(trees, trees, st.randoms(use_true_random=False))
+@given(splits, splits, st.randoms(use_true_random=False))
 def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -> None:
     """All the yielded values come from one attempt."""
     attempts = [leaves(tree, 7, fork=number) for number, tree in enumerate((first, second))]
@@ -71,7 +73,7 @@ def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -
     gathering: PartTree[tuple[int, int]] = PartTree()
     for number, part in arrivals:
         was_complete = bool(gathering.values)
-        assert not (gathering.add([part], [(number, part)]) and was_complete)
+        assert not (gathering.add(*ranges_of([part]), [(number, part)]) and was_complete)
     values = gathering.values
     number = values[0][0]
     assert values == [(number, part) for part in attempts[number]]
@@ -82,11 +84,11 @@ def test_nested_split_can_complete_with_either_attempt() -> None:
     above = FanOut(0, 1, 0, 2)
     lost, retried = FanOut(1, 2, 0, 2), [FanOut(1, 3, place, 3) for place in range(3)]
     gathering: PartTree[str] = PartTree()
-    gathering.add([item_at(7, (FanOut(0, 1, 1, 2),))], ["last"])
-    gathering.add([item_at(7, (above, lost))], ["lost"])
+    gathering.add(*ranges_of([item_at(7, (FanOut(0, 1, 1, 2),))]), ["last"])
+    gathering.add(*ranges_of([item_at(7, (above, lost))]), ["lost"])
     for step in retried:
         assert not gathering.values
-        gathering.add([item_at(7, (above, step))], [f"retried {step.position}"])
+        gathering.add(*ranges_of([item_at(7, (above, step))]), [f"retried {step.position}"])
     assert gathering.values == ["retried 0", "retried 1", "retried 2", "last"]
 
 
@@ -115,3 +117,10 @@ def test_part_ranges_slice_like_a_list() -> None:
     assert isinstance(ranges, PartRanges) and ranges == parts and ranges[0] == parts[0] and ranges[-1] == parts[-1]
     for start, stop in product(range(-2, 22), repeat=2):
         assert list(ranges[start:stop]) == parts[start:stop] and len(ranges[start:stop]) == len(parts[start:stop])
+
+
+def test_list_of_parts_is_grouped_into_ranges_at_every_gap() -> None:
+    first, other_execution = divide(1, 0, 9, 6), divide(1, 0, 8, 6)
+    parts = [*first[:2], *first[3:5], first[4], other_execution[5], *divide(2, 0, 8, 6)]
+    ranges = ranges_of(parts)
+    assert [len(one.positions) for one in ranges] == [2, 2, 1, 1, 6] and PartRanges(ranges, len(parts)) == parts

@@ -105,7 +105,7 @@ def test_server_resends_the_same_parts_for_a_duplicate() -> None:
     server = Server()
     server.receive(0, 1, header=Header(JOB, BOTH, 0))
     (invoke,) = server.of(Invoke)
-    split = Split(9, ((1, b"x"), (1, b"y")))
+    split = Split(9, (1, 1), (b"x", b"y"))
     server.expect("two")
     server.up("two", 0)
     server.up("two", 1)
@@ -180,7 +180,7 @@ def test_parts_carry_their_messages_attempt() -> None:
     server.up("two")
     server.receive(0, header=once, attempts=[2])
     (invoke,) = server.of(Invoke)
-    server.post(Finished(invoke.invoke_id, [0], [Split(9, ((1, b"x"), (1, b"y")))], [Status.MANY]))
+    server.post(Finished(invoke.invoke_id, [0], [Split(9, (1, 1), (b"x", b"y"))], [Status.MANY]))
     (parts,) = server.of(Send)
     assert parts.batch.attempts == [2, 2]
     sink = Sink("zip")

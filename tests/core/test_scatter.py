@@ -25,7 +25,7 @@ def begun(scatter: Scatter, *items: int, invoke_id: int = 0, header: Header = HE
 
 
 def split(count: int, fork: int = 7) -> Split:
-    return Split(fork, tuple((0, b"%d" % part) for part in range(count)))
+    return Split(fork, (0,) * count, tuple(b"%d" % part for part in range(count)))
 
 
 def over(
@@ -49,7 +49,9 @@ def ends(update: ScatterUpdate) -> list[tuple[int, Payload, int]]:
     return [
         (sequence, payload, status)
         for event in update.ended
-        for sequence, payload, status in zip(event.sequences, event.payloads, event.statuses or [], strict=True)
+        for sequence, payload, status in zip(
+            event.sequences, event.payloads, event.statuses or [0] * len(event.payloads), strict=True
+        )
     ]
 
 

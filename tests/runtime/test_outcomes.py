@@ -15,7 +15,7 @@ from palm.runtime.user_code.results.outcomes import ForeignError, Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
 from tests.core.nodes import JOB, batch_of, peer_of
 
-TWO = Split(1, ((1, b"a"), (1, b"b")))
+TWO = Split(1, (1, 1), (b"a", b"b"))
 
 
 def outcomes(*, consume: bool = False, now: int = 0) -> Outcomes:
@@ -49,7 +49,7 @@ def test_scatter_and_part_results_go_to_the_leader() -> None:
     """This holds whatever follows the stage. Results of whole messages go to the next stage."""
     route = ["one.f", "two.f"]
     for task, stage in ((TaskKind.SCATTER, 0), (TaskKind.PART, 0), (TaskKind.RUN, 1), (TaskKind.GATHER, 1)):
-        assert outcomes().router_for(invoke(task, route)).route_result(b"x") == [(stage, b"x")]
+        assert outcomes().router_for(invoke(task, route)).route_result(b"x") == ([stage], b"x")
 
 
 def test_each_task_kind_has_its_own_outcome_rules() -> None:

@@ -20,7 +20,8 @@ def test_number_of_results_is_limited(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_named_result_goes_to_its_branch_and_others_to_all() -> None:
     route = parse_route(["one.sort", {"even": ["two.f", "two.g"], "odd": ["three.f"]}])
     router = ResultRouter([1, 3], branches_after(route, 0), limit=10, fork=9, max_total_bytes=20)
-    assert router.route_result(("odd", b"x")) == [(3, b"x")] and router.route_result(b"x") == [(1, b"x"), (3, b"x")]
+    assert router.route_result(("odd", b"x")) == ([3], b"x") and router.route_result(b"x") == ([1, 3], b"x")
+    assert router.collect(iter([b"a", ("odd", b"b")])) == Split(9, (1, 3, 3), (b"a", b"a", b"b"))
     with pytest.raises(RefusedResult, match="named the output 'od'; the route has 'even', 'odd'"):
         router.route_result(("od", b"x"))
     plain = ResultRouter([1], (), limit=10, fork=9, max_total_bytes=20)

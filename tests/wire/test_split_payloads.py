@@ -37,7 +37,8 @@ PART = item_at(3, (FanOut(1, 9, 0, 1),))
 
 forks = st.integers(0, 2**64 - 1)
 payloads = st.binary(max_size=20)
-splits = st.builds(Split, forks, st.lists(st.tuples(st.integers(2, 4), payloads), min_size=1, max_size=9).map(tuple))
+routed = st.lists(st.tuples(st.integers(2, 4), payloads), min_size=1, max_size=9)
+splits = st.builds(lambda fork, pairs: Split(fork, *zip(*pairs, strict=True)), forks, routed)
 reasons = st.sampled_from(["HANDLER_RAISED", "TIMED_OUT"])
 texts = st.text(max_size=200)  # longer texts are truncated
 failed = st.builds(PartFailed, st.integers(0, 65_535), reasons, texts, texts)
@@ -67,7 +68,7 @@ def test_parts_keep_their_indexes_on_the_way_to_gather(messages: list[Joined]) -
 
 def test_large_multipart_message_round_trips() -> None:
     """The message gets its own frame."""
-    large = Split(1, ((2, bytes(100_000)), (2, b"")))
+    large = Split(1, (2, 2), (bytes(100_000), b""))
     assert round_trip(ANSWER, [large], [Status.MANY]) == [large]
 
 

@@ -8,7 +8,7 @@ from typing import Sequence
 
 from palm.core.client.jobs import JobState
 from palm.core.client.part_buffer import NoResult, part_ends
-from palm.core.delivery.parts import sibling_runs
+from palm.core.delivery.parts import PartRange, sibling_runs
 from palm.core.message import Batch, Payload, Status
 
 REJECTED = (Status.BUSY, Status.AWAY)
@@ -62,14 +62,14 @@ def completed_split_messages(job: JobState, batch: Batch) -> tuple[list[int], li
     """
     outcomes: dict[int, tuple[Payload, int]] = {}
     for siblings, ends in sibling_runs(batch.sequences, part_ends(batch)):
-        sequence = int(siblings[0])
+        sequence = siblings.sequence
         if sequence not in job.open_messages or sequence in outcomes:
-            job.counts.duplicates += len(siblings)
+            job.counts.duplicates += len(ends)
         elif batch.statuses and (rejected := [end for end in ends if type(end) is NoResult and end.status in REJECTED]):
             outcomes[sequence] = rejected[0].payload, rejected[0].status
-            for part, end in zip(siblings, ends, strict=True):
+            for position, end in zip(siblings.positions, ends, strict=True):
                 if type(end) is not NoResult or end.status not in REJECTED:  # the next attempt need not repeat it
-                    job.add_parts(sequence, [part], [end])
-        elif (outcome := job.add_parts(sequence, siblings, ends)) is not None:
+                    job.add_parts(PartRange(sequence, siblings.group, range(position, position + 1)), [end])
+        elif (outcome := job.add_parts(siblings, ends)) is not None:
             outcomes[sequence] = outcome
     return list(outcomes), [outcome[0] for outcome in outcomes.values()], [outcome[1] for outcome in outcomes.values()]

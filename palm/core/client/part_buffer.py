@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any, Sequence
 
-from palm.core.delivery.parts import PartTree
+from palm.core.delivery.parts import PartRange, PartTree
 from palm.core.message import Batch, Payload, Status
 
 
@@ -38,10 +38,11 @@ class PartBuffer:
         self.by_message: dict[int, PartTree[PartEnd]] = {}
         self._bytes: dict[int, int] = {}
 
-    def add(self, sequence: int, siblings: Sequence[int], outcomes: Sequence[PartEnd]) -> tuple[int, int]:
+    def add(self, siblings: PartRange, outcomes: Sequence[PartEnd]) -> tuple[int, int]:
         """Store the outcomes of some parts of one split. Return the number of parts that are not duplicates, and their
         size in bytes.
         """
+        sequence = siblings.sequence
         tree = self.by_message.get(sequence)
         if tree is None:
             tree = self.by_message[sequence] = PartTree()

@@ -12,7 +12,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from hashlib import blake2b
 from itertools import accumulate, chain, groupby, repeat
-from operator import attrgetter
+from operator import attrgetter, sub
 from typing import Any, Collection, Generic, Iterable, Iterator, NamedTuple, Sequence, TypeVar
 
 from msgspec import Struct
@@ -156,7 +156,6 @@ class PartRanges(Sequence[int]):
 sequence_of_part = attrgetter("sequence")
 position_of_part = attrgetter("position")
 group_of_part = attrgetter("group")
-_split_of_part = attrgetter("sequence", "group")
 
 
 def make_parts(sequences: Iterable[int], groups: Iterable[PartGroup], positions: Iterable[int]) -> list[int]:
@@ -258,21 +257,26 @@ def group_runs(
         yield group, items[start:stop], values[start:stop]
 
 
-def sibling_runs(items: Sequence[int], values: Sequence[Value]) -> Iterator[tuple[Sequence[int], Sequence[Value]]]:
-    """Yield the runs of consecutive ids that come from the same split, each with its share of `values`. A whole message
-    is a run of its own.
-    """
-    runs: Iterable[Sequence[int]]
-    if type(items) is PartRanges:
-        runs = (PartRanges([one], len(one.positions)) for one in items.ranges)
-    elif items and isinstance(items[0], Part):
-        runs = (list(run) for _, run in groupby(items, _split_of_part))
-    else:
-        runs = ([item] for item in items)
+def ranges_of(parts: Sequence[int]) -> list[PartRange]:
+    """Return the ids of some parts as ranges, in the same order."""
+    if type(parts) is PartRanges:
+        return parts.ranges
+    ranges, stop = [], 0
+    offsets = map(sub, map(position_of_part, parts), range(len(parts)))  # constant within a range
+    for (sequence, group, offset), run in groupby(
+        zip(sequences_of(parts), map(group_of_part, parts), offsets, strict=True)
+    ):
+        start, stop = stop, stop + len(list(run))
+        ranges.append(PartRange(sequence, group, range(start + offset, stop + offset)))
+    return ranges
+
+
+def sibling_runs(parts: Sequence[int], values: Sequence[Value]) -> Iterator[tuple[PartRange, Sequence[Value]]]:
+    """Yield each range of consecutive parts with its share of `values`."""
     stop = 0
-    for run in runs:
-        start, stop = stop, stop + len(run)
-        yield run, values[start:stop]
+    for siblings in ranges_of(parts):
+        start, stop = stop, stop + len(siblings.positions)
+        yield siblings, values[start:stop]
 
 
 def execution_id_of(peer: str, invoke_id: int) -> int:
@@ -289,30 +293,25 @@ class PartTree(Generic[Value]):
     or been split completely. Parts from different executions of a splitting function are never combined: the first
     complete execution wins.
 
-    `depth` is the number of leading steps in a path that are not undone, if the tree rebuilds a part instead of a whole
-    message. The values must not be lists.
+    The values must not be lists.
     """
 
-    __slots__ = ("values", "_depth", "_received")
+    __slots__ = ("values", "_received")
 
-    def __init__(self, depth: int = 0) -> None:
+    def __init__(self) -> None:
         self.values: list[Value] = []
         """The values of all parts in the order in which they were produced. Empty until the tree is complete."""
-        self._depth = depth
         self._received: dict[PartGroup, dict[int, Any]] = {}
         """For each split, the values by position. A part that was split further has the list of its parts' values."""
 
-    def add(self, siblings: Sequence[int], values: Sequence[Value]) -> Collection[Value]:
-        """Add the values of some parts of one split, or the value of the message if it was not split. Return the values
-        that are not duplicates.
-        """
-        first = siblings[0]
+    def add(self, siblings: PartRange, values: Sequence[Value]) -> Collection[Value]:
+        """Add the values of some parts of one split, and return those that are not duplicates."""
         if self.values:
             return ()
-        if not isinstance(first, Part) or len(first.group.parent) < self._depth:
-            self.values = [values[0]]
+        if len(values) == siblings.group.parts and not siblings.group.parent and not self._received:
+            self.values = list(values)
             return self.values
-        return self._add_to_group(first.group, dict(zip(positions_of(siblings), values, strict=True)))
+        return self._add_to_group(siblings.group, dict(zip(siblings.positions, values, strict=True)))
 
     def _add_to_group(self, group: PartGroup, arrived: dict[int, Any]) -> Collection[Value]:
         received = self._received.setdefault(group, arrived)
@@ -324,7 +323,7 @@ class PartTree(Generic[Value]):
             values = list(map(received.__getitem__, sorted(received)))
             if list in map(type, values):
                 values = list(chain.from_iterable(value if type(value) is list else [value] for value in values))
-            if len(group.parent) == self._depth:
+            if not group.parent:
                 self.values, self._received = values, {}
             else:
                 stage, fork, position, parts = group.parent[-1]

@@ -11,22 +11,12 @@ from __future__ import annotations
 
 from collections import deque
 from itertools import repeat
-from typing import Any, Collection, Iterable, Mapping, NamedTuple, Sequence
+from typing import Any, Collection, Iterable, NamedTuple, Sequence
 
 from msgspec import structs
 
-from palm.core.delivery.parts import (
-    Part,
-    PartGroup,
-    concatenate_ids,
-    group_of_part,
-    item_at,
-    make_parts,
-    parts_at,
-    path_of,
-    positions_of,
-    sibling_runs,
-)
+from palm.core.delivery.parts import PartGroup, PartRange, PartRanges, item_at, make_parts, path_of, sibling_runs
+from palm.core.delivery.sequence_ranges import as_range
 from palm.core.effect import Invoke
 from palm.core.event import Finished
 from palm.core.kinds import ScatterPolicy
@@ -61,6 +51,13 @@ class Task(NamedTuple):
     expires: int | None
 
 
+class _NewTask(NamedTuple):
+    first: OpenMessage
+    items: list[Any]
+    """The ids of the messages to gather, or a `PartRange` for each message whose parts are to be processed."""
+    payloads: list[Payload]
+
+
 class ScatterUpdate:
     """Collects the changes that result from handling one event in a scatter-gather server: tasks to queue, tasks to
     cancel, and messages that have ended.
@@ -69,7 +66,7 @@ class ScatterUpdate:
     __slots__ = ("_tasks", "cancelled_tasks", "late_results", "_ended")
 
     def __init__(self) -> None:
-        self._tasks: dict[object, Task] = {}
+        self._tasks: dict[tuple[int, TaskKind, int | None, int, tuple[Death, ...]], _NewTask] = {}
         """The new tasks, by the fields that the messages in one batch must share."""
         self.cancelled_tasks: list[tuple[Header, list[int]]] = []
         """Parts of messages whose processing can be cancelled, because their results are no longer needed."""
@@ -85,10 +82,17 @@ class ScatterUpdate:
         """New tasks to assign to the workers. Each task either processes parts of split messages or gathers the results
         of those parts.
         """
-        return list(self._tasks.values())
+        tasks = []
+        for (invoke_id, kind, expires, attempt, deaths), (first, items, payloads) in self._tasks.items():
+            ids = PartRanges(items, len(payloads)) if kind == TaskKind.PART else as_range(items)
+            attempts = None if attempt == 1 else [attempt] * len(ids)
+            batch = Batch(first.header.with_task(kind, ids[0]), first.watermark, ids, payloads, None, attempts)
+            batch.deaths, batch.metadata = deaths, first.metadata
+            tasks.append(Task(invoke_id, batch, expires))
+        return tasks
 
     def start_task(
-        self, message: OpenMessage, kind: TaskKind, items: Sequence[int], payloads: Iterable[Payload]
+        self, message: OpenMessage, kind: TaskKind, item: int | PartRange, payloads: Iterable[Payload]
     ) -> None:
         """Start the next step of a message. Messages that arrived together and reach a step together share a task."""
         message.task = kind
@@ -96,22 +100,17 @@ class ScatterUpdate:
         if message.parts_deadline is not None and kind == TaskKind.PART:
             expires = message.parts_deadline
         key = message.invoke_id, kind, expires, message.attempt, message.deaths
-        if key not in self._tasks:
-            header = message.header.with_task(kind, items[0])
-            attempts: list[int] | None = None if message.attempt == 1 else []
-            batch = Batch(header, message.watermark, [], [], None, attempts, None, message.deaths)
-            batch.metadata = message.metadata
-            self._tasks[key] = Task(message.invoke_id, batch, expires)
-        batch = self._tasks[key].batch
-        batch.sequences = concatenate_ids(batch.sequences, items)
-        batch.payloads += payloads
-        if batch.attempts is not None:
-            batch.attempts += [message.attempt] * len(items)
+        task = self._tasks.get(key) or self._tasks.setdefault(key, _NewTask(message, [], []))
+        task.items.append(item)
+        task.payloads.extend(payloads)
 
     @property
     def ended(self) -> list[Finished]:
         """The messages that have ended, as `Finished` events."""
-        return [Finished(invoke_id, *columns) for invoke_id, columns in self._ended.items()]
+        return [
+            Finished(invoke_id, as_range(items), payloads, statuses if any(statuses) else None)
+            for invoke_id, (items, payloads, statuses) in self._ended.items()
+        ]
 
     def end(self, invoke_id: int, item: int, payload: Payload, status: int) -> None:
         items, payloads, statuses = self._ended.setdefault(invoke_id, ([], [], []))
@@ -160,10 +159,8 @@ class OpenMessage:
         """The split that the user's `scatter` function made, which includes the number of parts and an ID for this run
         of the function. If the message is retried, the ID keeps the parts from different attempts apart.
         """
-        self.payloads: Sequence[tuple[int, bytes]] = ()
-        """The pipeline stage and the payload of every part of the message. The payloads are released once the last part
-        has been queued.
-        """
+        self.payloads: Sequence[bytes] = ()
+        """The payloads of the message's parts, which are released once the last part has been queued."""
         self.queued = 0
         """The number of parts queued so far."""
         self.parts_deadline: int | None = None
@@ -239,8 +236,9 @@ class Scatter:
         if header.task == TaskKind.PART:
             stop = 0
             for siblings, results in sibling_runs(items, payloads):
-                first, start, stop = siblings[0], stop, stop + len(results)
-                message = messages.get(item_at(first.sequence, first.group.parent)) if isinstance(first, Part) else None
+                start, stop = stop, stop + len(results)
+                parent = siblings.group.parent
+                message = messages.get(item_at(siblings.sequence, parent) if parent else siblings.sequence)
                 self._on_parts_finished(message, siblings, results, statuses and statuses[start:stop], update)
             return update
         for item, payload, status in zip(items, payloads, statuses or repeat(0), strict=False):
@@ -300,8 +298,8 @@ class Scatter:
         first = message.queued
         chunk = message.payloads[first : first + CHUNK_RESULTS]
         message.queued += len(chunk)
-        parts = parts_at(int(message.item), message.group, range(first, message.queued))
-        update.start_task(message, TaskKind.PART, parts, [payload for _, payload in chunk])
+        parts = PartRange(int(message.item), message.group, range(first, message.queued))
+        update.start_task(message, TaskKind.PART, parts, chunk)
         if message.queued < message.group.parts:
             self._partly_queued.append(message)
             self._next_chunk_at = now
@@ -324,21 +322,19 @@ class Scatter:
     def _on_parts_finished(
         self,
         message: OpenMessage | None,
-        siblings: Sequence[int],
+        siblings: PartRange,
         payloads: Sequence[Any],
         statuses: Sequence[int] | None,
         update: ScatterUpdate,
     ) -> None:
-        """Record the outcomes of some parts of one split."""
-        if message is None or message.task != TaskKind.PART or group_of_part(siblings[0]) != message.group:
-            update.late_results += len(siblings)
-            return
-        results = dict(zip(positions_of(siblings), payloads, strict=True))
-        if not any(statuses or ()) and len(results) == len(payloads) and message.results.keys().isdisjoint(results):
-            self._add_results(message, results, sum(map(len, payloads)), update)
-            return
-        for index, payload, status in zip(positions_of(siblings), payloads, statuses or repeat(0), strict=False):
-            self._on_part_finished(message, index, payload, status, update)
+        positions = siblings.positions
+        if message is None or message.task != TaskKind.PART or siblings.group != message.group:
+            update.late_results += len(positions)
+        elif not (statuses and any(statuses)) and message.results.keys().isdisjoint(positions):
+            self._add_results(message, zip(positions, payloads, strict=True), sum(map(len, payloads)), update)
+        else:
+            for index, payload, status in zip(positions, payloads, statuses or repeat(0), strict=False):
+                self._on_part_finished(message, index, payload, status, update)
 
     def _on_part_finished(
         self, message: OpenMessage, index: int, payload: Payload, status: int, update: ScatterUpdate
@@ -346,13 +342,13 @@ class Scatter:
         if message.task != TaskKind.PART or index in message.results:
             update.late_results += 1
         elif not status and isinstance(payload, bytes):
-            self._add_results(message, {index: payload}, len(payload), update)
+            self._add_results(message, [(index, payload)], len(payload), update)
         elif status == Status.CANCELLED or (status == Status.EXPIRED and message.parts_deadline is None):
             self._end(message, payload, status, update)
         elif status == Status.EXPIRED:
             self._on_part_failed(message, index, self._timeout_failure(message), Status.FAILED, update)
         elif status == Status.EMPTY:
-            self._add_results(message, {index: None}, 0, update)
+            self._add_results(message, [(index, None)], 0, update)
         else:
             assert isinstance(payload, Failure), "a failed part carries a Failure"
             self._on_part_failed(message, index, payload, status, update)
@@ -367,10 +363,14 @@ class Scatter:
             self._end(message, *message.failure, update)
         else:
             part_failed = PartFailed(index, failure.reason, failure.kind, failure.text)
-            self._add_results(message, {index: part_failed}, min(FAILED_BYTES, len(failure.text)), update)
+            self._add_results(message, [(index, part_failed)], min(FAILED_BYTES, len(failure.text)), update)
 
     def _add_results(
-        self, message: OpenMessage, results: Mapping[int, bytes | None | PartFailed], size: int, update: ScatterUpdate
+        self,
+        message: OpenMessage,
+        results: Iterable[tuple[int, bytes | None | PartFailed]],
+        size: int,
+        update: ScatterUpdate,
     ) -> None:
         message.results.update(results)
         message.results_bytes += size
@@ -390,7 +390,7 @@ class Scatter:
             assert message.failure is not None, "only failed parts are skipped"
             self._end(message, *message.failure, update)
             return
-        update.start_task(message, TaskKind.GATHER, [message.item], [results])
+        update.start_task(message, TaskKind.GATHER, message.item, [results])
         message.results = {}
 
     def _end(self, message: OpenMessage, payload: Payload, status: int, update: ScatterUpdate) -> None:
@@ -409,7 +409,7 @@ class Scatter:
         del messages[message.item]
         if not messages:
             del self._open[key]
-        if len(self._timeouts) > 2 * len(self) + MAX_STALE_DEADLINES:
+        if self._timeouts and len(self._timeouts) > 2 * len(self) + MAX_STALE_DEADLINES:
             self._timeouts = deque(entry for entry in self._timeouts if entry[1].task == TaskKind.PART)
 
     # -- lost, returned and cancelled messages ------------------------------------------------------------------------

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from itertools import groupby, repeat
-from operator import itemgetter
 from typing import Iterable, Iterator, Sequence
 
 from palm.core.delivery.parts import Part, concatenate_ids, divide, divide_each
@@ -86,9 +85,9 @@ def as_splits(
     """Replace each single result with a `Split` that has a copy for every branch, which is the form in which a worker
     sends it to its leader. Return the payloads and statuses.
     """
-    targets = targets_of(header)
+    targets = tuple(targets_of(header))
     splits: list[Payload] = [
-        Split(fork, tuple(zip(targets, repeat(payload)))) if isinstance(payload, bytes) and not status else payload
+        Split(fork, targets, (payload,) * len(targets)) if isinstance(payload, bytes) and not status else payload
         for payload, status in zip(payloads, statuses, strict=True)
     ]
     return splits, [status or Status.MANY for status in statuses]
@@ -109,12 +108,12 @@ def _split_pieces(
 ) -> Iterator[_Piece]:
     for item, split in zip(items, splits, strict=True):
         assert isinstance(split, Split), "the status is MANY"
-        if may_pack and sum(map(len, map(itemgetter(1), split.results))) <= MAX_PACKED_BYTES:
-            yield [(stage_after(header.route, header.stage), [item], [tuple(map(itemgetter(1), split.results))])]
+        if may_pack and sum(map(len, split.results)) <= MAX_PACKED_BYTES:
+            yield [(stage_after(header.route, header.stage), [item], [split.results])]
             continue
         count = len(split.results)
         for first in range(0, count, CHUNK_RESULTS):
-            stages, results = zip(*split.results[first : first + CHUNK_RESULTS], strict=True)
+            stages, results = split.stages[first : first + CHUNK_RESULTS], split.results[first : first + CHUNK_RESULTS]
             parts = divide(item, header.stage, split.fork, count, range(first, first + len(results)))
             if stages.count(stages[0]) == len(stages):
                 yield [(stages[0], parts, results)]
