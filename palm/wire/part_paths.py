@@ -27,6 +27,7 @@ from palm.core.delivery.parts import (
     group_of_part,
     make_parts,
     position_of_part,
+    sequences_of,
 )
 from palm.core.route import MAX_STAGES
 from palm.errors import BadFrame
@@ -58,9 +59,12 @@ def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> Sequence[i
 
     Raises `BadFrame` or protobuf's `DecodeError` if a path is invalid.
     """
-    try:
-        if len(paths) >= MIN_RANGE_PARTS and (ranges := _decode_ranges(sequences, paths)) is not None:
+    ranges = guess_ranges(sequences, paths)
+    if ranges is not None and sequences_of(ranges) == sequences:
+        prefixes = ((_encode_head(one.group), _encode_tails(one.positions)) for one in ranges.ranges)
+        if b"".join(head + head.join(tails) for head, tails in prefixes) == b"".join(paths):
             return ranges
+    try:
         positions = list(map(_decode_tail, map(itemgetter(slice(-_TAIL_BYTES, None)), paths)))
         heads = list(map(itemgetter(slice(-_TAIL_BYTES)), paths))
         group_of = {head: _decode_head(PathMessage.FromString(head)) for head in dict.fromkeys(heads)}
@@ -76,39 +80,47 @@ def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> Sequence[i
     return make_parts(sequences, groups, positions)
 
 
-def _decode_ranges(sequences: Sequence[int], paths: Sequence[bytes]) -> PartRanges | None:
-    """Return the ids as ranges, or None if the parts are not in long runs of consecutive positions."""
+def guess_ranges(sequences: Sequence[int], paths: Sequence[bytes]) -> PartRanges | None:
+    """Return the ids as ranges, or None if the parts are not in long runs of consecutive positions.
+
+    Only the ends of each range are read, so the caller must check the guess by encoding it.
+    """
     ranges: list[PartRange] = []
     group_of: dict[bytes, PartGroup] = {}
-    start = 0
+    start, count = 0, len(paths)
 
     def is_past_range(position: int) -> bool:
         index = start + position - first
         return sequences[index] != sequence or paths[index] != head + _encode_tail(position)
 
-    while start < len(paths):
-        sequence, head, first = sequences[start], paths[start][:-_TAIL_BYTES], _decode_tail(paths[start][-_TAIL_BYTES:])
-        group = group_of.get(head) or group_of.setdefault(head, _decode_head(PathMessage.FromString(head)))
-        positions = range(first, min(group.parts, first + len(paths) - start))
+    while start < count >= MIN_RANGE_PARTS:
+        sequence, path = sequences[start], paths[start]
+        try:
+            head, first = path[:-_TAIL_BYTES], _decode_tail(path[-_TAIL_BYTES:])
+            group = group_of.get(head) or group_of.setdefault(head, _decode_head(PathMessage.FromString(head)))
+        except (BadFrame, DecodeError):
+            return None
+        positions = range(first, min(group.parts, first + count - start))
         if not positions or (len(ranges) - 1) * MIN_RANGE_PARTS > start:
             return None
         if is_past_range(positions[-1]):
             positions = positions[: bisect_left(positions, True, key=is_past_range)]
-        stop = start + len(positions)
-        is_encoded_alike = b"".join(paths[start:stop]) == head + head.join(_encode_tails(positions))
-        if not is_encoded_alike or sequences[start:stop].count(sequence) < len(positions):
-            return None
         ranges.append(PartRange(sequence, group, positions))
-        start = stop
-    return PartRanges(ranges, start)
+        start += len(positions)
+    return PartRanges(ranges, count) if ranges else None
 
 
 @lru_cache(maxsize=1024)
 def _encode_prefix(number: int, group: PartGroup) -> bytes:
     """Return the bytes that precede each tail: the tag and length of the field, and the head of the path."""
-    stages, forks, positions, parts = zip(*group.parent, (group.stage, group.fork, 0, group.parts), strict=True)
-    head = PathMessage(stage=stages, fork=forks, place=positions[:-1], parts=parts).SerializeToString()
+    head = _encode_head(group)
     return varint(number << 3 | 2) + varint(len(head) + _TAIL_BYTES) + head
+
+
+@lru_cache(maxsize=1024)
+def _encode_head(group: PartGroup) -> bytes:
+    stages, forks, positions, parts = zip(*group.parent, (group.stage, group.fork, 0, group.parts), strict=True)
+    return PathMessage(stage=stages, fork=forks, place=positions[:-1], parts=parts).SerializeToString()
 
 
 def _decode_head(message: PathMessage) -> PartGroup:

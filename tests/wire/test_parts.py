@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from palm.core.delivery.parts import FanOut, PartRanges, Path, concatenate_ids, divide, item_at, path_of
+from palm.core.delivery.parts import FanOut, PartRanges, Path, concatenate_ids, divide, item_at, path_of, ranges_of
 from palm.core.message import Batch, Header, JobId, Peer, Status
 from palm.core.route import Stage, parse_route
 from palm.errors import BadFrame
@@ -107,15 +107,15 @@ def test_paths_are_ordinary_protobuf_in_both_directions(parts: list[int]) -> Non
     assert decode_paths(list(map(int, parts)), [canonical(part).SerializeToString() for part in parts]) == parts
 
 
-def test_consecutive_parts_travel_as_ranges_in_the_same_bytes() -> None:
+def test_consecutive_parts_travel_as_ranges_in_the_same_columns() -> None:
     """A range may end before its split does, and two messages may come from one execution."""
     pieces = [divide(4, 0, 9, 300, range(290, 300)), divide(5, 0, 9, 300, range(140)), divide(6, 0, 9, 300)]
     ranges = reduce(concatenate_ids, [*pieces, divide(pieces[0][3], 1, 8, 65_536, range(65_500, 65_536))])
     header = Header(JOB, LINEAR, 1, parts=True)
-    frames = [list(Codec().encode([Batch(header, 0, ids, [b""] * len(ids))])) for ids in (ranges, list(ranges))]
-    assert frames[0] == frames[1]
-    (batch,) = Codec().decode(*frames[0])
-    assert isinstance(batch.sequences, PartRanges) and batch.sequences.ranges == ranges.ranges
+    frames = [next(Codec().encode([Batch(header, 0, ids, [b""] * len(ids))])) for ids in (ranges, list(ranges))]
+    assert pb.Table.FromString(frames[0][0][12:]) == pb.Table.FromString(frames[1][0][12:])
+    for (batch,) in map(Codec().decode, frames):
+        assert isinstance(batch.sequences, PartRanges) and batch.sequences.ranges == ranges.ranges
 
 
 @pytest.mark.parametrize("index", [0, 1, 9, 10, 18, 19])
@@ -123,8 +123,16 @@ def test_consecutive_parts_travel_as_ranges_in_the_same_bytes() -> None:
 def test_range_is_not_assumed_from_its_ends(index: int, intruder: int) -> None:
     parts = list(divide(4, 0, 9, 20))
     parts[index] = intruder
-    frames = Codec().encode([Batch(Header(JOB, LINEAR, 1, parts=True), 0, parts, [b""] * 20)])
-    assert list(Codec().decode(*frames)[0].sequences) == parts
+    for ids in (parts, PartRanges(ranges_of(parts), 20)):
+        frames = Codec().encode([Batch(Header(JOB, LINEAR, 1, parts=True), 0, ids, [b""] * 20)])
+        assert list(Codec().decode(*frames)[0].sequences) == parts
+
+
+def test_range_of_parts_under_a_header_for_whole_messages_is_a_bad_frame() -> None:
+    codec, parts = Codec(), Header(JOB, LINEAR, 0, parts=True)
+    codec._bytes_of[parts] = header()
+    with pytest.raises(BadFrame, match="never split"):
+        Codec().decode(*codec.encode([Batch(parts, 0, divide(4, 0, 9, 20), [b""] * 20)]))
 
 
 def test_padded_position_is_checked_too() -> None:
