@@ -20,15 +20,19 @@ from google.protobuf.message import DecodeError
 from palm.core.delivery.parts import (
     MAX_PARTS,
     MIN_RANGE_PARTS,
+    BranchRange,
     FanOut,
     PartGroup,
     PartRange,
     PartRanges,
     group_of_part,
+    items_at,
     make_parts,
+    path_of,
     position_of_part,
     sequences_of,
 )
+from palm.core.delivery.sequence_ranges import as_range
 from palm.core.route import MAX_STAGES
 from palm.errors import BadFrame
 from palm.wire.consecutive import varint
@@ -43,6 +47,8 @@ _OUT_OF_RANGE = "the list of splits that produced a message part has a value tha
 def encode_paths_field(number: int, parts: Sequence[int]) -> bytes:
     """Encode the `Path` of each part as a repeated protobuf field, whose field number is `number`."""
     runs: Iterable[tuple[PartGroup, Iterable[bytes]]]
+    if type(parts) is BranchRange and parts:
+        return encode_paths_field(number, [parts[0]]) * len(parts)
     if type(parts) is PartRanges:
         runs = ((one.group, _encode_tails(one.positions)) for one in parts.ranges)
     else:
@@ -59,6 +65,8 @@ def decode_paths(sequences: Sequence[int], paths: Sequence[bytes]) -> Sequence[i
 
     Raises `BadFrame` or protobuf's `DecodeError` if a path is invalid.
     """
+    if len(paths) > 1 and paths[0] == paths[-1] and paths.count(paths[0]) == len(paths):
+        return items_at(as_range(sequences), path_of(decode_paths(sequences[:1], paths[:1])[0]))
     ranges = guess_ranges(sequences, paths)
     if ranges is not None and sequences_of(ranges) == sequences:
         prefixes = ((_encode_head(one.group), _encode_tails(one.positions)) for one in ranges.ranges)

@@ -9,7 +9,16 @@ import pytest
 from palm.core.delivery.dedup import DedupTable
 from palm.core.delivery.joins import JoinInOrder, Zip
 from palm.core.delivery.part_collector import PartCollector
-from palm.core.delivery.parts import PartGroup, divide, path_of
+from palm.core.delivery.parts import (
+    BranchRange,
+    FanOut,
+    PartGroup,
+    concatenate_ids,
+    divide,
+    divide_each,
+    items_at,
+    path_of,
+)
 from palm.core.effect import Invoke, Send
 from palm.core.event import BatchReceived, Finished
 from palm.core.message import Batch, Direction, Header, Split, Status
@@ -17,6 +26,7 @@ from palm.core.route import parse_route
 from palm.core.server import dedup_tables
 from palm.core.server.dedup_tables import DedupTables
 from palm.core.server.results import ResultSender
+from palm.wire.codec import Codec
 from tests.core.nodes import CLIENT, JOB, Server, batch_of, peer_of
 
 ROUTE = parse_route(["one.f", [["two.f"], ["three.f"]], "four.f"])
@@ -147,3 +157,54 @@ def test_collector_discards_the_parts_of_ended_messages() -> None:
     collector.forget(3)
     assert collector.incomplete() == [(group, 3)]
     assert collector.add(group, [3], [1], "e") == ([3], [("d", "e")]) and not collector.incomplete()
+
+
+def branch(sequences, position=0):
+    return items_at(sequences, (FanOut(0, 9, position, 2),))
+
+
+def test_branch_range_behaves_like_the_list_of_its_parts() -> None:
+    ids, parts = branch(range(5, 45)), [divide(sequence, 0, 9, 2)[0] for sequence in range(5, 45)]
+    assert type(ids) is BranchRange and ids == parts and (ids[0], ids[7], ids[-1]) == (parts[0], parts[7], parts[-1])
+    for where in (slice(3, 9), slice(-4, None), slice(9, 3), slice(None, None, -2)):
+        assert list(ids[where]) == parts[where]
+    assert concatenate_ids(ids[:3], ids[3:]).sequences == range(5, 45)
+    assert concatenate_ids(ids[:3], ids[4:]) == parts[:3] + parts[4:]
+    assert concatenate_ids(ids[:3], branch(range(8, 9), 1)) == [*parts[:3], divide(8, 0, 9, 2)[1]]
+    for items in (range(5, 45), ids, parts):
+        assert list(zip(*divide_each(items, 1, 7, 3), strict=True)) == [tuple(divide(item, 1, 7, 3)) for item in items]
+
+
+def test_branch_range_has_the_wire_format_of_its_parts() -> None:
+    ids = branch(range(100, 140), 1)
+    gapped, mixed = [*ids[:9], *ids[10:]], [*ids[:9], divide(109, 0, 9, 2)[0], *ids[10:]]
+    for items in (ids, gapped, mixed):
+        [frame], [same] = (Codec().encode([Batch(SINK, 0, one, [b""] * len(one))]) for one in (items, list(items)))
+        [decoded], [expected] = Codec().decode(frame), Codec().decode(same)
+        assert decoded.sequences == expected.sequences == items
+        assert (type(decoded.sequences) is BranchRange) == (items is ids)
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_table_treats_ranges_of_parts_like_lists(seed) -> None:
+    """Both kinds of range overlap with each other and with single parts, before and after they have finished."""
+    random, ranged, listed = Random(seed), DedupTable(SINK), DedupTable(SINK)
+    for step in range(25):
+        start = ranged.floor + random.randrange(-3, 40)
+        column = items_at(range(start, start + random.randint(1, 12)), (FanOut(0, 9, random.randrange(2), 8),))
+        items = random.choice([column, column, column, [column[0]], divide(start, 0, 9, 8)])
+        assert list(ranged.mark_all_running(items)) == list(listed.mark_all_running(list(items)))
+        done = items[random.randrange(len(items)) :]
+        results, statuses = [b"%d %d" % (step, index) for index in range(len(done))], None
+        if random.random() < 0.2:
+            statuses = [random.choice([Status.OK, Status.FAILED]) for _ in done]
+        recorded = ranged.record_answers(done, results, statuses)
+        assert list(recorded) == list(listed.record_answers(list(done), results, statuses))
+        watermark = ranged.floor + random.randrange(4)
+        for table in (ranged, listed):
+            table.record_parts_sent(done, peer_of("four", step % 2))
+            table.advance(watermark)
+    assert len(ranged) == len(listed) and ranged.messages_at(peer_of("four")) == listed.messages_at(peer_of("four"))
+    for part in (part for sequence in range(watermark + 55) for part in divide(sequence, 0, 9, 8)):
+        assert ranged.cached_answer(part) == listed.cached_answer(part)
+        assert ranged.is_running(part) == listed.is_running(part)

@@ -6,8 +6,19 @@ from collections import deque
 from itertools import compress, filterfalse, groupby, repeat, takewhile
 from typing import Any, Iterable, Mapping, NamedTuple, Sequence
 
-from palm.core.delivery.parts import Part, PartGroup, PartRange, PartRanges, parts_at, sequence_of_part, sequences_of
-from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges
+from palm.core.delivery.parts import (
+    BranchRange,
+    Part,
+    PartGroup,
+    PartRange,
+    PartRanges,
+    Path,
+    items_at,
+    parts_at,
+    sequence_of_part,
+    sequences_of,
+)
+from palm.core.delivery.sequence_ranges import SequenceRange, SequenceRanges, bounds_of
 from palm.core.message import Header, Payload, Peer, Status, select_items
 
 
@@ -42,6 +53,7 @@ class DedupTable:
         "_earlier_destinations",
         "_parts",
         "_part_ranges",
+        "_branch_ranges",
         "_sent_parts",
         "_latest_attempts",
         "_rejected_attempts",
@@ -81,6 +93,10 @@ class DedupTable:
         """Like `_ranges`, for parts: the ranges of positions in each split, by sequence number. No range is added for a
         message that is in `_parts`.
         """
+        self._branch_ranges: dict[Path, SequenceRanges[Peer | None]] = {}
+        """Like `_ranges`, for the parts with each path. No range is added for a message that is in `_parts`, and the
+        table never has both these and `_part_ranges`.
+        """
         self._sent_parts: list[tuple[int, Sequence[int], Peer]] = []
         """The batches of parts that were forwarded, each with its highest sequence number and its destination. They are
         moved to `_destination_by_id` only if a destination is looked up, which is rare.
@@ -88,13 +104,13 @@ class DedupTable:
 
     @property
     def _outcomes(self) -> dict[int, bytes | Answer | None]:
-        if self._ranges.ranges or self._part_ranges:
+        if self._ranges.ranges or self._part_ranges or self._branch_ranges:
             self._expand_ranges()
         return self._outcome_by_id
 
     @property
     def _destinations(self) -> dict[int, Peer]:
-        if self._ranges.ranges or self._part_ranges:
+        if self._ranges.ranges or self._part_ranges or self._branch_ranges:
             self._expand_ranges()
         if self._sent_parts:
             self._index_sent_parts()
@@ -104,7 +120,7 @@ class DedupTable:
         """Return the dict that maps individual messages to their outcomes. If any of the messages in `sequences` are
         stored as part of a range, those ranges are first expanded into one dict entry per message.
         """
-        if (self._ranges.ranges or self._part_ranges) and sequences:
+        if (self._ranges.ranges or self._part_ranges or self._branch_ranges) and sequences:
             self._expand_ranges(sequences)
         return self._outcome_by_id
 
@@ -112,16 +128,23 @@ class DedupTable:
         """Convert stored ranges of messages into one dict entry per message. If `sequences` is given, convert only the
         ranges that contain those messages.
         """
+        sequences = sequences and sequences_of(sequences)
         for span in self._ranges.pop_overlapping(sequences):
             self._outcome_by_id.update(zip(span.sequences, span.payloads or repeat(None), strict=False))
             if span.location is not None:
                 self._destination_by_id.update(dict.fromkeys(span.sequences, span.location))
-        for sequence in dict.fromkeys(self._part_ranges if sequences is None else sequences_of(sequences)):
+        for sequence in dict.fromkeys(self._part_ranges if sequences is None or not self._part_ranges else sequences):
             for group, spans in self._part_ranges.pop(sequence, {}).items():
                 for span in spans:
-                    parts = parts_at(sequence, group, span.sequences)
-                    self._outcome_by_id.update(zip(parts, span.payloads or repeat(None), strict=False))
-                    self.record_parts(parts)
+                    self._add_parts(parts_at(sequence, group, span.sequences), span.payloads)
+        for path, spans in self._branch_ranges.items():
+            for span in spans.pop_overlapping(sequences):
+                self._add_parts(items_at(span.sequences, path), span.payloads)
+        self._branch_ranges = {path: spans for path, spans in self._branch_ranges.items() if spans}
+
+    def _add_parts(self, parts: Sequence[int], results: list[bytes]) -> None:
+        self._outcome_by_id.update(zip(parts, results or repeat(None), strict=False))
+        self.record_parts(parts)
 
     def __len__(self) -> int:
         return len(self._outcomes)
@@ -134,7 +157,7 @@ class DedupTable:
         self.floor = watermark
         if self._ranges.ranges:
             self._ranges.drop(range(watermark))
-        if self._parts or self._part_ranges or self._sent_parts:
+        if self._parts or self._part_ranges or self._branch_ranges or self._sent_parts:
             self._forget_parts(watermark)
         if self.metadata:
             is_sparse = watermark - floor > len(self.metadata)
@@ -198,6 +221,8 @@ class DedupTable:
             and self._ranges.add(SequenceRange(sequences, [], None))
         ):
             return range(len(sequences))
+        if type(sequences) is BranchRange and self._add_branch_range(sequences):
+            return range(len(sequences))
         if type(sequences) is PartRanges:
             count = sum(len(one.positions) for one in takewhile(self._add_part_range, sequences.ranges))
             others = self.mark_all_running(list(sequences[count:])) if count < len(sequences) else ()
@@ -215,13 +240,25 @@ class DedupTable:
 
     def _add_part_range(self, parts: PartRange) -> bool:
         """Mark the parts as running. Returns False, and changes nothing, if any of them may be a duplicate."""
-        if parts.sequence < self.floor or parts.sequence in self._parts:
+        if parts.sequence < self.floor or parts.sequence in self._parts or self._branch_ranges:
             return False
         splits = self._part_ranges.setdefault(parts.sequence, {})
         return splits.setdefault(parts.group, SequenceRanges()).add(SequenceRange(parts.positions, [], None))
 
+    def _add_branch_range(self, parts: BranchRange) -> bool:
+        """Mark the parts as running. Returns False if any of them may be a duplicate."""
+        sequences = parts.sequences
+        if not sequences or sequences.start < self.floor or self._part_ranges:
+            return False
+        is_new = not self._parts or self._parts.keys().isdisjoint(sequences)
+        return is_new and self._branch_ranges.setdefault(parts.path, SequenceRanges()).add(
+            SequenceRange(sequences, [], None)
+        )
+
     def _find_ranges(self, sequences: Sequence[int]) -> list[SequenceRange[Peer | None]]:
         """Return the stored ranges that cover exactly these messages or parts, in order, or [] if any is missing."""
+        if type(sequences) is BranchRange:
+            return self._branch_ranges.get(sequences.path, SequenceRanges()).find(sequences.sequences)
         if type(sequences) is not PartRanges:
             return self._ranges.find(sequences)
         found: list[SequenceRange[Peer | None]] = []
@@ -366,8 +403,9 @@ class DedupTable:
 
     def record_parts_sent(self, parts: Sequence[int], peer: Peer) -> None:
         """Record that these parts of split messages were sent to `peer`, including parts that this stage created."""
-        last = max(map(sequence_of_part, parts.ranges if type(parts) is PartRanges else parts), default=0)
-        self._sent_parts.append((last, parts[:], peer))
+        if parts:
+            sequences = [one.sequence for one in parts.ranges] if type(parts) is PartRanges else sequences_of(parts)
+            self._sent_parts.append((bounds_of(sequences)[1], parts[:], peer))
 
     def _index_sent_parts(self) -> None:
         for _, sent, peer in self._sent_parts:
@@ -379,6 +417,9 @@ class DedupTable:
     def _forget_parts(self, watermark: int) -> None:
         self._sent_parts = [sent for sent in self._sent_parts if sent[0] >= watermark]
         _drop(self._part_ranges, list(filter(watermark.__gt__, self._part_ranges)))
+        for spans in self._branch_ranges.values():
+            spans.drop(range(watermark))
+        self._branch_ranges = {path: spans for path, spans in self._branch_ranges.items() if spans}
         ended: list[int] = []
         for sequence in list(filter(watermark.__gt__, self._parts)):
             ended += self._parts.pop(sequence)

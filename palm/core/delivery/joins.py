@@ -20,13 +20,14 @@ from palm.core.delivery.parts import (
     Part,
     PartGroup,
     Path,
+    concatenate_ids,
     group_runs,
     item_at,
     items_at,
     positions_of,
     sequences_of,
 )
-from palm.core.delivery.sequence_ranges import as_range
+from palm.core.delivery.sequence_ranges import as_range, bounds_of
 from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_items, select_messages
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Stage
@@ -79,8 +80,7 @@ class JoinResult:
             last = Batch(header, watermark, [], [], remaining, None, [])
             self.ready.append(last)
         assert last.statuses is not None
-        assert isinstance(last.sequences, list)
-        last.sequences += items
+        last.sequences = concatenate_ids(last.sequences, items)
         last.payloads += payloads
         last.statuses += statuses
 
@@ -127,7 +127,6 @@ class Zip:
             ids, rows = self._add_run(header, table, group, items, outcomes, joined)
             if not ids:
                 continue
-            ids = as_range(ids)
             new_indices = table.mark_all_running(ids)  # a batch may hold a message twice
             ids, rows = select_items(ids, new_indices), select_items(rows, new_indices)
             payloads: Sequence[Any] = rows
@@ -154,7 +153,7 @@ class Zip:
         base: Path | None = None if group is None or kept > len(group.parent) else group.parent[:kept]
         sequences = sequences_of(items)
         ids = items if base is None else items_at(sequences, base)
-        if (known := table.known_among(ids)) or min(sequences) < table.floor:
+        if (known := table.known_among(ids)) or bounds_of(sequences)[0] < table.floor:
             current = [index for index, sequence in enumerate(sequences) if sequence >= table.floor]
             joined.stale += len(items) - len(current)
             joined.duplicates += [ids[index] for index in current if ids[index] in known]
@@ -163,7 +162,7 @@ class Zip:
         if group is None or base is None or not items:
             return items, list(zip(outcomes, strict=True))
         complete, rows = self._parts.add(group, sequences, positions_of(items), outcomes, kept)
-        return items_at(complete, base), rows
+        return items_at(as_range(complete), base), rows
 
     def forget(self, watermark: int) -> None:
         self._parts.forget(watermark)
@@ -227,7 +226,7 @@ class JoinInOrder:
             remaining, stop = None if until is None else max(0, until - now), 0
             for _, same_type in groupby(ids, type):
                 start, stop = stop, stop + len(list(same_type))
-                columns = ids[start:stop], payloads[start:stop], statuses[start:stop]
+                columns = as_range(list(ids[start:stop])), payloads[start:stop], statuses[start:stop]
                 joined.add(header.for_item(ids[start]), *columns, batch.watermark, remaining)
         return joined
 

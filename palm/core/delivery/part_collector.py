@@ -41,11 +41,11 @@ class PartCollector(Generic[Value]):
         `depth` is the number of leading steps in a path that are not undone, to rebuild a part instead of a message.
         """
         splits = self._splits.setdefault(group, defaultdict(dict))
-        deque(map(dict.setdefault, map(splits.__getitem__, sequences), positions, values), maxlen=0)  # a loop in C
-        changed = dict.fromkeys(sequences)
-        complete = list(compress(changed, map(group.parts.__le__, map(len, map(splits.__getitem__, changed)))))
-        if not complete:
+        received = list(map(splits.__getitem__, sequences))
+        deque(map(dict.setdefault, received, positions, values), maxlen=0)  # a loop in C; this runs for every part
+        if max(map(len, received)) < group.parts:
             return [], []
+        complete = list(dict.fromkeys(compress(sequences, map(group.parts.__le__, map(len, received)))))
         in_order = map(itemgetter(*range(group.parts)), map(splits.pop, complete))
         rows = list(in_order if group.parts > 1 else zip(in_order, strict=True))
         if not splits:

@@ -10,6 +10,7 @@ different attempts at a message are never mixed.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
+from functools import cached_property
 from hashlib import blake2b
 from itertools import accumulate, chain, groupby, repeat
 from operator import attrgetter, sub
@@ -153,6 +154,37 @@ class PartRanges(Sequence[int]):
         return PartRanges(ranges, stop - start)
 
 
+class BranchRange(Sequence[int]):
+    """An immutable sequence of part ids: the part with this `path` of each of some consecutive messages. The messages
+    that a stage copies to one branch have this form. As with `PartRanges`, a slice creates no `Part` objects.
+    """
+
+    def __init__(self, sequences: range, path: Path) -> None:
+        self.sequences = sequences
+        self.path = path
+
+    def __len__(self) -> int:
+        return len(self.sequences)
+
+    def __iter__(self) -> Iterator[int]:
+        return iter(self._parts)
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return items_at(self.sequences[index], self.path)
+        return self._parts[index] if index else item_at(self.sequences[0], self.path)
+
+    def __eq__(self, other: object) -> bool:
+        return self._parts == other
+
+    def __repr__(self) -> str:
+        return f"BranchRange({self.sequences}, {self.path})"
+
+    @cached_property
+    def _parts(self) -> Sequence[int]:
+        return items_at(list(self.sequences), self.path)
+
+
 sequence_of_part = attrgetter("sequence")
 position_of_part = attrgetter("position")
 group_of_part = attrgetter("group")
@@ -166,6 +198,8 @@ def make_parts(sequences: Iterable[int], groups: Iterable[PartGroup], positions:
 
 def sequences_of(items: Sequence[int]) -> Sequence[int]:
     """Return the sequence number of each id in a batch, which holds either only parts or only whole messages."""
+    if type(items) is BranchRange:
+        return items.sequences
     if type(items) is PartRanges:
         return list(chain.from_iterable(repeat(one.sequence, len(one.positions)) for one in items.ranges))
     return list(map(sequence_of_part, items)) if items and isinstance(items[0], Part) else items
@@ -177,8 +211,10 @@ def concatenate_ids(first: Sequence[int], more: Sequence[int]) -> Sequence[int]:
     """
     if type(first) is range and type(more) is range and first.stop == more.start:
         return range(first.start, more.stop)
-    if type(more) is PartRanges and not first:
+    if type(more) in (range, PartRanges, BranchRange) and not first:
         return more
+    if type(first) is BranchRange and type(more) is BranchRange and first.path == more.path:
+        return items_at(concatenate_ids(first.sequences, more.sequences), first.path)
     if type(first) is PartRanges and type(more) is PartRanges:
         return PartRanges(first.ranges + more.ranges, len(first) + len(more))
     joined = first if isinstance(first, list) else list(first)
@@ -204,6 +240,8 @@ def items_at(sequences: Sequence[int], path: Path) -> Sequence[int]:
     """Return the result of `item_at` for each of these sequence numbers."""
     if not path:
         return sequences
+    if type(sequences) is range and sequences.step == 1:
+        return BranchRange(sequences, path)
     stage, fork, position, parts = path[-1]
     return make_parts(sequences, repeat(PartGroup(path[:-1], stage, fork, parts)), repeat(position))
 
@@ -226,6 +264,8 @@ def parts_at(sequence: int, group: PartGroup, positions: range) -> Sequence[int]
 
 def positions_of(siblings: Sequence[int]) -> Iterable[int]:
     """Return the position of each part in its split."""
+    if type(siblings) is BranchRange:
+        return repeat(siblings.path[-1].position, len(siblings))
     if type(siblings) is PartRanges:
         return chain.from_iterable(one.positions for one in siblings.ranges)
     return map(position_of_part, siblings)
@@ -235,11 +275,11 @@ def divide_each(items: Sequence[int], stage: int, fork: int, count: int) -> list
     """Split each message of a batch into `count` parts, as `divide` does. Return the ids for each position."""
     if count == 1:
         return [items]
-    if isinstance(items[0], Part):
-        groups = [PartGroup(path_of(item), stage, fork, count) for item in items]
-    else:
-        groups = [PartGroup((), stage, fork, count)] * len(items)
-    return [make_parts(sequences_of(items), groups, repeat(position)) for position in range(count)]
+    sequences, path = sequences_of(items), path_of(items[0])
+    if not path or type(items) is BranchRange:
+        return [items_at(sequences, (*path, FanOut(stage, fork, position, count))) for position in range(count)]
+    groups = [PartGroup(path_of(item), stage, fork, count) for item in items]
+    return [make_parts(sequences, groups, repeat(position)) for position in range(count)]
 
 
 def group_runs(
@@ -248,12 +288,17 @@ def group_runs(
     """Yield the runs of consecutive ids that share a `PartGroup`, each after its group and with its share of `values`.
     A batch of whole messages is one run, without a group.
     """
-    if items and not isinstance(items[0], Part):
-        yield None, items, values
-        return
+    runs: Iterable[tuple[PartGroup | None, int]]
+    if type(items) is PartRanges:
+        same_group = groupby(items.ranges, group_of_part)
+        runs = ((group, sum(len(one.positions) for one in ranges)) for group, ranges in same_group)
+    elif items and (type(items) is BranchRange or not isinstance(items[0], Part)):
+        runs = [(getattr(items[0], "group", None), len(items))]
+    else:
+        runs = ((group, len(list(run))) for group, run in groupby(items, group_of_part))
     stop = 0
-    for group, run in groupby(items, group_of_part):
-        start, stop = stop, stop + len(list(run))
+    for group, count in runs:
+        start, stop = stop, stop + count
         yield group, items[start:stop], values[start:stop]
 
 

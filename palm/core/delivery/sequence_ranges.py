@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from operator import attrgetter
-from typing import Generic, Iterable, Iterator, Sequence, TypeVar
+from typing import Generic, Iterator, Sequence, TypeVar
 
 MIN_RANGE_LENGTH = 16
 """The minimum number of consecutive sequence numbers that are worth storing as a `range` instead of a list."""
@@ -22,6 +22,11 @@ def as_range(items: Sequence[int]) -> Sequence[int]:
         return items
     expected = range(items[0], items[0] + len(items))
     return expected if items[-1] == expected[-1] and items == list(expected) else items
+
+
+def bounds_of(sequences: Sequence[int]) -> tuple[int, int]:
+    """Return the lowest and the highest of some sequence numbers."""
+    return (sequences[0], sequences[-1]) if isinstance(sequences, range) else (min(sequences), max(sequences))
 
 
 class SequenceRange(Generic[Location]):
@@ -102,15 +107,14 @@ class SequenceRanges(Generic[Location]):
         """Remove these messages."""
         del self.ranges[self._split_index(sequences.start) : self._split_index(sequences.stop)]
 
-    def pop_overlapping(self, sequences: Iterable[int] | None = None) -> list[SequenceRange[Location]]:
+    def pop_overlapping(self, sequences: Sequence[int] | None = None) -> list[SequenceRange[Location]]:
         """Remove and return the ranges that overlap the interval from the lowest to the highest number in `sequences`.
         If `sequences` is None, remove and return all ranges.
         """
         if sequences is None:
             first, end = 0, len(self.ranges)
         else:
-            ints = list(map(int, sequences))
-            low, high = min(ints), max(ints)
+            low, high = bounds_of(sequences)
             first = bisect_right(self.ranges, low, key=_start)
             first -= first > 0 and self.ranges[first - 1].stop > low
             end = bisect_right(self.ranges, high, key=_start)
