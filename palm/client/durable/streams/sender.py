@@ -28,7 +28,7 @@ from palm.wire.streams import Description, Request, decode_description, encode_r
 
 Stage = StatelessStages | KeyedStage | WindowedStage
 
-MIN_BATCH, MAX_BATCH = 16, 32_768
+MIN_BATCH, MAX_BATCH = 16, 16_384
 MAX_BATCH_BYTES = 32 << 20
 """The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 
@@ -76,7 +76,8 @@ class StreamSender:
     def run(self) -> None:
         self._emit_closed_windows()
         while not self._is_finished or self._waiting:
-            self._take_inputs(0 if self._waiting else self._idle_timeout_s())
+            if not self._waiting:
+                self._take_inputs(self._idle_timeout_s())
             batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
             if self._retries != (retries := self._job.retries()):  # an operator has asked for something
                 self._retries = retries

@@ -11,7 +11,7 @@ from typing import Iterable, Sequence
 from palm.client.durable.records import pack, unpack
 from palm.ports.journal import Row, Transaction
 
-ROWS_PER_STATEMENT = 2048
+ROWS_PER_STATEMENT = 1024
 """Each SQL statement reads or writes a group of rows, because every statement costs a database round trip and makes the
 thread release and reacquire the GIL.
 """
