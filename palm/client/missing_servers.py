@@ -49,9 +49,8 @@ class MissingServerReporter:
         """Build the error for servers that did not appear. The message lists the existing servers and suggests
         similar names.
         """
-        engine = yield from self._handle.connect(wake)
         try:
-            instances = yield from self._handle.await_on_io_thread(wake, engine.instances, LIST_SERVERS_TIMEOUT_S)
+            instances = yield from self._handle.await_on_io_thread(wake, ClientEngine.instances, LIST_SERVERS_TIMEOUT_S)
         except PalmError as error:
             return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
         # A missing server can still be in the registry, if the client has found it unusable.

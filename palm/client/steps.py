@@ -12,6 +12,7 @@ from __future__ import annotations
 from typing import Awaitable, Callable, Generator, Protocol, TypeVar
 
 from palm.errors import ClientClosed
+from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
 
@@ -31,8 +32,21 @@ class EngineHandle(Protocol):
     def call_on_io_thread(self, wake: Wake, function: Callable[[], Value]) -> Steps[Value]: ...
 
     def await_on_io_thread(
-        self, wake: Wake, make_coroutine: Callable[[], Awaitable[Value]], timeout_s: float = ...
+        self, wake: Wake, work: Callable[[ClientEngine], Awaitable[Value]], timeout_s: float = ...
     ) -> Steps[Value]: ...
+
+
+def run_steps(steps: Steps[Value], signal: Signal) -> Value:
+    """Drive a `Steps` generator to completion, blocking on the signal whenever it yields a wait."""
+    try:
+        wait_s = next(steps)
+        while True:
+            wait_s = steps.send(signal.wait(wait_s))
+    except StopIteration as end:
+        value: Value = end.value
+        return value
+    finally:
+        steps.close()
 
 
 def client_closed_error() -> ClientClosed:

@@ -7,15 +7,15 @@ raises the same errors.
 
 from __future__ import annotations
 
-import asyncio
 import threading
 import time
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
+from palm.client.async_signal import AsyncSignal, arun_steps
 from palm.client.client_core import ClientCore
-from palm.client.steps import Steps, Wake
+from palm.client.steps import Steps, Wake, run_steps
 from palm.client.store.handles import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
@@ -88,19 +88,11 @@ class _MemoryCore:
         return self._replica.apply(LogEntry(Position(1, version), request, _JOB, version, floor=version))[0]
 
 
-def _run_steps(make: Callable[[Wake], Steps[Any]]) -> Any:
-    steps = make(lambda: None)
-    try:
-        while True:
-            time.sleep(next(steps) or 0)
-    except StopIteration as end:
-        return end.value
+def _run_steps(steps: Callable[[Wake], Steps[Any]]) -> Any:
+    signal = threading.Event()
+    return run_steps(steps(signal.set), signal)
 
 
-async def _run_steps_async(make: Callable[[Wake], Steps[Any]]) -> Any:
-    steps = make(lambda: None)
-    try:
-        while True:
-            await asyncio.sleep(next(steps) or 0)
-    except StopIteration as end:
-        return end.value
+async def _run_steps_async(steps: Callable[[Wake], Steps[Any]]) -> Any:
+    signal = AsyncSignal()
+    return await arun_steps(steps(signal.set), signal)

@@ -82,9 +82,10 @@ def test_job_that_is_read_for_results_keeps_no_payloads() -> None:
 
 def test_unread_job_keeps_about_one_window_of_payload_bytes() -> None:
     with simulate(Numbers, name="n") as sim:
-        job = sim.client().job((bytes(1000) for _ in range(500)), "n.size")
+        client = sim.client()
+        job = client.job((bytes(1000) for _ in range(500)), "n.size")
         runner_of(job).spec.window_bytes = 20_000
-        results = runner_of(job).client.submit(job)
+        results = client.submit(job)
         sim.run(5)
         assert job.ledger.sent < 60
         assert len(list(results)) == 500

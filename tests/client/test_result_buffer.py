@@ -19,18 +19,28 @@ def test_only_results_that_the_caller_read_count_as_consumed() -> None:
     assert buffer.pop() == (4, b"4") and buffer.count() == (3, 3, 3)
 
 
-def test_failures_and_ordered_results_are_never_prefetched() -> None:
-    """These must go through `pop`."""
-    failure = Failure("HANDLER_RAISED", "ValueError", "no")
-    one_failed: list[int] = [Status.OK, Status.FAILED]
-    for ordered, statuses in ((False, one_failed), (True, None)):
-        buffer = ResultBuffer(FIRST, ordered=ordered, report_interval=4)
-        buffer.put((range(2), [b"0", b"1" if statuses is None else failure], statuses))
-        assert buffer.pop() == (0, b"0")
-        buffer.prefetch()
-        assert not buffer.ready
-        second = buffer.pop()
-        assert second is not None and (second[1] == b"1" or isinstance(second[1], HandlerFailed))
+def test_failures_are_never_prefetched() -> None:
+    """They must go through `pop`."""
+    buffer = ResultBuffer(FIRST, ordered=False, report_interval=4)
+    buffer.put((range(2), [b"0", Failure("HANDLER_RAISED", "ValueError", "no")], [Status.OK, Status.FAILED]))
+    assert buffer.pop() == (0, b"0")
+    buffer.prefetch()
+    assert not buffer.ready
+    assert isinstance(buffer.pop()[1], HandlerFailed)
+
+
+def test_ordered_results_wait_for_earlier_ones() -> None:
+    """Neither `pop` nor `prefetch` passes a gap, and the caller is not woken for results behind one."""
+    buffer = ResultBuffer(FIRST, ordered=True, report_interval=9)
+    assert not buffer.put(([5, 1, 2, 4], [b"5", b"1", b"2", b"4"], None))
+    assert buffer.pop() is None and sum(len(chunk[0]) for chunk in buffer.all_chunks()) == 4
+    assert buffer.put(([0], [(b"a", b"b")], [Status.MANY]))
+    assert [buffer.pop() for _ in range(3)] == [(0, b"a"), (0, b"b"), (1, b"1")]
+    buffer.prefetch()
+    assert buffer.ready.popleft() == b"2" and not buffer.ready and buffer.pop() is None
+    assert buffer.put(([3], [()], [Status.MANY]))
+    assert list(iter(buffer.pop, None)) == [(4, b"4"), (5, b"5")]
+    assert buffer.count() == (6, 6, 6)
 
 
 def test_results_that_are_popped_together_count_once() -> None:

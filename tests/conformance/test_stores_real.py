@@ -84,9 +84,7 @@ def replica_set(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:
 
 
 def _record(client: Client, server: str, open: Wake) -> Steps[bytes]:
-    engine = client.connect()
-
-    async def read() -> bytes:
+    async def read(engine) -> bytes:
         listing = await engine.host.registry.get(store_key("palm", server))
         return listing.records[0].value if listing.records else b""
 

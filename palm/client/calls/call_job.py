@@ -14,11 +14,11 @@ from operator import attrgetter
 from typing import Callable, Iterator
 
 from palm.client.dead_letters.file_store import DeadLetterStore
-from palm.client.message_errors import dead_letters_of, error_of
+from palm.client.jobs.result_buffer import endings_of, totals_of
+from palm.client.message_errors import dead_letters_of
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
 from palm.core.limits import MAX_IN_FLIGHT
-from palm.core.message import Status, results_bytes
 from palm.core.route import Route, RouteText
 from palm.errors import MessageFailed, PalmError, with_definite
 from palm.runtime.client.engine import ClientEngine
@@ -260,35 +260,17 @@ class CallJob:
             self._send_soon()
 
     def deliver(self, outcomes: Deliver) -> None:
-        sequences, payloads, statuses = outcomes.sequences, outcomes.payloads, outcomes.statuses
-        if statuses is None:
-            for sequence, result in zip(sequences, payloads, strict=True):
-                self._waiting.pop(sequence).set_answer(result)  # type: ignore[arg-type]  # a result is bytes
-            if not outcomes.is_consumed:
-                self._engine.taken(self.number, len(sequences), len(sequences), sum(map(len, payloads)))
-            if self._unsent:
-                self._send_soon()
-            return
-        dead = dead_letters_of(sequences, payloads, statuses, self._route_text)
-        if dead and self._letters is not None:
+        chunk = outcomes.sequences, outcomes.payloads, outcomes.statuses
+        if self._letters is not None and (dead := dead_letters_of(*chunk, self._route_text)):
             self._letters.save(self._engine.node.peer, self.number, dead, lambda n: self._waiting[n].metadata)
-        ok = size = 0
-        for index, sequence in enumerate(sequences):
-            status = statuses[index]
-            payload = payloads[index]
-            value: bytes | PalmError | None
-            if status == Status.OK and isinstance(payload, bytes):
-                value = payload
-                ok += 1
-                size += len(payload)
-            elif status == Status.MANY and isinstance(payload, tuple):
-                value = not_one_result(self._route, len(payload), sequence) if payload else None
-                ok += 1
-                size += results_bytes(payload, status)
+        for sequence, ending in zip(outcomes.sequences, endings_of(chunk, self._route), strict=True):
+            if not isinstance(ending, tuple):
+                self._waiting.pop(sequence).set_answer(ending)
             else:
-                value = error_of(sequence, status, payload, self._route)
-            self._waiting.pop(sequence).set_answer(value)
-        self._engine.taken(self.number, len(sequences), ok, size)
+                error = not_one_result(self._route, len(ending), sequence) if ending else None
+                self._waiting.pop(sequence).set_answer(error)
+        if not outcomes.is_consumed:
+            self._engine.taken(self.number, *totals_of(chunk))
         if self._unsent:
             self._send_soon()
 

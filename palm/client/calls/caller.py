@@ -278,6 +278,7 @@ class Call(PendingCall):
         if missing:
             error = yield from self._caller.missing_servers.build_error(wake, missing, waited_s)
             return with_definite(error, self.sequence < 0)  # an instance may have run the call before it died
-        reason = (yield from handle.await_on_io_thread(wake, engine.revocation)) if engine.is_in_secure_cluster else ""
+        is_secure = engine.is_in_secure_cluster
+        reason = (yield from handle.await_on_io_thread(wake, ClientEngine.revocation)) if is_secure else ""
         reason = reason or (yield from handle.call_on_io_thread(wake, lambda: engine.describe(number)))
         return WaitTimeout(f"no answer from {' -> '.join(map(str, route))} within {waited_s:g} s: {reason}")

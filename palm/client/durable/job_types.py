@@ -13,8 +13,8 @@ from palm.client.client_core import ClientCore
 from palm.client.durable.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.client.durable.streams.tables import StateTable
 from palm.client.durable.unreadable import Unreadable
-from palm.client.jobs.results import run_steps
 from palm.client.options import CallSpec
+from palm.client.steps import run_steps
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.ports.journal import Transaction

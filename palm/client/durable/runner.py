@@ -23,8 +23,7 @@ from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
 from palm.client.durable.sender_context import CaughtUp, Ending, Inputs, JobStopped, Value
 from palm.client.durable.shared_state import OpenChunk, SharedState
 from palm.client.durable.streams.sender import StreamSender
-from palm.client.jobs.results import run_steps
-from palm.client.steps import client_closed_error
+from palm.client.steps import client_closed_error, run_steps
 from palm.core.kinds import kind_named
 from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route

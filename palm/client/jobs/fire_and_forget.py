@@ -15,10 +15,9 @@ from palm.client.client_core import ClientCore
 from palm.client.jobs.async_results import loop_stopped_error
 from palm.client.jobs.failure_log import log_job_error
 from palm.client.jobs.result_wait import ResultWait
-from palm.client.jobs.results import run_steps
 from palm.client.jobs.runner import JobRunner
 from palm.client.missing_servers import WAIT_WARNING_S
-from palm.client.steps import Steps, Wake
+from palm.client.steps import Steps, Wake, run_steps
 from palm.errors import PalmError
 
 _cores: WeakSet[ClientCore] = WeakSet()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from itertools import repeat
 from typing import Any
 
 from palm.client.jobs.result_buffer import Ending, ReducedIndexes, endings_of
@@ -51,16 +52,15 @@ class OutcomeReader:
         job.claim_outcomes()
         self._job = job
         self._ready: deque[tuple[int | None, Ending]] = deque()
-        self._held_back: dict[int, Ending] = {}
-        """In an ordered job, the results and errors that are held back until all earlier messages have finished."""
-        self._next_sequence = 0
 
     def pop(self) -> Outcome | None:
         """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
         job = self._job
         while not self._ready:
-            if not self._read_chunk():
+            if (chunk := job.pop_chunk()) is None:
                 return None
+            sequences = repeat(None) if isinstance(chunk[0], ReducedIndexes) else chunk[0]
+            self._ready.extend(zip(sequences, endings_of(chunk, job.route), strict=False))
         if job.is_abandoned:
             return None
         sequence, ending = self._ready.popleft()
@@ -70,20 +70,3 @@ class OutcomeReader:
             return Outcome(sequence, payload, [], ending)
         outcome = Outcome(sequence, payload, [ending] if isinstance(ending, bytes) else list(ending), None)
         return outcome if job.decoder is None else decode_outcome(outcome, job.decoder, job.route[-1])
-
-    def _read_chunk(self) -> bool:
-        job = self._job
-        chunk = job.pop_chunk()
-        if chunk is None:
-            return False
-        sequences, endings = chunk[0], endings_of(chunk, job.route)
-        if isinstance(sequences, ReducedIndexes):
-            self._ready.extend((None, ending) for ending in endings)
-        elif not job.ordered or job.reduces:
-            self._ready.extend(zip(sequences, endings, strict=True))
-        else:
-            self._held_back.update(zip(sequences, endings, strict=True))
-            while self._next_sequence in self._held_back:
-                self._ready.append((self._next_sequence, self._held_back.pop(self._next_sequence)))
-                self._next_sequence += 1
-        return True

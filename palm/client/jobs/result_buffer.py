@@ -8,11 +8,12 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections import deque
 from collections.abc import Callable
-from itertools import accumulate
+from itertools import accumulate, pairwise
 from typing import Any, Sequence
 
 from palm.client.message_errors import error_of
-from palm.core.message import Payload, Status
+from palm.client.payloads import ResultDecoder
+from palm.core.message import Payload, Status, results_bytes
 from palm.core.route import Route
 from palm.errors import PalmError
 
@@ -43,6 +44,15 @@ def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
     ]
 
 
+def totals_of(chunk: Chunk) -> tuple[int, int, int]:
+    """Return the number of outcomes, how many are successful, and the size of their results."""
+    sequences, payloads, statuses = chunk
+    if statuses is None:
+        return len(sequences), len(sequences), sum(map(len, payloads))
+    successes = sum(status in (Status.OK, Status.MANY) for status in statuses)
+    return len(sequences), successes, sum(map(results_bytes, payloads, statuses))
+
+
 class PartialResults(tuple[bytes, ...]):
     """The results that a function has yielded so far for a message that is still running. Reading these partial results
     does not mark the message as consumed.
@@ -62,10 +72,10 @@ class ResultBuffer:
         self.consumed = 0
         """The number of outcomes that the caller has consumed since the last report to the client engine."""
         self.next_sequence = 0
-        """In an ordered job, the sequence number of the next message to deliver."""
+        """In an ordered job, the sequence number of the next message to queue for the caller."""
         self.ready: deque[bytes] = deque()
-        """Successful results of an unordered job, which the caller can read without calling `pop`. The caller must
-        empty this queue before calling `pop` again.
+        """Successful results, which the caller can read without calling `pop`. The caller must empty this queue
+        before calling `pop` again.
         """
         self._route = route
         self._ordered = ordered
@@ -73,18 +83,16 @@ class ResultBuffer:
         # Indexes into the current batch: the caller has read the outcomes before `_index`, those before `_counted`
         # are included in the totals, and the totals are next updated at `_stop`.
         self._sequences: Sequence[int] = ()
-        self._values: Sequence[Ending] = ()
+        self._values: Sequence[Any] = ()
         self._index = self._counted = self._stop = 0
         self._has_only_results = False
-        """Whether the current chunk has only successful results and the job is unordered."""
+        """Whether the current chunk has exactly one result for each message."""
         self._is_caller_waiting = True
         # The results of the current message, if it does not have exactly one. The message counts as consumed once its
         # last result has been read.
         self._multi_results: tuple[bytes, ...] | None = None
-        self._held_back: dict[int, Ending] = {}
-        # Messages that failed before a reduction have no position in the order of results.
-        self._unordered: deque[Chunk] = deque()
-        self._remaining_results: deque[bytes] = deque()
+        self._held_back: dict[int, Chunk] = {}
+        """In an ordered job, the runs of consecutive outcomes that wait for earlier ones, by first sequence number."""
         self._result_count = self._result_bytes = 0
 
     def put(self, chunk: Chunk, in_order: bool = True) -> bool:
@@ -94,62 +102,63 @@ class ResultBuffer:
         If `in_order` is true, an ordered job must yield these outcomes in the order of their sequence numbers.
         `in_order` is false for the failures of a reduction.
         """
-        if in_order or not self._ordered:
+        if not (self._ordered and in_order):
             self._chunks.append(chunk)
-        else:
-            sequences, payloads, statuses = chunk
-            assert statuses is not None, "only failures are outside the order of a reduction"
-            list_class = ReducedIndexes if isinstance(sequences, ReducedIndexes) else list
-            self._unordered.extend(
-                (list_class([sequence]), [payload], [status])
-                for sequence, payload, status in zip(sequences, payloads, statuses, strict=True)
-            )
+        elif not self._put_in_order(chunk):
+            return False
         was_waiting, self._is_caller_waiting = self._is_caller_waiting, False
         return was_waiting
+
+    def _put_in_order(self, chunk: Chunk) -> bool:
+        """Queue the outcomes whose predecessors have all arrived, and return whether there were any."""
+        sequences, first = chunk[0], self.next_sequence
+        gaps = [index for index, (before, sequence) in enumerate(pairwise(sequences), 1) if sequence != before + 1]
+        for start, stop in pairwise([0, *gaps, len(sequences)] if sequences else ()):
+            self._held_back[sequences[start]] = _slice(chunk, start, stop)
+        while run := self._held_back.pop(self.next_sequence, None):
+            self._chunks.append(run)
+            self.next_sequence += len(run[0])
+        return self.next_sequence > first
 
     def all_chunks(self) -> list[Chunk]:
         """Return all buffered batches of outcomes. The result is valid only if the caller has not consumed any outcome
         yet.
         """
-        return [*self._chunks, *self._unordered]
+        return [*self._chunks, *self._held_back.values()]
 
     def pop(self) -> Outcome | None:
-        """Return the next outcome, in order if the job is ordered, or None if none is available yet."""
-        if self._ordered:
-            return self._pop_ordered()
+        """Return the next outcome, or None if none is available yet."""
+        if self._index == self._stop and not self._advance():
+            return None
         index = self._index
-        if index == self._stop:
-            if not self._advance():
-                return None
-            index = self._index
         self._index = index + 1
-        return self._sequences[index], self._values[index]  # type: ignore[return-value]  # tuples occur only in ordered jobs
+        return self._sequences[index], self._values[index]
 
     def pop_chunk(self) -> Chunk | None:
-        """Return the next batch of outcomes in arrival order, or None. This method does not count the returned outcomes
-        as consumed, so the caller must do so.
+        """Return the next batch of outcomes, or None. This method does not count the returned outcomes as consumed, so
+        the caller must do so.
         """
         self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
-        queue = self._unordered or self._chunks
-        if not queue:
+        if not self._chunks:
             return None
         self._is_caller_waiting = False
-        return queue.popleft()
+        return self._chunks.popleft()
 
     def count_message(self, ending: Ending) -> None:
-        """Count one message of a chunk from `pop_chunk` as consumed."""
+        """Count one message as consumed."""
         self.consumed += 1
         if not isinstance(ending, PalmError):
             self._result_count += 1
             self._result_bytes += len(ending) if isinstance(ending, bytes) else sum(map(len, ending))
 
-    def prefetch(self, decode: Callable[[bytes], Any] | None = None) -> None:
-        """Move the available results from the current batch or message to the `ready` queue. Does nothing unless the
-        job is unordered and they are all successful results. A result that `decode` rejects is left for `pop`.
+    def prefetch(self, decoder: ResultDecoder | None = None) -> None:
+        """Move the available results from the current batch or message to the `ready` queue. Does nothing unless they
+        are all successful results. A result that `decoder` rejects is left for `pop`.
         """
-        if self._has_only_results or (self._multi_results is not None and not self._ordered):
+        if self._has_only_results or self._multi_results is not None:
             results: Any = self._values[self._index : self._stop]
-            if decode is not None:
+            if decoder is not None:
+                decode = decoder.column_decoder()
                 decoded, results = map(decode, results), []
                 try:
                     results.extend(decoded)
@@ -161,8 +170,8 @@ class ResultBuffer:
 
     def pop_results(self, max_count: int, until_bytes: int) -> tuple[Sequence[int], Sequence[bytes], int]:
         """Remove results from the batch that the caller is currently reading. Stop after `max_count` results, or once
-        their total size reaches about `until_bytes` bytes. Nothing is removed unless the job is unordered and the batch
-        has only successful results.
+        their total size reaches about `until_bytes` bytes. Nothing is removed unless the batch has only successful
+        results.
 
         Returns the sequence numbers, the payloads and the total size of the removed results.
         """
@@ -199,96 +208,57 @@ class ResultBuffer:
         while self._index == len(self._values):
             self._sequences, self._values = (), ()
             self._index = self._counted = self._stop = 0
-            self._is_caller_waiting = True  # set before the check, so that any later `put` wakes the caller
-            if not self._chunks:
+            if (chunk := self.pop_chunk()) is None:
                 return False
-            self._is_caller_waiting = False
-            sequences, payloads, statuses = self._chunks.popleft()
-            if statuses is not None and Status.MANY in statuses and not self._ordered:
-                self._advance_to_multi_result(sequences, payloads, statuses)
-            else:
-                self._sequences = sequences
-                self._values = endings_of((sequences, payloads, statuses), self._route)
-            self._has_only_results = statuses is None and not self._ordered
+            self._start_reading(chunk)
         self._stop = min(len(self._values), self._index + self.report_interval)
         return True
 
-    def _advance_to_multi_result(self, sequences: Sequence[int], payloads: list[Payload], statuses: list[int]) -> None:
-        """Start reading a batch of outcomes in which some messages have several results.
+    def _start_reading(self, chunk: Chunk) -> None:
+        """Make a batch the current one.
 
-        If the batch's first message has several results, only that message is read. Otherwise, reading stops just
-        before the first message that has several results. The rest of the batch goes back into the queue.
+        A message that does not have exactly one result is read alone. Reading stops before such a message, or after it
+        if it comes first, and the rest of the batch goes back into the queue.
         """
-        split_at = statuses.index(Status.MANY) or 1
-        if len(sequences) > split_at:
-            self._chunks.appendleft((sequences[split_at:], payloads[split_at:], statuses[split_at:]))
-        results = payloads[0]
-        if statuses[0] == Status.MANY and isinstance(results, tuple):
-            self._sequences = [sequences[0]] * len(results)
-            self._values = self._multi_results = results  # type: ignore[assignment]  # results for a caller are always bytes
-            if not results:
-                self._update_counts()
-        else:
-            self._sequences = sequences[:split_at]
-            self._values = endings_of((sequences[:split_at], payloads[:split_at], statuses[:split_at]), self._route)
-
-    def _pop_ordered(self) -> Outcome | None:
-        held_back = self._held_back
-        if self._unordered and not self._remaining_results:
-            sequences, payloads, statuses = self._unordered.popleft()
-            [error] = endings_of((sequences, payloads, statuses), self._route)
-            assert isinstance(error, PalmError), "only failures are outside the order of a reduction"
-            self._count((error,))
-            return sequences[0], error
-        while not self._remaining_results:
-            while self.next_sequence not in held_back:
-                if self._index == self._stop and not self._advance():
-                    return None
-                held_back[self._sequences[self._index]] = self._values[self._index]
-                self._index += 1
-            sequence = self.next_sequence
-            self.next_sequence += 1
-            value = held_back.pop(sequence)
-            if isinstance(value, bytes | PalmError):
-                self._count((value,))
-                return sequence, value
-            self._multi_results = value
-            self._remaining_results.extend(value)
-            if not value:
-                self._count_multi_result()
-        result = self._remaining_results.popleft()
-        if not self._remaining_results:
-            self._count_multi_result()
-        return self.next_sequence - 1, result
+        sequences, payloads, statuses = chunk
+        self._has_only_results = statuses is None
+        if statuses is not None and Status.MANY in statuses:
+            split_at = statuses.index(Status.MANY) or 1
+            if len(sequences) > split_at:
+                self._chunks.appendleft(_slice(chunk, split_at, None))
+            chunk, results = _slice(chunk, 0, split_at), payloads[0]
+            if statuses[0] == Status.MANY and isinstance(results, tuple):
+                self._sequences = [sequences[0]] * len(results)
+                self._values = self._multi_results = results  # type: ignore[assignment]  # they are always bytes
+                self._update_counts()  # a message without results is consumed at once
+                return
+        self._sequences, self._values = chunk[0], endings_of(chunk, self._route)
 
     def _update_counts(self) -> None:
-        """Add the outcomes read from the current batch to the totals. Ordered jobs do not need this step, because they
-        count each outcome as it is read.
-        """
-        if self._ordered:
-            return
-        index = self._index - len(self.ready)
-        if self._multi_results is None:
-            self._count(self._values[self._counted : index])
-        elif index == len(self._multi_results):
-            self._count_multi_result()
+        """Add the outcomes read from the current batch to the totals."""
+        index, multi_results = self._index - len(self.ready), self._multi_results
+        if multi_results is None:
+            values = self._values[self._counted : index]
+            are_results = self._has_only_results or set(map(type, values)) <= {bytes}
+            results = values if are_results else [value for value in values if isinstance(value, bytes)]
+            self.consumed += len(values)
+            self._result_count += len(results)
+            self._result_bytes += sum(map(len, results))
+        elif index == len(multi_results):
+            self._multi_results = None
+            if type(multi_results) is not PartialResults:
+                self.count_message(multi_results)
         self._counted = index
 
-    def _count_multi_result(self) -> None:
-        """Mark a message as consumed once the caller has read the last of the message's multiple results."""
-        assert self._multi_results is not None
-        if type(self._multi_results) is not PartialResults:
-            self.consumed += 1
-            self._result_count += 1
-            self._result_bytes += sum(map(len, self._multi_results))
-        self._multi_results = None
 
-    def _count(self, values: Sequence[Ending]) -> None:
-        are_results = self._has_only_results or set(map(type, values)) <= {bytes}
-        results: Any = values if are_results else [value for value in values if isinstance(value, bytes)]
-        self.consumed += len(values)
-        self._result_count += len(results)
-        self._result_bytes += sum(map(len, results))
+def _slice(chunk: Chunk, start: int, stop: int | None) -> Chunk:
+    sequences, payloads, statuses = chunk
+    part = sequences[start:stop]
+    return (
+        ReducedIndexes(part) if type(sequences) is ReducedIndexes else part,
+        payloads[start:stop],
+        statuses and statuses[start:stop],
+    )
 
 
 def _can_decode(decode: Callable[[bytes], Any], results: Sequence[Any]) -> bool:

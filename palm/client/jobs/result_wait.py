@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Callable
 
 from palm.client.client_core import ClientCore
-from palm.client.jobs.result_buffer import Outcome
 from palm.client.jobs.runner import JobRunner
 from palm.client.missing_servers import WAIT_WARNING_S
 from palm.client.options import check_seconds
@@ -14,6 +14,7 @@ from palm.client.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.errors import PalmError, WaitTimeout
 from palm.observe.ledger import Ledger
 from palm.runtime.client.engine import ClientEngine
+from palm.runtime.user_code.scope import raise_if
 
 READY_TIMEOUT_S = 30.0
 """The default time that a job waits for its servers to appear."""
@@ -37,25 +38,10 @@ class ResultWait:
         self._ready_timeout_s = core.ready_timeout or self.timeout or READY_TIMEOUT_S
         self._has_warned = False
 
-    def should_yield_error(self, error: PalmError) -> bool:
-        """Return whether the result iterator should yield this error. Raises the error if the job has
-        `errors="raise"`.
-        """
-        if self.job.errors == "raise":
-            raise error
-        return self.job.errors == "yield"
-
-    def take_error(self) -> BaseException | None:
-        """Return and clear the error that failed the whole job, if any."""
-        error, self.job.error = self.job.error, None
-        return error
-
-    def wait(self, wake: Wake) -> Steps[Outcome | None]:
-        """Wait for the next outcome. Returns None at the end of the job, and raises WaitTimeout or NoSuchServer."""
-        return self.wait_for(wake, self.job.pop)
-
     def wait_for(self, wake: Wake, pop: Callable[[], Value | None]) -> Steps[Value | None]:
-        """Like `wait`, but get the next value from the given `pop` function instead of `JobRunner.pop`."""
+        """Wait until `pop` returns a value. Returns None at the end of the job, and raises WaitTimeout or
+        NoSuchServer.
+        """
         job = self.job
         engine = job.engine or (yield from self._wait_for_engine(wake))
         if engine is None:
@@ -72,15 +58,7 @@ class ResultWait:
             if has_ended:
                 yield from self._finish(wake)
                 return None
-            waited_s = stopwatch.seconds()
-            remaining_s = self._time_left(engine, waited_s)
-            if remaining_s <= 0:
-                raise (yield from self._timeout_error(wake, waited_s))
-            if waited_s >= WAIT_WARNING_S and (yield from self._warn_if_servers_missing(wake, engine, remaining_s)):
-                continue
-            yield min(POLL_INTERVAL_S, remaining_s)
-            if self._core.is_closed and job.number is None:
-                raise client_closed_error()
+            yield from self._pause(wake, engine, stopwatch.seconds(), self.timeout)
 
     def wait_for_end(self, wake: Wake, timeout_s: float | None) -> Steps[Ledger]:
         """Wait until every message has ended, and return the job's message counts. Results are discarded unless the
@@ -92,26 +70,15 @@ class ResultWait:
             job.abandon_results()
         engine = job.engine or (yield from self._wait_for_engine(wake))
         if engine is None:
-            raise self.take_error() or client_closed_error()
+            raise job.take_error() or client_closed_error()
         stopwatch = Stopwatch(engine.host.now)
         while not (job.is_closed or (job.has_ended and job.has_reader)):
             waited_s = stopwatch.seconds()
             if timeout_s is not None and waited_s >= timeout_s:
                 description = yield from self._core.call_on_io_thread(wake, job.describe)
                 raise WaitTimeout(f"the job is still running after {timeout_s:g} s: {description}")
-            remaining_s = (
-                self._ready_timeout_s - waited_s if not job.is_ready else self._time_to_stall(engine, waited_s)
-            )
-            if remaining_s <= 0:
-                raise (yield from self._timeout_error(wake, waited_s))
-            if waited_s >= WAIT_WARNING_S and (yield from self._warn_if_servers_missing(wake, engine, remaining_s)):
-                continue
-            yield min(POLL_INTERVAL_S, remaining_s, remaining_s if timeout_s is None else timeout_s - waited_s)
-            if self._core.is_closed and job.number is None:
-                raise client_closed_error()
-        error = self.take_error()
-        if error is not None:
-            raise error
+            yield from self._pause(wake, engine, waited_s, None, inf if timeout_s is None else timeout_s - waited_s)
+        raise_if(job.take_error())
         return job.ledger
 
     def _wait_for_engine(self, wake: Wake) -> Steps[ClientEngine | None]:
@@ -122,26 +89,28 @@ class ResultWait:
             yield POLL_INTERVAL_S
         return self.job.engine
 
-    def _warn_if_servers_missing(self, wake: Wake, engine: ClientEngine, remaining_s: float) -> Steps[bool]:
-        """Warn about missing servers, once per job. Returns whether this call logged the warning."""
-        job = self.job
-        if self._has_warned or job.number is None or job.is_ready:
-            return False
-        self._has_warned = True
-        yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
-        return True
+    def _pause(
+        self, wake: Wake, engine: ClientEngine, waited_s: float, timeout_s: float | None, max_s: float = inf
+    ) -> Steps[None]:
+        """Wait once, for up to `max_s`, unless the time is up. Warn about missing servers once per job instead."""
+        job, remaining_s = self.job, self._time_left(engine, waited_s, timeout_s)
+        if remaining_s <= 0:
+            raise (yield from self._timeout_error(wake, waited_s))
+        if waited_s >= WAIT_WARNING_S and not (self._has_warned or job.is_ready) and job.number is not None:
+            self._has_warned = True
+            yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
+            return
+        yield min(POLL_INTERVAL_S, remaining_s, max_s)
+        if self._core.is_closed and job.number is None:
+            raise client_closed_error()
 
-    def _time_left(self, engine: ClientEngine, waited_s: float) -> float:
-        """Return the seconds left before the current wait times out."""
+    def _time_left(self, engine: ClientEngine, waited_s: float, timeout_s: float | None) -> float:
+        """Return the seconds left before a wait times out. Without `timeout_s`, that depends on the job's progress."""
         job = self.job
         if not job.is_ready:
-            return min(self._ready_timeout_s, self.timeout or self._ready_timeout_s) - waited_s
-        if self.timeout is not None:
-            return self.timeout - waited_s
-        return self._time_to_stall(engine, waited_s)
-
-    def _time_to_stall(self, engine: ClientEngine, waited_s: float) -> float:
-        job = self.job
+            return min(self._ready_timeout_s, timeout_s or inf) - waited_s
+        if timeout_s is not None:
+            return timeout_s - waited_s
         progress_at = None if job.number is None else engine.progress_at(job.number)
         if progress_at is None:
             return POLL_INTERVAL_S

@@ -3,22 +3,17 @@
 from __future__ import annotations
 
 from traceback import walk_tb
-from typing import TYPE_CHECKING, Any, Iterator, Self, TypeVar
+from typing import Iterator, Self, cast
 
 from palm.client.jobs.job import Job, Result
 from palm.client.jobs.message_outcomes import Outcome, OutcomeReader
 from palm.client.jobs.result_buffer import ResultBuffer
-from palm.client.jobs.result_wait import ResultWait
+from palm.client.jobs.result_reader import SKIPPED, ResultReader
 from palm.client.jobs.runner import JobRunner
-from palm.client.steps import Steps
+from palm.client.steps import run_steps
 from palm.errors import PalmError, with_definite
 from palm.ports.host import Signal
 from palm.runtime.user_code.scope import complete, raise_if
-
-if TYPE_CHECKING:
-    from palm.client.jobs.progress import ProgressBar
-
-Value = TypeVar("Value")
 
 _BUFFER_MODULES = {JobRunner.__module__, ResultBuffer.__module__, OutcomeReader.__module__}
 
@@ -30,16 +25,11 @@ class Results(Iterator[Result]):
     the first `next`, the job runs to completion and its results are discarded.
     """
 
-    def __init__(
-        self, job: Job[Result], wait: ResultWait, signal: Signal, owner: object, bar: ProgressBar | None = None
-    ) -> None:
-        """Create the iterator. `owner` is the client, which the iterator keeps alive."""
+    def __init__(self, job: Job[Result], reader: ResultReader, signal: Signal) -> None:
         self.job = job
-        self._runner = wait.job
-        self._wait = wait
+        self._runner = reader.job
+        self._reader = reader
         self._signal = signal
-        self._owner = owner
-        self._bar = bar
 
     def __iter__(self) -> Self:
         return self
@@ -49,29 +39,21 @@ class Results(Iterator[Result]):
             return self._runner.buffer.ready.popleft()  # type: ignore[return-value]  # never holds errors
         except IndexError:
             pass  # take the slow path
-        job, wait = self._runner, self._wait
+        job, reader, signal = self._runner, self._reader, self._signal
         try:
-            while True:
-                outcome = job.pop() or run_steps(wait.wait(self._signal.set), self._signal)
-                if outcome is None:
-                    raise wait.take_error() or StopIteration
-                value: Any = outcome[1]
-                is_result = isinstance(value, bytes)
-                if is_result and job.decoder is not None:
-                    value, is_result = job.decoder.try_decode(outcome[0], value, job.route[-1])
-                if is_result or wait.should_yield_error(value):
-                    if self._bar is not None:
-                        self._bar.step()
-                    else:
-                        job.buffer.prefetch(None if job.decoder is None else job.decoder.column_decoder())
-                    return value  # type: ignore[no-any-return]  # an error only with errors="yield"
+            while item := reader.pop() or run_steps(reader.waits.wait_for(signal.set, reader.pop), signal):
+                value: Result = reader.value_of(item)
+                if value is not SKIPPED:
+                    if reader.bar is None:
+                        job.buffer.prefetch(job.decoder)
+                    return value
+            raise job.take_error() or StopIteration
         except BaseException as error:  # re-raised
             _fail_if_interrupted(job, error)
-            if self._bar is not None:
-                self._bar.stop()  # free the terminal line for the traceback
-            del self  # so that a saved traceback does not keep the job alive
-            if scope := job.take_scope():
-                raise_if(complete(scope.leave(error)))
+            try:
+                raise_if(complete(reader.leave(error)))
+            finally:
+                del self  # so that a saved traceback does not keep the job alive
             raise
 
     def outcomes(self) -> Iterator[Outcome]:
@@ -90,48 +72,20 @@ class Results(Iterator[Result]):
             for outcome in client.map(["one", "two"], "text.upper").outcomes():
                 print(outcome.payload, outcome.error or outcome.results)
         """
-        return _Outcomes(self)
+        self._reader.read_outcomes()
+        return cast(Iterator[Outcome], self)
 
     def close(self) -> None:
         """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
-        if scope := self._runner.take_scope():
-            raise_if(complete(scope.leave(None)))
+        raise_if(complete(self._reader.leave(None)))
 
     def __del__(self) -> None:
-        job = getattr(self, "_runner", None)
-        if job is not None:
-            job.abandon_results()
-            if scope := job.take_scope():
-                scope.drop()
+        if reader := getattr(self, "_reader", None):
+            reader.drop()
 
     def __repr__(self) -> str:
         return f"<results of the job to {' -> '.join(map(str, self._runner.route))}: iterate over them, or job.wait()>"
-
-
-class _Outcomes(Iterator[Outcome]):
-    """The iterator that `Results.outcomes` returns. Unlike a generator, it can continue after raising a timeout."""
-
-    def __init__(self, results: Results[Any]) -> None:
-        self._results = results
-        self._reader = OutcomeReader(results._runner)
-
-    def __next__(self) -> Outcome:
-        results, pop = self._results, self._reader.pop
-        try:
-            outcome = pop() or run_steps(results._wait.wait_for(results._signal.set, pop), results._signal)
-            if outcome is None:
-                raise results._wait.take_error() or StopIteration
-        except BaseException as error:  # re-raised
-            _fail_if_interrupted(results._runner, error)
-            if results._bar is not None:
-                results._bar.stop()
-            if scope := results._runner.take_scope():
-                raise_if(complete(scope.leave(error)))
-            raise
-        if results._bar is not None:
-            results._bar.step()
-        return outcome
 
 
 def _fail_if_interrupted(job: JobRunner, error: BaseException) -> None:
@@ -147,16 +101,3 @@ def _fail_if_interrupted(job: JobRunner, error: BaseException) -> None:
                 False,
             )
         )
-
-
-def run_steps(steps: Steps[Value], signal: Signal) -> Value:
-    """Drive a `Steps` generator to completion, blocking on the signal whenever it yields a wait."""
-    try:
-        wait_s = next(steps)
-        while True:
-            wait_s = steps.send(signal.wait(wait_s))
-    except StopIteration as end:
-        value: Value = end.value
-        return value
-    finally:
-        steps.close()

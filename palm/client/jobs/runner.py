@@ -10,7 +10,7 @@ from typing import Any, AsyncIterable, Callable, Iterable, Iterator, Sequence
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.client.jobs.failure_log import FailureLog, log_job_error
 from palm.client.jobs.list_feed import ListFeed
-from palm.client.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer
+from palm.client.jobs.result_buffer import Chunk, Ending, Outcome, ReducedIndexes, ResultBuffer, totals_of
 from palm.client.jobs.retained_payloads import RetainedPayloads
 from palm.client.jobs.streamed_results import StreamedResults
 from palm.client.message_errors import dead_letters_of, with_reduction_key
@@ -19,7 +19,7 @@ from palm.client.options import Errors
 from palm.client.payloads import ResultDecoder, encoded_payload, results_have_marks
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
-from palm.core.message import Early, Status, results_bytes
+from palm.core.message import Early
 from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError, PayloadTooLarge
 from palm.observe.ledger import Ledger
@@ -191,7 +191,7 @@ class JobRunner:
         self._claim_results()
 
     def pop_chunk(self) -> Chunk | None:
-        """Return the next batch of outcomes in arrival order, or None if there is none yet.
+        """Return the next batch of outcomes, or None if there is none yet.
 
         The caller must then mark the outcomes as consumed with `report_chunk` or `count_message`.
         """
@@ -203,7 +203,7 @@ class JobRunner:
             self.report_consumed()
 
     def report_chunk(self, chunk: Chunk) -> None:
-        self.report(*_totals_of(chunk))
+        self.report(*totals_of(chunk))
 
     def _new_buffer(self) -> ResultBuffer:
         return ResultBuffer(self.route, ordered=self.ordered, report_interval=self._report_interval)
@@ -214,6 +214,11 @@ class JobRunner:
         """
         scope, self.scope = self.scope, None
         return scope
+
+    def take_error(self) -> BaseException | None:
+        """Return and clear the error that failed the whole job, if any."""
+        error, self.error = self.error, None
+        return error
 
     def report_consumed(self) -> None:
         """Report to the client engine how many results the caller has consumed. Called periodically, and before the
@@ -237,10 +242,8 @@ class JobRunner:
             if job is not None:
                 self._report_interval = self.buffer.report_interval = max(1, job.window.size >> 2)
 
-        try:
+        with suppress(ClientClosed):  # the window no longer matters
             self._world.submit(report)
-        except ClientClosed:
-            pass  # the window no longer matters
 
     # -- reading and encoding the payloads ----------------------------------------------------------------------------
 
@@ -486,16 +489,13 @@ class JobRunner:
             self.buffer.ready.clear()
         if self.engine is None and self.has_ended:
             self._log_start_error()
-        try:
-            if self._world is not None:
+        if self._world is not None:
+            with suppress(ClientClosed):  # the job has already stopped
                 self._world.submit(self._start_discarding)
-        except ClientClosed:
-            pass  # the job has already stopped
 
     def _log_start_error(self) -> None:
         """Log the error of a job that never started, since no caller will see it."""
-        if self.error is not None and not (self.has_reader or self._watchers):
-            error, self.error = self.error, None
+        if not (self.has_reader or self._watchers) and (error := self.take_error()) is not None:
             log_job_error(logging.getLogger("palm.client"), self.route, error)
 
     def disown_after_fork(self) -> None:
@@ -533,7 +533,7 @@ class JobRunner:
             "only an open job has results"
         )
         sequences, payloads, statuses = chunk
-        count, successes, size = _totals_of(chunk)
+        count, successes, size = totals_of(chunk)
         self.engine.taken(self.number, count, successes, size)
         if statuses is not None and successes < count:
             self._failure_log.log_failures(sequences, payloads, statuses, self.engine.host.now())
@@ -564,12 +564,3 @@ class JobRunner:
             )
         self._is_reading = not self.is_abandoned
         return self._is_reading
-
-
-def _totals_of(chunk: Chunk) -> tuple[int, int, int]:
-    """Return the number of outcomes, how many are successful, and the size of their results."""
-    sequences, payloads, statuses = chunk
-    if statuses is None:
-        return len(sequences), len(sequences), sum(map(len, payloads))
-    successes = sum(status in (Status.OK, Status.MANY) for status in statuses)
-    return len(sequences), successes, sum(map(results_bytes, payloads, statuses))

@@ -17,8 +17,7 @@ from math import inf
 from typing import Callable, Iterator, Mapping, TypeVar
 
 from palm.client.client_core import ClientCore
-from palm.client.jobs.results import run_steps
-from palm.client.steps import Steps, Wake
+from palm.client.steps import Steps, Wake, run_steps
 from palm.client.tasks import blocking, notices
 from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, TaskOutcome
 from palm.client.tasks.ready_queues import ReadyQueues
@@ -28,6 +27,7 @@ from palm.client.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, task
 from palm.core.event import TasksCancelled
 from palm.errors import PalmError
 from palm.ports.journal import journal_timeout
+from palm.runtime.client.engine import ClientEngine
 from palm.runtime.user_code.declarations.capacity import Capacity
 
 HEARTBEAT_INTERVAL_S = 2.0
@@ -343,9 +343,8 @@ class Dispatcher:
         ]
         if late:
             try:
-                engine = self._run_steps(self._core.connect)
                 instances = self._run_steps(
-                    lambda wake: self._core.await_on_io_thread(wake, engine.instances, HEARTBEAT_INTERVAL_S / 2)
+                    lambda wake: self._core.await_on_io_thread(wake, ClientEngine.instances, HEARTBEAT_INTERVAL_S / 2)
                 )
                 late = [id for id in late if all(instance.peer != id for instance in instances)]
             except PalmError:
