@@ -29,7 +29,9 @@ async def execute_request(server: object, request: FunctionRequest) -> bytes:
             text = f"{request.key} was not requested: the deadline of the current message has passed"
             raise with_definite(DeadlineExpired(text), True)
         if request.op == RequestKind.CALL:
-            result = await nested.acall(server, request.key, request.value, None, request.timeout_s, request.headers)
+            result = await nested.acall(
+                server, request.key, request.value, timeout=request.timeout_s, headers=request.headers
+            )
             return encode_answer(request.number, call_result(result))
         store = nested.astore(server)
         store._operations.timeout = min(filter(None, (request.timeout_s, store._operations.timeout)), default=None)

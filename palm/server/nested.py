@@ -1,4 +1,4 @@
-"""Calls and store operations made from inside a server function.
+"""Calls, tasks and store operations made from inside a server function.
 
 Each server process has one client for these requests, created on first use. A call inherits the headers, trace id,
 priority and remaining deadline of the message being processed.
@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import asyncio
 from functools import partial
-from typing import Any, Callable, Mapping
+from typing import Any, Callable, Mapping, TypedDict
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
 from palm.client.client_core import ClientCore
 from palm.client.middleware import Headers
-from palm.client.steps import Steps, Wake
 from palm.client.store.handles import AsyncStore, Store, StoreOperations
+from palm.client.tasks.requests import TaskOptions
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
@@ -24,6 +24,13 @@ from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.server.store_origin import Origins
 from palm.wire.metadata import metadata_of
+
+
+class NestedCallOptions(TypedDict, total=False):
+    """The options of a server's `call` and `remote` that do not affect the result type."""
+
+    timeout: float | None
+    headers: Headers
 
 
 class Nested:
@@ -63,68 +70,51 @@ def nested(server: object) -> Nested:
     return context_of(server).get_or_create(Nested, Nested)
 
 
-def is_on_event_loop(work: Work | None) -> bool:
-    """Whether a blocking call would stall an `async def` function's event loop. The result is False in a thread that
-    the function started with `asyncio.to_thread`. Such a thread works on the same message as the function, but does not
-    run the event loop and is therefore allowed to block.
+def blocking_client(server: object, method: str, remedy: str = "") -> Client:
+    """Return the process's `Client`, for the server's `method`.
+
+    Raises BadRequest if that would stall the event loop of an `async def` function. A thread that the function started
+    with `asyncio.to_thread` works on the same message, but does not run the loop and is therefore allowed to block.
     """
-    return work is not None and work.awaits and asyncio._get_running_loop() is not None
-
-
-def call(
-    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
-) -> Any:
     work = CURRENT.get()
-    if is_on_event_loop(work):
-        raise BadRequest(
-            "self.call would block the event loop in an async function: use `await self.acall(...)`, "
-            "or `self.aremote` in place of `self.remote`"
-        )
-    options = _inherited(work, route, headers)
-    client = nested(server).client
-    return client.call(route, payload, returns=returns, timeout=timeout, **options)
+    if work is not None and work.awaits and asyncio._get_running_loop() is not None:
+        remedy = remedy or f"`self.a{method}`"
+        raise BadRequest(f"self.{method} would block the event loop in an async function: use {remedy}")
+    return nested(server).client
 
 
-async def acall(
-    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
-) -> Any:
-    options = _inherited(CURRENT.get(), route, headers)
-    client = nested(server).aclient
-    return await client.call(route, payload, returns=returns, timeout=timeout, **options)
+def async_client(server: object) -> AsyncClient:
+    return nested(server).aclient
 
 
-def stream(
-    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
-) -> Any:
-    work = CURRENT.get()
-    if is_on_event_loop(work):
-        raise BadRequest("self.remote would block the event loop in an async function: use `self.aremote`")
-    options = _inherited(work, route, headers)
-    return nested(server).client.stream(route, payload, returns=returns, timeout=timeout, **options)
+def call(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
+    client = blocking_client(server, "call", "`await self.acall(...)`, or `self.aremote` in place of `self.remote`")
+    return client.call(route, payload, **_call_options(route, options))
 
 
-def astream(
-    server: object, route: RouteText, payload: Any, returns: Any, timeout: float | None, headers: Headers = None
-) -> Any:
-    options = _inherited(CURRENT.get(), route, headers)
-    return nested(server).aclient.stream(route, payload, returns=returns, timeout=timeout, **options)
+async def acall(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
+    return await async_client(server).call(route, payload, **_call_options(route, options))
+
+
+def stream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
+    return blocking_client(server, "remote").stream(route, payload, **_call_options(route, options))
+
+
+def astream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
+    return async_client(server).stream(route, payload, **_call_options(route, options))
 
 
 def store(server: object) -> Store:
     """Return a blocking handle on the server's own store."""
-    client = nested(server).client
-
-    def run_steps(steps: Callable[[Wake], Steps[object]]) -> object:
-        if is_on_event_loop(CURRENT.get()):
-            raise BadRequest("self.store would block the event loop in an async function: use `await self.astore...`")
-        return client._palm_run_steps_inline(steps)
-
-    return Store(_store_operations(server), run_steps)
+    return Store(
+        _store_operations(server),
+        lambda steps: blocking_client(server, "store", "`await self.astore...`")._palm_run_steps_inline(steps),
+    )
 
 
 def astore(server: object) -> AsyncStore:
     """Return an asyncio handle on the server's own store."""
-    return AsyncStore(_store_operations(server), nested(server).aclient._palm_run_steps)
+    return AsyncStore(_store_operations(server), async_client(server)._palm_run_steps)
 
 
 def _store_operations(server: object) -> StoreOperations:
@@ -141,29 +131,32 @@ def _time_left() -> float | None:
     return None if work is None or work.expires is None else max(0.001, (work.expires - work.now()) / 1e9)
 
 
-def _inherited(work: Work | None, route: RouteText, headers: Headers) -> dict[str, Any]:
-    """Return the call options that are inherited from the message being processed.
+def _call_options(route: RouteText, options: dict[str, Any]) -> dict[str, Any]:
+    """Add what a call inherits from the message being processed to its `options`, and return them.
 
     Raises DeadlineExpired if that message's deadline has passed.
     """
-    if work is None:
-        return {"headers": headers}
-    batch, trace = work.batch, b""
+    if (work := CURRENT.get()) is None:
+        return options
+    batch = work.batch
     if batch.metadata or batch.header.metadata or batch.header.trace:
-        headers, trace = inherited_metadata(work, headers)
+        options["headers"], options["trace"] = _inherited_metadata(work, options.get("headers"))
     remaining_s = None if work.expires is None else (work.expires - work.now()) / 1e9
     if remaining_s is not None and remaining_s <= 0:
         text = f"{parse_route(route)[0]} was not called: the deadline of the current message has passed"
         raise with_definite(DeadlineExpired(text), True)
-    return {
-        "deadline": remaining_s,
-        "trace": trace,
-        "priority": batch.header.effective_priority // 2,
-        "headers": headers,
-    }
+    return options | {"deadline": remaining_s, "priority": batch.header.effective_priority // 2}
 
 
-def inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
+def task_options(options: TaskOptions) -> TaskOptions:
+    """Return a task's `options` with the headers and trace id that it inherits from the message being processed."""
+    if (work := CURRENT.get()) is None:
+        return options
+    headers, trace = _inherited_metadata(work, options.get("headers"))
+    return options | {"headers": headers, "trace": options.get("trace") or trace}
+
+
+def _inherited_metadata(work: Work, headers: Headers) -> tuple[Headers, bytes]:
     """Return the headers and the trace id for a call that a server function makes. The headers are the current
     message's headers merged with the argument `headers`, and the trace id is the current message's trace id.
 
