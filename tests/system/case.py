@@ -83,6 +83,18 @@ def job_by_stages(route: list[Any], payloads: list[bytes]) -> Iterator[list[Slot
         yield messages
 
 
+def calls_in(route: list[Any], payloads: list[bytes]) -> int:
+    """Count the calls of functions that a job makes. Forks and generators multiply them."""
+    calls = 0
+    for element, messages in zip(route, job_by_stages(route, payloads), strict=False):
+        inputs = [slot for slots in messages for slot in slots if slot is not None]
+        calls += len(inputs)
+        if isinstance(element, Fork):
+            results = [result for payload in inputs for result in model_of(element.function)[1](payload)]
+            calls += sum(calls_in(getattr(element, branch), [result]) for branch, result in results)
+    return calls
+
+
 def text_of(route: list[Any]) -> RouteText:
     return [part for element in route for part in element.text()]
 
@@ -176,7 +188,8 @@ MAX_JOB_BYTES = 30 * 1024 * 1024
 
 
 @st.composite
-def cases(draw: st.DrawFn) -> Case:
+def cases(draw: st.DrawFn, max_calls: int | None = None) -> Case:
+    """Generate cases. With `max_calls`, a route on which messages multiply gets fewer of them."""
     case = Case(
         route=draw(routes),
         clients=draw(st.sampled_from([1, 1, 2])),
@@ -188,6 +201,9 @@ def cases(draw: st.DrawFn) -> Case:
         service_s=draw(st.sampled_from([0.002, 0.05, 0.0])),
         pause_s=draw(st.sampled_from([0.05, 0.0, 0.2])),
     )
+    if max_calls is not None:
+        calls_per_message = case.clients * calls_in(case.route, [b"0,", b"1,"]) // 2
+        case = replace(case, messages=min(case.messages, max(2, max_calls // calls_per_message)))
     if case.payload_bytes and case.peak_bytes() > MAX_JOB_BYTES:
         case = replace(case, payload_bytes=0)
     names = [f"{server}[{index}]" for server in case.servers() for index in range(case.instances)]

@@ -41,7 +41,7 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
         # Skip `explain`, which traces every line and is several times slower. A replay is more informative.
         phases=[Phase.generate, Phase.shrink],
     )
-    @given(case=cases())
+    @given(case=cases(max_calls=None if EXTRA_CASES else 300))
     def each(case: Case) -> None:
         note(f'replay: python -m tests.system "{case!r}"')
         run_case(case, inspect)
