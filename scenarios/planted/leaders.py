@@ -154,7 +154,7 @@ BUGS = (
     # -- leaders and their workers -------------------------------------------------------------------------------------
     Planted(
         "answer-of-the-wrong-worker",
-        "core.parallel.dispatch:Dispatch._pop_answered",
+        "core.parallel.unit_table:_pop_indexed",
         remove_statements("worker"),
         "a leader accepts a result from a worker after reassigning its message",
         {"real/worker-frozen": "Error", "butterfly/worker-frozen": "Error"},

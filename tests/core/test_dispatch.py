@@ -114,7 +114,7 @@ def test_suspect_with_two_deaths_runs_alone():
     assert dispatch.assign(2)[0] == []
     assert assigned_to(dispatch.assign(1 + CRASH_WINDOW_NS)[0], B) == [10]
     assert dispatch.has_waiting, "the leader assigns only while has_waiting is true"
-    assert dispatch.on_answered(B, HEADER, [0, 10]) == [(1, [0]), (2, [1])]
+    assert dispatch.on_answered(B, HEADER, [0, 10]) == [(1, [0]), (2, range(1, 2))]
     assert assigned_to(dispatch.assign(2 + CRASH_WINDOW_NS)[0], B) == [1]
 
 
@@ -648,3 +648,18 @@ def test_expired_election_result_does_not_grant_leadership():
     leadership = Leadership()
     assert not leadership.renew(5, 100, 100)
     assert not leadership.is_valid(101)
+
+
+def test_answers_in_order_need_no_entry_for_each_message():
+    """This holds again after an answer out of order, which indexes only the messages that exist at that time."""
+    dispatch = dispatch_with(a=100)
+    dispatch.table.add(1, batch_of(*range(10)), None)
+    dispatch.assign(0)
+    assert dispatch.on_answered(A, HEADER, [0, 1, 2]) == [(1, range(3))] and not dispatch.table._unit_of
+    assert dispatch.on_answered(B, HEADER, [3, 4]) == []
+    assert dispatch.on_answered(A, HEADER, [3, 5, 2, 4]) == [(1, [0, 1, 3])]
+    dispatch.table.add(2, batch_of(*range(10, 20)), None)
+    dispatch.assign(0)
+    assert dispatch.on_answered(A, HEADER, range(6, 15)) == [(1, [0, 1, 2, 3]), (2, range(4, 9))]
+    assert not dispatch.table._unit_of and dispatch.workers[A].unfinished == 5
+    assert list(dispatch.table.unit_of[HEADER]) == list(range(15, 20))

@@ -7,9 +7,8 @@ module does not deal with connections or elections.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from itertools import filterfalse
-from typing import Collection, Iterable, Iterator, Mapping, NamedTuple, Sequence
+from typing import Collection, Iterable, Mapping, NamedTuple, Sequence
 
 from msgspec import structs
 
@@ -147,7 +146,7 @@ class Dispatch:
         """
         groups: dict[int, Sequence[int]] = {}
         state, flow, count = self.workers.get(worker), header.flow, 0
-        for unit, indices in self._pop_answered(worker, header, sequences):
+        for unit, indices in self.table.pop_answered(worker, header, sequences):
             assert state is not None, "a lost worker's units are reassigned"
             unit.unfinished -= len(indices)
             flow, count = unit.flow, count + len(indices)
@@ -169,31 +168,6 @@ class Dispatch:
             for sequence in filterfalse(self.table.unit_of.get(header, {}).__contains__, sequences):
                 self.table.suspects.deaths.pop((header, sequence), None)
         return list(groups.items())
-
-    def _pop_answered(
-        self, worker: Peer, header: Header, sequences: Sequence[int]
-    ) -> Iterator[tuple[WorkUnit, Sequence[int]]]:
-        """Remove those of the messages that are assigned to the worker. Yield their units, each with the indices of its
-        messages in `sequences`.
-        """
-        start = 0
-        while start < len(sequences) and (leading := self.table.pop_leading(worker, header, sequences, start)):
-            unit, count = leading
-            yield unit, range(start, start + count)
-            start += count
-        unit_of = self.table.unit_of.get(header) if start < len(sequences) else None
-        if unit_of is None:
-            return
-        indices_by_unit: dict[WorkUnit, list[int]] = defaultdict(list)
-        for index, sequence in enumerate(sequences[start:], start):
-            holder = unit_of.get(sequence)
-            if holder is None or holder.worker != worker:
-                continue
-            del unit_of[sequence]
-            indices_by_unit[holder].append(index)
-        if not unit_of:
-            del self.table.unit_of[header]
-        yield from indices_by_unit.items()
 
     def requeue_all_of(self, worker: Peer) -> None:
         """Requeue the messages of a worker that has become unable to run its functions. At-most-once messages are not

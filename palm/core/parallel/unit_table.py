@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from heapq import heapify, heappop, heappush
-from typing import Collection, Iterable, NamedTuple, Sequence
+from itertools import islice
+from typing import Collection, Iterable, Iterator, NamedTuple, Sequence
 
 from palm.core.delivery.quarantine import dead_instances_at_target
 from palm.core.message import Batch, Death, Header, Peer, TaskKind, select_messages
 from palm.core.parallel.suspects import Suspects
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 
-MAX_UNIT_MESSAGES = 512
+MAX_UNIT_MESSAGES = 1_024
 """The maximum number of messages in one `WorkUnit`. Splitting a unit copies the remainder, so units are kept small."""
 
 
@@ -95,24 +97,38 @@ class UnitTable:
         if self._unit_starting_at.setdefault(_start_of(unit), unit) is not unit:
             self.index(unit)
 
-    def pop_leading(
-        self, worker: Peer, header: Header, items: Sequence[int], start: int
-    ) -> tuple[WorkUnit, int] | None:
-        """If `items[start:]` begins like an unindexed unit of the worker, remove the messages that they have in common.
-        Return the unit and the number of messages removed, or None if there is no such unit.
+    def pop_answered(
+        self, worker: Peer, header: Header, items: Sequence[int]
+    ) -> Iterator[tuple[WorkUnit, Sequence[int]]]:
+        """Stop tracking those of the messages that are assigned to the worker. Yield their units, each with the indices
+        of its messages in `items`. The caller must update `WorkUnit.unfinished` before it takes the next unit.
         """
-        unit = self._unit_starting_at.get((header, items[start : start + 1][0]))
-        if unit is None or unit.worker != worker:
-            return None
+        start = 0
+        while start < len(items):
+            first = items[start : start + 1][0]  # an index other than 0 would expand a range of parts
+            unit = self._unit_starting_at.get((header, first))
+            if unit is not None and unit.worker == worker and (count := self._pop_leading(unit, items, start)):
+                yield unit, range(start, start + count)
+            else:
+                # Use the existing entries if possible. Otherwise one indexed unit would cause the next to be indexed.
+                unit_of = self._unit_of if first in self._unit_of.get(header, ()) else self.unit_of
+                count, indices_by_unit = _pop_indexed(unit_of.get(header, {}), worker, items, start)
+                if not unit_of.get(header, True):
+                    del unit_of[header]
+                yield from indices_by_unit.items()
+            start += max(1, count)
+
+    def _pop_leading(self, unit: WorkUnit, items: Sequence[int], start: int) -> int:
+        """Remove the first messages of an unindexed unit if `items[start:]` has the same, and return their number."""
         answered = items[start : start + unit.unfinished]
         count, leading = len(answered), unit.messages.sequences[: len(answered)]
         if answered != leading and list(answered) != list(leading):
-            return None
+            return 0
         del self._unit_starting_at[_start_of(unit)]
         if count < unit.unfinished:
             unit.messages = select_messages(unit.messages, range(count, unit.unfinished))
             self._index_lazily(unit)
-        return unit, count
+        return count
 
     def record_deaths(self, header: Header, sequences: Iterable[int], deaths: Sequence[Death]) -> None:
         """Record the worker crashes that the client has reported for these messages. The client may know of crashes
@@ -149,13 +165,15 @@ class UnitTable:
         backlog.popleft(head.flow, min(max_count, head.unfinished))
         if head.unfinished <= max_count:
             return head
-        unit, rest = head.subset(range(max_count)), head.subset(range(max_count, head.unfinished))
-        is_indexed = self._unit_starting_at.get(_start_of(head)) is not head
-        if not is_indexed:
-            del self._unit_starting_at[_start_of(head)]
-        for piece in (unit, rest):
-            (self.index if is_indexed else self._index_lazily)(piece)
-        backlog.put_back(rest)
+        unit = head.subset(range(max_count))
+        head.messages = select_messages(head.messages, range(max_count, head.unfinished))
+        head.unfinished -= max_count
+        if self._unit_starting_at.get(start := _start_of(unit)) is head:
+            self._unit_starting_at[start] = unit
+            self._index_lazily(head)
+        else:
+            self.index(unit)
+        backlog.put_back(head)
         return unit
 
     def remove_waiting(self, units: Collection[WorkUnit]) -> None:
@@ -179,6 +197,22 @@ class UnitTable:
             self.suspects.deaths.pop((header, sequence), None)
         if not unit_of:
             del self.unit_of[header]
+
+
+def _pop_indexed(
+    unit_of: dict[int, WorkUnit], worker: Peer, items: Sequence[int], start: int
+) -> tuple[int, dict[WorkUnit, list[int]]]:
+    """Remove the entries of `items[start:]`, up to the first item that is not assigned to the worker. Return the number
+    of entries removed, and the indices of their items by unit.
+    """
+    indices_by_unit: dict[WorkUnit, list[int]] = defaultdict(list)
+    for index, item in enumerate(islice(items, start, None), start):
+        unit = unit_of.get(item)
+        if unit is None or unit.worker != worker:
+            return index - start, indices_by_unit
+        del unit_of[item]
+        indices_by_unit[unit].append(index)
+    return len(items) - start, indices_by_unit
 
 
 def _start_of(unit: WorkUnit) -> tuple[Header, int]:
