@@ -94,13 +94,13 @@ def test_blocked_chunk_may_include_results_for_the_caller() -> None:
     server.post(ControlReceived(two, Pong(1, in_flight=CHUNK_RESULTS)))
     server.receive(0, 1, header=Header(JOB, parse_route(["one.f", [["two.g"], ["two.f"]]]), 0))
     [invoke] = server.of(Invoke)
-    split = _empty_results(CHUNK_RESULTS)
+    split = _empty_results(CHUNK_RESULTS - 1)
     server.post(Finished(invoke.invoke_id, [0, 1], [b"", split], [Status.EMPTY, Status.MANY]))
     server.advance(0.1)
     assert server.sent() == []
     server.post(ControlReceived(two, Pong(latest_ping(server, two))))
     server.advance(0.1)
-    assert len(server.sent_to(two)) == CHUNK_RESULTS and [item.sequence for item in server.sent_to(CLIENT)] == [0]
+    assert len(server.sent_to(two)) == CHUNK_RESULTS - 1 and [item.sequence for item in server.sent_to(CLIENT)] == [0]
 
 
 def test_messages_are_sent_one_at_a_time_per_job_and_jobs_take_turns() -> None:

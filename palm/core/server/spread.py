@@ -63,11 +63,13 @@ def spread(
             pieces = _split_pieces(header, items[start:stop], payloads[start:stop], may_pack=may_pack)
         else:
             pieces = _copied_pieces(header, items[start:stop], payloads[start:stop], status, fork)
-        for piece in pieces:
-            if size >= CHUNK_RESULTS:
+        for piece in map(list, pieces):
+            count = sum(len(results[0]) if type(results[0]) is tuple else len(results) for _, _, results in piece)
+            if size and size + count > CHUNK_RESULTS:
                 yield _with_headers(header, chunk)
                 chunk.clear()
                 size = 0
+            size += count
             for stage, ids, results in piece:
                 is_packed = type(results[0]) is tuple
                 key = stage, isinstance(ids[0], Part), is_packed
@@ -75,7 +77,6 @@ def spread(
                 columns[1].extend(results)
                 columns[2].extend([Status.OK if status == Status.MANY else status] * len(results))
                 chunk[key] = concatenate_ids(columns[0], ids), columns[1], columns[2]
-                size += len(results[0]) if is_packed else len(results)
     yield _with_headers(header, chunk)
 
 
