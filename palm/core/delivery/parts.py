@@ -124,7 +124,7 @@ class PartRanges(Sequence[int]):
             return Part(self.ranges[0].sequence, self.ranges[0].group, self.ranges[0].positions.start)
         if isinstance(index, slice) and (indices := range(self._length)[index]) and indices.step == 1:
             return self if len(indices) == self._length else self._slice(indices.start, indices.stop)
-        return self._as_list()[index]
+        return (self._parts or self._as_list())[index]
 
     def __eq__(self, other: object) -> bool:
         if isinstance(other, PartRanges):
