@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 
 import pytest
 
@@ -67,3 +68,23 @@ def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, k
     letter = b"f" if branch == "work.frail" else b"t"
     whole = [b"%b%b|%bt" % (payload, letter, payload) for payload in payloads if payload != b"kill"]
     assert sorted(end for end in ends if isinstance(end, bytes)) == sorted(whole)
+
+
+class Stamp(SourceServer):
+    def copy(self, message):
+        return b"%b:%d" % (message, random.getrandbits(32))
+
+
+@pytest.mark.parametrize("victim", ["work", "zipped"])
+def test_zip_never_mixes_two_executions_when_instances_die_amid_batches(victim: str) -> None:
+    """A source dies too, so its messages run again while their other branch waits in the sink."""
+    payloads = [b"%d" % number for number in range(300)]
+    with simulate(Stamp, name="stamp", instances=2, seed=3) as sim:
+        sim.serve(Work, name="work", instances=2)
+        sim.serve(Zipped, name="zipped", instances=2)
+        sim.when("handling", lambda name: (sim.crash(name), sim.crash("stamp[0]")), nth=150, who=victim)
+        results = list(sim.client().map(payloads, ["stamp.copy", [["work.frail"], ["work.tag"]], "zipped.all"]))
+        assert sim.count("crashed") == 2 and sim.count("redelivered")
+    branches = [result.split(b"|") for result in results]
+    assert all(first[:-1] == second[:-1] and first[-1:] + second[-1:] == b"ft" for first, second in branches)
+    assert sorted(first.partition(b":")[0] for first, _ in branches) == sorted(payloads)
