@@ -70,8 +70,8 @@ class Executor(Protocol):
     ) -> None:
         """Call `run(item)` for each item, one at a time and in order, after all previously submitted work.
 
-        `run_all(items)` must be equivalent to calling `run` for each item. If the items run quickly, the executor may
-        call `run_all` once instead of calling `run` for each item.
+        `run_all(items)` must be equivalent to calling `run` for each item, except that it may stop after any item. The
+        executor may call it instead of `run`, so pass it only if no outcome is needed before the later ones.
 
         `label` identifies the kind of work. The executor may choose a thread based on how long earlier work with this
         label took.

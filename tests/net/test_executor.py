@@ -12,7 +12,7 @@ from typing import Any, Callable
 
 import pytest
 
-from palm.net.threads.executor import ThreadExecutor
+from palm.net.threads.executor import INLINE_BUDGET_NS, ThreadExecutor
 
 
 def _interrupted(item: object) -> object:
@@ -94,7 +94,7 @@ async def _run_until_classified_as_quick(executor: ThreadExecutor) -> None:
 
 def test_quick_work_runs_on_the_loop_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """All work classified as quick runs on the loop, even in a burst. Timers and sockets are served between slices."""
-    clock_ns = count(step=100_000)
+    clock_ns = count(step=INLINE_BUDGET_NS // 10)
     # On a virtual machine, steal time counts as this thread's CPU time.
     monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", lambda: 0)
 
@@ -186,3 +186,14 @@ def test_endless_outcomes_do_not_starve_the_loop() -> None:
         return turns
 
     assert asyncio.run(main()) >= 50
+
+
+def test_worker_thread_continues_after_a_chunk_that_stops_early() -> None:
+    async def main() -> list[int]:
+        executor, ended = ThreadExecutor(asyncio.get_running_loop(), "letters"), []
+        executor.mark_blocking("f")
+        executor.execute("f", _interrupted, range(700), ended.extend, lambda items: list(items[:99]))
+        assert await executor.aclose(20)
+        return ended
+
+    assert asyncio.run(main()) == list(range(700))
