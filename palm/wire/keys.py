@@ -47,11 +47,12 @@ def _identity(value: Any) -> str:
         return repr(bytes(value))
     if value is None or isinstance(value, UUID):
         return repr(value)
-    if (kind := time_class(type(value))) is not None:
-        if kind.__name__ == "datetime" and value.utcoffset() is not None:
-            return f"utc({value.replace(tzinfo=None) - kind.min - value.utcoffset()})"
-        return f"{kind.__name__}({value})"
-    return f"{type(value).__qualname__}({_identity(_compared_fields(value))})"
+    kind: Any = type(value)
+    if (standard := time_class(kind)) is not None:
+        if standard.__name__ == "datetime" and value.utcoffset() is not None:
+            return f"utc({value.replace(tzinfo=None) - standard.min - value.utcoffset()})"
+        return f"{standard.__name__}({value})"
+    return f"{kind.__qualname__}({_identity(_compared_fields(value))})"
 
 
 def _compared_fields(value: Any) -> Any:

@@ -47,7 +47,7 @@ def test_consecutive_messages_form_one_partial_result() -> None:
     """A missing sequence number ends it."""
     made = folding()
     for sequence in (3, 4, 5, 7):
-        made.add(sequence, [b"a%d" % sequence])
+        made.add([(sequence, [b"a%d" % sequence])])
     assert spans(made) == [(3, 3), (7, 1)]
     assert made.partials[0].table() == [FoldEntry(b"a", b"a3a4a5", 3)]
 
@@ -55,11 +55,11 @@ def test_consecutive_messages_form_one_partial_result() -> None:
 def test_group_boundary_or_a_full_table_ends_a_partial_result() -> None:
     made = folding(every=4)
     for sequence in range(10):
-        made.add(sequence, [b"a"])
+        made.add([(sequence, [b"a"])])
     assert spans(made) == [(0, 4), (4, 4), (8, 2)]
     made = folding(limit_bytes=40)
     for sequence in range(6):
-        made.add(sequence, [b"%d" % sequence])
+        made.add([(sequence, [b"%d" % sequence])])
     assert [run.count for run in made.partials] == [3, 3]
 
 
@@ -67,25 +67,25 @@ def test_table_that_does_not_grow_accepts_any_number_of_messages(monkeypatch: py
     """The limits are the length of a span and the number of keys."""
     made = Folding(lambda _, latest: latest, None, every=0, limit_bytes=18)
     for sequence in range(9):
-        made.add(sequence, [b"x"])
+        made.add([(sequence, [b"x"])])
     assert spans(made) == [(0, 9)]
     for limit, keys in (("MAX_SPAN", b"aaaaaaaaa"), ("MAX_KEYS", b"abcdefghi")):
         with monkeypatch.context() as patch:
             patch.setattr(f"palm.core.reduction.folding.{limit}", 4)
             made = folding()
             for sequence in range(9):
-                made.add(sequence, [keys[sequence : sequence + 1]])
+                made.add([(sequence, [keys[sequence : sequence + 1]])])
         assert spans(made) == [(0, 4), (4, 4), (8, 1)]
 
 
 def test_message_that_fails_to_fold_contributes_nothing() -> None:
     """The failure names the key, and earlier results are unchanged."""
     made = folding()
-    made.add(0, [b"a0"])
+    made.add([(0, [b"a0"])])
     with pytest.raises(UserCodeError) as caught:
-        made.add(1, [b"a1", b"b1", b"a!"])
+        made.add([(1, [b"a1", b"b1", b"a!"])])
     assert caught.value.key == b"a" and isinstance(caught.value.__cause__, ValueError)
-    made.add(2, [b"b2"])
+    made.add([(2, [b"b2"])])
     assert spans(made) == [(0, 1), (2, 1)]
     assert made.partials[0].table() == [FoldEntry(b"a", b"a0", 0)] and made.partials[1].table() == [
         FoldEntry(b"b", b"b2", 2)
@@ -95,10 +95,10 @@ def test_message_that_fails_to_fold_contributes_nothing() -> None:
 def test_value_is_validated_before_it_is_first_folded() -> None:
     """It may stay the only value for its key."""
     made = Folding(joined, None, every=0, limit_bytes=17, check=int)
-    made.add(0, [b"1"])
-    made.add(1, [b"x"])
+    made.add([(0, [b"1"])])
+    made.add([(1, [b"x"])])
     with pytest.raises(UserCodeError):
-        made.add(2, [b"x"])
+        made.add([(2, [b"x"])])
     assert spans(made) == [(0, 2)]
 
 
@@ -115,7 +115,7 @@ def test_any_split_into_partial_results_equals_the_serial_fold(
         if sequence in cuts:
             tables += [encode_table(run.table()) for run in made.partials]
             made = folding()
-        made.add(sequence, parts)
+        made.add([(sequence, parts)])
     tables += [encode_table(run.table()) for run in made.partials]
     while len(tables) > 1:
         at = data.draw(st.integers(0, len(tables) - 2))
@@ -195,7 +195,7 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
     serial, blamed = folding(every), []
     for sequence, payload in numbered.items():
         try:
-            serial.add(sequence, [payload])
+            serial.add([(sequence, [payload])])
         except UserCodeError:
             blamed.append(sequence)
     rounds = TreeFold(

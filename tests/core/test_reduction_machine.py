@@ -117,7 +117,7 @@ class Reductions(System):
                 table = encode_table(fold_tables(decode_tables(payload), joined, lambda user_error, key: b""))
                 outcomes[sequence] = (Span(sequence, 1), table, Status.FOLDED)
             else:
-                folding.add(sequence, [payload])
+                folding.add([(sequence, [payload])])
         for run in folding.partials:
             outcomes.update((sequence, (sequence, b"", Status.ABSORBED)) for sequence in run.span.sequences)
             outcomes[run.first] = (run.span, encode_table(run.table()), Status.FOLDED)

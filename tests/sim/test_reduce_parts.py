@@ -5,7 +5,9 @@ from __future__ import annotations
 import pytest
 
 from palm import HandlerFailed, ReduceServer, RegisteredServer
+from palm.core.client.reduction import Reduction
 from palm.core.server.spread import MAX_PACKED_BYTES
+from palm.runtime.user_code.queues import fold
 from palm.testing.simulate import simulate
 
 
@@ -48,3 +50,35 @@ def test_parts_are_folded_in_order_and_a_failure_stays_with_its_message(seed: in
     assert isinstance(error, HandlerFailed) and error.sequence == 12
     assert [outcome for outcome in outcomes if outcome is not error] == expected([n for n in range(1, 41) if n != 13])
     assert tuple(job.ledger) == (40, 39, 1, 0, 0, 0)
+
+
+class Vocabulary(RegisteredServer):
+    def of(self, message):
+        yield from (b"%c%s," % (letter, message) for letter in b"abc")
+        if message == b"13":
+            yield b"b13"
+
+
+@pytest.mark.parametrize("fault", ["", "crash", "drain", "worker"])
+def test_large_table_waits_for_the_next_messages(fault: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The messages in a waiting table have finished at the reducer, but are still counted exactly once."""
+    monkeypatch.setattr(fold, "MIN_KEYS_TO_WAIT", 3)
+    monkeypatch.setattr(fold, "WAIT_PER_KEY_NS", fold.MAX_WAIT_NS)
+    spans, absorb = [], Reduction.absorb
+    monkeypatch.setattr(Reduction, "absorb", lambda *args: (spans.append(args[1].sequences), absorb(*args)))
+    with simulate(Vocabulary, name="letters", seed=1, service_s=0.002) as sim:
+        sim.serve(Concatenate, name="join", service_s=0.0005)
+        client = sim.client(timeout=60)
+        list(client.map([b"1"] * 40, ["letters.of", "join.both"]))
+        spans.clear()
+        if fault in ("crash", "drain"):
+            sim.at(sim.now + 0.05, lambda: getattr(sim, fault)("join[0]"))
+        if fault:
+            sim.at(sim.now + 0.051, lambda: sim.scale("join", 2))
+        job = client.job([b"%d" % n for n in range(60)], ["letters.of", "join.both"], errors="yield")
+        outcomes = list(client.submit(job))
+    assert [outcome for outcome in outcomes if isinstance(outcome, bytes)] == [
+        b"".join(b"%c%d," % (letter, n) for n in range(60) if n != 13) for letter in b"abc"
+    ]
+    assert tuple(job.ledger) == (60, 59, 1, 0, 0, 0)
+    assert fault or spans == [range(1), range(1, 13), range(14, 60)]

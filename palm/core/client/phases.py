@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from dataclasses import dataclass, field
 from operator import attrgetter
-from typing import Iterator, NamedTuple
+from typing import Iterable, NamedTuple
 
 from palm.core.client.reduction import Group, Partial, Reduction
 from palm.core.client.reduction_merge import TableMerge
@@ -120,8 +120,8 @@ class Phase:
         return progress if not progress.pending else None
 
 
-def in_order(table: list[FoldEntry]) -> Iterator[FoldEntry]:
+def in_order(table: Iterable[FoldEntry]) -> list[FoldEntry]:
     """Sort the entries of a reduction's result into delivery order. Entries are ordered by the first input message in
     which their key appeared, and ties are ordered by key.
     """
-    return iter(sorted(table, key=attrgetter("first", "key")))
+    return sorted(table, key=attrgetter("first", "key"))

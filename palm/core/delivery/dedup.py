@@ -302,9 +302,14 @@ class DedupTable:
                     forwarded.setdefault(destination, {})[sequence] = None
         return {peer: list(destination) for peer, destination in forwarded.items()}
 
-    def forget(self, sequences: Sequence[int]) -> None:
-        """Remove the messages, as if they had never arrived."""
-        _drop(self._outcomes, sequences)
+    def forget(self, sequences: Sequence[int]) -> Sequence[int]:
+        """Remove the messages, as if they had never arrived. Returns the indices of those that were running."""
+        whole = range(sequences[0], sequences[0] + len(sequences)) if sequences else range(0)
+        if self._ranges.find(whole) and list(sequences) == list(whole):
+            self._ranges.drop(whole)
+            return range(len(sequences))
+        outcomes = self._outcomes_with(sequences)
+        return [index for index, item in enumerate(sequences) if outcomes.pop(item, b"") is None]
 
     def evict(self, sequence: int) -> None:
         """Evict a message's result from the cache. If the client later resends the message, the user's function runs on

@@ -194,16 +194,15 @@ def _by_key(group: Sequence[_Node]) -> dict[Key, Row]:
 
 
 def _leaf(sequence: int, values: dict[Key, bytes]) -> PartialResult:
-    return PartialResult(sequence, 1, values, dict.fromkeys(values, sequence), _size(values))
+    return PartialResult(sequence, 1, values, [sequence] * len(values), _size(values))
 
 
 def _parent(group: Sequence[_Node], values: dict[Key, bytes]) -> PartialResult:
     firsts: dict[Key, int] = {}
     for node in reversed(group):
-        firsts |= node.partial.first_sequences
-    return PartialResult(
-        group[0].partial.first, sum(node.partial.count for node in group), values, firsts, _size(values)
-    )
+        firsts.update(zip(node.partial.values, node.partial.firsts, strict=True))
+    count = sum(node.partial.count for node in group)
+    return PartialResult(group[0].partial.first, count, values, [firsts[key] for key in values], _size(values))
 
 
 def _size(values: Mapping[Key, bytes]) -> int:

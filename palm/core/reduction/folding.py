@@ -9,8 +9,9 @@ final result (see `palm.core.client.reduction`).
 
 from __future__ import annotations
 
+import re
 from dataclasses import dataclass, field
-from itertools import compress, repeat
+from itertools import repeat
 from typing import Callable, Iterable, NamedTuple, Sequence, cast
 
 import msgspec
@@ -32,6 +33,8 @@ MAX_KEYS = 1_048_576
 message.
 """
 
+_NOT_ABSORBED = re.compile(b"[^%c]" % Status.ABSORBED)
+
 Pack = Callable[[Sequence[bytes]], bytes]
 """A function that packs several payloads, all derived from one input message, into a single payload."""
 
@@ -44,6 +47,8 @@ class Span(int):
     """
 
     count: int
+    earlier = 0
+    """The number of messages before this range that the same partial result covers. It is 0 in every frame."""
 
     def __new__(cls, first: int, count: int) -> Span:
         span = super().__new__(cls, first)
@@ -110,19 +115,33 @@ class PartialResult:
     first: int
     count: int = 0
     values: dict[Key, bytes] = field(default_factory=dict)
-    first_sequences: dict[Key, int] = field(default_factory=dict)
+    firsts: list[int] = field(default_factory=list)
+    """For each key of `values`, the sequence number of its first message."""
     size_bytes: int = 0
 
     @property
     def span(self) -> Span:
         return Span(self.first, self.count)
 
+    def span_from(self, start: int) -> Span:
+        """Return the span without the messages before `start`, which have already been reported as absorbed."""
+        earlier = max(0, start - self.first)
+        span = Span(self.first + earlier, self.count - earlier)
+        span.earlier = earlier
+        return span
+
+    def roll_back(self, replaced: dict[Key, bytes], key_count: int) -> None:
+        """Restore the values in `replaced`, and remove the keys after the first `key_count`."""
+        self.values.update(replaced)
+        while len(self.values) > key_count:
+            self.values.popitem()
+        del self.firsts[key_count:]
+
     def table(self) -> list[FoldEntry]:
-        firsts = map(self.first_sequences.__getitem__, self.values)
         if set(map(type, self.values)) <= {bytes}:
-            return list(map(FoldEntry, cast(Iterable[bytes], self.values), self.values.values(), firsts))
+            return list(map(FoldEntry, cast(Iterable[bytes], self.values), self.values.values(), self.firsts))
         keys, identities = zip(*map(encoding_and_identity, self.values), strict=True)
-        return list(map(FoldEntry, keys, self.values.values(), firsts, repeat(False), identities))
+        return list(map(FoldEntry, keys, self.values.values(), self.firsts, repeat(False), identities))
 
 
 class Folding:
@@ -157,48 +176,64 @@ class Folding:
         self._limit_bytes = limit_bytes
         self._check = check
 
-    def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
-        """Add all payloads of one message to the reduction.
+    def add(self, messages: Iterable[tuple[int, Sequence[bytes]]]) -> None:
+        """Add messages, each given as its sequence number and all of its payloads.
 
-        If the user's reduce or key function raises an exception, this method raises `UserCodeError` and adds none of
-        the payloads.
+        If the user's reduce or key function raises an exception, this method raises `UserCodeError` without reading
+        further messages. The earlier messages have then been added, and none of the payloads of the last one.
         """
-        partial = self.partials[-1] if self.partials else None
-        if (
-            partial is None
-            or partial.first + partial.count != sequence
-            or (self._every and sequence % self._every == 0)
-            or partial.size_bytes > self._limit_bytes
-            or partial.size_bytes + sum(map(len, payloads)) > PAYLOAD_CEILING_BYTES
-            or len(partial.values) >= MAX_KEYS
-            or partial.count >= MAX_SPAN
-        ):
-            partial = PartialResult(sequence)
-        values, size_bytes, key_of, function = partial.values, partial.size_bytes, self._key, self._function
-        updated: dict[Key, bytes] = {}
-        try:
-            for payload in payloads:
-                key = None
-                key = b"" if key_of is None else key_of(payload)
-                before = updated[key] if key in updated else values.get(key)
-                if before is not None:
-                    payload = function(before, payload)
-                    size_bytes += len(payload) - len(before)
-                else:
-                    if self._check is not None:
-                        self._check(payload)
-                    size_bytes += len(key) + len(payload) + 16
-                    partial.first_sequences[key] = sequence
-                updated[key] = payload
-        except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
-            raise
-        except BaseException as error:  # anything that user code raises fails these payloads
-            raise UserCodeError(key) from error
-        values.update(updated)
-        partial.size_bytes = size_bytes
-        if not partial.count:
-            self.partials.append(partial)
-        partial.count += 1
+        key_of, function, limit_bytes = self._key, self._function, self._limit_bytes
+        partial = self.partials[-1] if self.partials else PartialResult(-1)
+        values, stop = partial.values, self._stop(partial)
+        for sequence, payloads in messages:
+            size_bytes = partial.size_bytes
+            if (
+                partial.first + partial.count != sequence
+                or sequence >= stop
+                or size_bytes > limit_bytes
+                or size_bytes + sum(map(len, payloads)) > PAYLOAD_CEILING_BYTES
+                or len(values) >= MAX_KEYS
+            ):
+                partial = PartialResult(sequence)
+                values, stop, size_bytes = partial.values, self._stop(partial), 0
+            replaced: dict[Key, bytes] = {}
+            key_count = len(values)
+            try:
+                for payload in payloads:
+                    key = None
+                    key = b"" if key_of is None else key_of(payload)
+                    before = values.get(key)
+                    if before is not None:
+                        payload = function(before, payload)
+                        size_bytes += len(payload) - len(before)
+                        replaced.setdefault(key, before)
+                    else:
+                        if self._check is not None:
+                            self._check(payload)
+                        size_bytes += len(key) + len(payload) + 16
+                        partial.firsts.append(sequence)
+                    values[key] = payload
+            except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
+                raise
+            except BaseException as error:  # anything that user code raises fails these payloads
+                partial.roll_back(replaced, key_count)
+                raise UserCodeError(key) from error
+            partial.size_bytes = size_bytes
+            if not partial.count:
+                self.partials.append(partial)
+            partial.count += 1
+
+    def open_keys(self, sequence: int) -> int:
+        """Return the number of keys in the partial result that would accept this message, if it is the only one."""
+        if len(self.partials) != 1:
+            return 0
+        [partial] = self.partials
+        return len(partial.values) if partial.first + partial.count == sequence < self._stop(partial) else 0
+
+    def _stop(self, partial: PartialResult) -> int:
+        """Return the first sequence number that is too high for this partial result."""
+        stop = partial.first + MAX_SPAN
+        return min(stop, (partial.first // self._every + 1) * self._every) if self._every else stop
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
@@ -282,10 +317,14 @@ def collapse_spans(
     sequences: Sequence[int], payloads: list[Payload], statuses: Sequence[int]
 ) -> tuple[list[int], list[Payload], list[int]]:
     """Filter a list of per-message results. A message is removed from the list if its value has already been combined
-    into the partial result of an earlier message.
+    into the partial result of another message.
     """
-    kept = list(map(Status.ABSORBED.__ne__, statuses))
-    return list(compress(sequences, kept)), list(compress(payloads, kept)), list(compress(statuses, kept))
+    kept = [match.start() for match in _NOT_ABSORBED.finditer(bytes(statuses))]
+    return [_with_earlier(sequences[i]) for i in kept], [payloads[i] for i in kept], [statuses[i] for i in kept]
+
+
+def _with_earlier(item: int) -> int:
+    return Span(item - item.earlier, item.count + item.earlier) if isinstance(item, Span) else item
 
 
 def expand_spans(batch: Batch) -> Batch:

@@ -71,7 +71,7 @@ class Completion:
                 ]
             failed = statuses.count(Status.FAILED)
             retried = sum(isinstance(payload, Retry) for payload in payloads) if Status.BUSY in statuses else 0
-            stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in payloads)
+            stored = failed and sum(isinstance(one, Failure) and one.retry is not None for one in payloads)
             self._state.counters.failed += failed - stored  # a task whose retry is stored has not failed yet
             count -= statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             accepted = self.free_capacity(event.invoke_id, len(statuses), now, count - failed, failed + retried)
@@ -127,7 +127,7 @@ class Completion:
         return accepted
 
     def _return_unfinished(
-        self, accepted: AcceptedBatch, event: Finished, statuses: list[int], now: int
+        self, accepted: AcceptedBatch, event: Finished, statuses: Sequence[int], now: int
     ) -> list[Effect]:
         """Handle the messages in a `Finished` event that have no final outcome, because they were abandoned, were
         withdrawn or need a retry.
@@ -175,14 +175,14 @@ class Completion:
         An outcome that the client no longer needs is dropped. A worker sends even an unneeded outcome to its leader,
         because the leader would otherwise count the message as running forever.
         """
-        is_reducer = self._state.pack is not None
-        needed_indices = table.record_answers(sequences, payloads, None if is_reducer else statuses)
-        if is_reducer:
+        if self._state.pack is not None:
             # Do not cache the partial results of a reduction. A repeated request may combine a different range of
             # messages, and the client would reject the cached result every time.
-            table.forget(sequences)
-        elif self._state.join == "arrival":
-            self._tables.limit_cache_size(header, sequences, payloads)
+            needed_indices = table.forget(sequences)
+        else:
+            needed_indices = table.record_answers(sequences, payloads, statuses)
+            if self._state.join == "arrival":
+                self._tables.limit_cache_size(header, sequences, payloads)
         if statuses is not None:
             self._state.counters.expired += statuses.count(Status.EXPIRED)
         if len(needed_indices) < len(sequences) and not with_latest_sender(table, header).direction:

@@ -87,7 +87,8 @@ class FunctionStats:
         if statuses is not None:
             count -= statuses.count(Status.CANCELLED) + statuses.count(Status.BUSY)
             self.total_latency_ns += latency_ns * statuses.count(Status.BUSY)  # these have run, and will be retried
-            stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in payloads)
+            failures = payloads if Status.FAILED in statuses else ()
+            stored = sum(isinstance(payload, Failure) and payload.retry is not None for payload in failures)
             count, self.failed = (
                 count - stored,
                 self.failed - stored,

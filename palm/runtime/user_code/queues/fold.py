@@ -2,17 +2,17 @@
 
 The messages of each batch are combined in sequence order, into a table that holds one partial result for each key. A
 message that cannot be combined fails without affecting the other messages. The whole table is reported only once, as
-the result of the first message that was combined into the table. Batches of one job that are waiting together share
-their tables, which leaves fewer tables for the client to merge.
+the result of the first message that was combined into the table. Consecutive batches of one job share their tables
+if they arrive in time, which leaves fewer tables for the client to merge.
 """
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from bisect import bisect_right
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from contextvars import copy_context
-from typing import Any, Callable, NamedTuple
+from typing import Any, Callable, NamedTuple, cast
 from weakref import ref
 
 from palm.core.effect import Invoke
@@ -32,6 +32,14 @@ from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables, encode_table
+
+MIN_KEYS_TO_WAIT = 256
+WAIT_PER_KEY_NS = 8_000
+MAX_WAIT_NS = 20_000_000
+"""A large table waits for the job's next batch, for about as long as it would take to send and merge the table."""
+
+MAX_TABLE_AGE_NS = 500_000_000
+"""A table of this age does not wait, so that the client has it long before it would resend the messages."""
 
 
 class ReductionSettings(NamedTuple):
@@ -88,8 +96,10 @@ class RunningFold(Invocation, ABC):
     def __init__(self, context: CallContext, name: str, effect: Invoke) -> None:
         super().__init__(effect, context.outcomes)
         batch = effect.batch
-        self.order = sorted(range(len(batch)), key=batch.sequences.__getitem__)
+        self.order: Sequence[int] = range(len(batch))
         """The indices of all messages in the batch, sorted by sequence number."""
+        if not isinstance(batch.sequences, range):
+            self.order = sorted(self.order, key=batch.sequences.__getitem__)
         self._context = context
         self._name = name
         self._limit = context.outcomes.config.max_payload_bytes
@@ -133,10 +143,10 @@ class RunningFold(Invocation, ABC):
     def _finish(self, partials: Sequence[PartialResult]) -> None:
         self._report(*self._table_columns(partials))
 
-    def _report(self, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:
+    def _report(self, sequences: list[int], payloads: list[Payload], statuses: bytearray) -> None:
         """Report the batch's outcomes. The arguments describe the messages that were added to partial results."""
         own = self._own_columns()
-        columns = own[0] + sequences, own[1] + payloads, own[2] + statuses
+        columns = [*own[0], *sequences], own[1] + payloads, bytearray(own[2]) + statuses
         self._context.reporter.finish_fold(self, *columns, self.merge_failures.values())
 
     def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
@@ -160,6 +170,8 @@ class RunningFold(Invocation, ABC):
         sequences: list[int] = []
         payloads: list[Payload] = []
         statuses: list[int] = []
+        if self._item_outcomes.count(None) == len(self.order):
+            return sequences, payloads, statuses
         for index, outcome in zip(self.order, self._item_outcomes, strict=True):
             if outcome is None:
                 continue
@@ -178,21 +190,26 @@ class RunningFold(Invocation, ABC):
                 statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
         return sequences, payloads, statuses
 
-    def _table_columns(self, partials: Sequence[PartialResult]) -> Columns:
-        """Return the outcomes of the messages in these partial results, in order of sequence number."""
+    def _table_columns(
+        self, partials: Sequence[PartialResult], start: int = 0
+    ) -> tuple[list[int], list[Payload], bytearray]:
+        """Return the outcomes of the messages in these partial results, in order, from sequence number `start`. The
+        statuses are bytes, because they will be searched and counted many times.
+        """
         sequences: list[int] = []
         payloads: list[Payload] = []
-        statuses: list[int] = []
+        statuses = bytearray()
         for partial in partials:
-            table = encode_table(partial.table())
+            table, first = encode_table(partial.table()), len(sequences)
+            span = partial.span_from(start)
+            sequences += span.sequences
             if len(table) > PAYLOAD_CEILING_BYTES:
-                sequences += partial.span.sequences
-                payloads += [self._too_large(len(table), len(partial.values))] * partial.count
-                statuses += [Status.FAILED] * partial.count
+                payloads += [self._too_large(len(table), len(partial.values))] * span.count
+                statuses += bytes([Status.FAILED]) * span.count
                 continue
-            sequences += _message_ids(partial)
-            payloads += [table, *[b""] * (partial.count - 1)]
-            statuses += [Status.FOLDED, *[Status.ABSORBED] * (partial.count - 1)]
+            payloads += [b""] * span.count
+            statuses += bytes([Status.ABSORBED]) * span.count
+            sequences[first], payloads[first], statuses[first] = span, table, Status.FOLDED
         return sequences, payloads, statuses
 
 
@@ -210,12 +227,18 @@ class FoldCall(RunningFold):
             limit_bytes=self._partial_bytes,
             check=getattr(self._function, DECODER_ATTRIBUTE, None),
         )
+        self._first_sequence = effect.batch.sequences[self.order[0]]
+        """The sequence number of the first message that has not been reported."""
+        self._last_sequence = effect.batch.sequences[self.order[-1]]
+        # Only a leader's own batches (which have negative ids) from an earlier stage make room without a table.
+        may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
+        self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait else 0
         self._work = Work(effect.batch, effect.expires, context.host.now)
         self._sharing: list[FoldCall] = [self]
         """The unreported batches that share `_folding`, in order. All are reported when the last has been handled."""
 
     def continue_from(self, previous: FoldCall) -> None:
-        """Add this batch to the partial results of the previous batch, if that is still running and ends where this
+        """Add this batch to the partial results of the previous batch, if they are still unreported and end where this
         batch begins. Batches with a deadline do not wait for one another.
         """
         earlier, later = previous.effect, self.effect
@@ -223,40 +246,58 @@ class FoldCall(RunningFold):
             previous._sharing
             and earlier.batch.header == later.batch.header
             and earlier.expires is later.expires is None
-            and max(earlier.batch.sequences) + 1 == min(later.batch.sequences)
+            and previous._last_sequence + 1 == self._first_sequence
             and later.batch.header.form != PayloadForm.TABLES
         ):
             self._folding, self._sharing = previous._folding, previous._sharing
             self._sharing.append(self)
+            self._may_wait_until = min(self._may_wait_until, previous._may_wait_until)
 
     def start(self) -> None:
-        self._context.executor.execute(self._name, self.run, self.order, self.done)
+        self._context.executor.execute(self._name, self.run, self.order, self.done, self.run_all)
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 
     def run(self, index: int) -> object:
-        """Add the message at `index` to the reduction, and return its outcome in the format described for
-        `_item_outcomes`.
+        return self.run_all((index,))[0]
+
+    def run_all(self, indices: Sequence[int]) -> list[object]:
+        """Add the messages at these indices to the reduction, and return their outcomes in the format described for
+        `_item_outcomes`. Stops after a message for which user code raises an exception.
         """
-        context, work, batch = self._context, self._work, self.effect.batch
-        is_checked = self.abandoned or work.expires is not None or context.begins is not None
-        if is_checked and (skip := self._begin(index)) is not None:
-            return skip
-        work.index = index
-        if CURRENT.get() is not work:
-            CURRENT.set(work)
-            RING.set(context.ring)
-        payload, form = batch.payloads[index], batch.header.form
-        assert isinstance(payload, bytes), "failures never get here"
+        if CURRENT.get() is not self._work:
+            CURRENT.set(self._work)
+            RING.set(self._context.ring)
+        own: dict[int, object] = {}
         try:
-            if form and form == PayloadForm.TABLES:
-                return self._fold_tables(index, payload, self.attempt(index))
-            self._folding.add(int(batch.sequences[index]), decode_parts(payload) if form else (payload,))
+            self._folding.add(self._messages(indices, own))
         except UserCodeError as user_error:
-            return self._user_failure(user_error, self.attempt(index))
-        except BadFrame as error:
-            return self._failure("BAD_REQUEST", "BadFrame", f"received invalid input: {error}", self.attempt(index))
-        return None
+            failed = self._work.index
+            own[failed] = self._user_failure(user_error, self.attempt(failed))
+            indices = indices[: indices.index(failed) + 1]
+        return list(map(own.get, indices))
+
+    def _messages(self, indices: Sequence[int], own: dict[int, object]) -> Iterator[tuple[int, Sequence[bytes]]]:
+        """Make each message the current one, and yield its sequence number and payloads. If a message is not to be
+        added to a partial result, store its outcome in `own` instead.
+        """
+        work, batch = self._work, self.effect.batch
+        is_checked = work.expires is not None or self._context.begins is not None
+        form, sequences = batch.header.form, batch.sequences
+        payloads = cast(list[bytes], batch.payloads)  # failures never get here
+        for index in indices:
+            if (is_checked or self.abandoned) and (skip := self._begin(index)) is not None:
+                own[index] = skip
+                continue
+            work.index = index
+            try:
+                if form and form == PayloadForm.TABLES:
+                    own[index] = self._fold_tables(index, payloads[index], self.attempt(index))
+                else:
+                    yield int(sequences[index]), decode_parts(payloads[index]) if form else (payloads[index],)
+            except BadFrame as error:
+                text = f"received invalid input: {error}"
+                own[index] = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
         def failed(user_error: UserCodeError, key: bytes) -> bytes:
@@ -302,13 +343,32 @@ class FoldCall(RunningFold):
         self._item_outcomes += outcomes
         if len(self._item_outcomes) < len(self.order) or self is not self._sharing[-1]:
             return
+        host, keys = self._context.host, self._folding.open_keys(self._last_sequence + 1)
+        if keys >= MIN_KEYS_TO_WAIT and host.now() < self._may_wait_until:
+            self._report_all_but_last()
+            host.call_at(host.now() + min(keys * WAIT_PER_KEY_NS, MAX_WAIT_NS), self._report_tables)
+        else:
+            self._report_tables()
+
+    def _report_all_but_last(self) -> None:
+        """Report the messages in the shared table as absorbed, so that they make room for further messages. The last
+        one stays unfinished, and will carry the table unless a later batch takes over.
+        """
+        folds, self._sharing[:] = self._sharing[:], [self]
+        for fold in folds:
+            first = max(fold._first_sequence, self._folding.partials[0].first)
+            absorbed = list(range(first, min(fold._last_sequence + 1, self._last_sequence)))
+            if fold is not self or len(self.order) > 1:
+                fold._report(absorbed, [b""] * len(absorbed), bytearray([Status.ABSORBED]) * len(absorbed))
+        self.order, self._item_outcomes, self._first_sequence = self.order[-1:], [None], self._last_sequence
+
+    def _report_tables(self) -> None:
+        """Report the rest of all batches that share this batch's partial results, unless a later batch has joined."""
+        if self._sharing[-1:] != [self]:
+            return
         folds, self._sharing[:] = self._sharing[:], []
-        sequences, payloads, statuses = self._table_columns(self._folding.partials)
+        sequences, payloads, statuses = self._table_columns(self._folding.partials, folds[0]._first_sequence)
         stop = 0
         for fold in folds:
-            start, stop = stop, bisect_right(sequences, max(fold.effect.batch.sequences))
+            start, stop = stop, bisect_right(sequences, fold._last_sequence)
             fold._report(sequences[start:stop], payloads[start:stop], statuses[start:stop])
-
-
-def _message_ids(partial: PartialResult) -> list[int]:
-    return [partial.span, *partial.span.sequences[1:]]

@@ -4,7 +4,7 @@ statistics.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, MutableSequence, Sequence
 from typing import Any
 
 from palm.core.effect import Invoke
@@ -57,10 +57,10 @@ class Reporter:
         invocation: Invocation,
         sequences: list[int],
         payloads: list[Payload],
-        statuses: list[int],
+        statuses: MutableSequence[int],
         merge_failures: Iterable[Failure],
     ) -> None:
-        """Report the outcomes of all messages that a reduction has combined."""
+        """Report the outcomes of messages that a reduction has combined."""
         stats = self.stats_of[method_name_for(invocation.effect.batch.header)]
         stats.run_time_ns += (self._host.now() - invocation.started_at) * len(
             sequences
@@ -68,7 +68,7 @@ class Reporter:
         for failure in merge_failures:
             stats.record_merge_failure(failure, self._host.now())
         event = Finished(invocation.effect.invoke_id, sequences, payloads, statuses)
-        self._post(self._record(invocation, event, invocation.unfinished))
+        self._post(self._record(invocation, event, len(sequences)))
 
     def record_serial_time(self, name: str, began: int) -> None:
         """Increase a function's total run time by the time that has passed since the executor last returned results.
