@@ -7,14 +7,14 @@ is sent until the last one is delivered.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from itertools import islice
 from statistics import median
-from typing import Callable, Iterator, Sequence
+from typing import Iterator, Sequence
 
 from palm.errors import HarnessError, ScenarioError, did_you_mean
 from palm.lab.fit import knee, quantile
 from palm.lab.sweep import parallel_map
-from palm.scenario.checks.verdict import Verdict
-from palm.scenario.jobs import JobBlock
+from palm.scenario.checks.verdict import Verdict, message_spans
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
 from palm.scenario.units import Rate, S
@@ -105,7 +105,11 @@ def parse_vary(text: str, scenario: Scenario, file: str) -> Vary:
         expected = f"one of {', '.join(KEYS)}, as in workers=1..16"
         hint = ": its values are missing" if key in KEYS else did_you_mean(key, KEYS)
         raise ScenarioError(f"{file}: --vary: expected {expected}, found {text!r:.100}{hint}")
-    kind, known = ("server", tuple(scenario.world.servers)) if key in SERVER_KEYS else ("job", _job_ids(scenario))
+    kind, known = (
+        ("server", tuple(scenario.world.servers))
+        if key in SERVER_KEYS
+        else ("job", tuple(job.id for job in scenario.load))
+    )
     if not dot:
         if len(known) > 1:
             raise ScenarioError(
@@ -121,10 +125,6 @@ def parse_vary(text: str, scenario: Scenario, file: str) -> Vary:
             "whether it is a parallel server, which needs an extra process as leader"
         )
     return Vary(key=key, owner=owner, values=_parse_values(values.strip(), key, file))
-
-
-def _job_ids(scenario: Scenario) -> tuple[str, ...]:
-    return tuple(job.id for job in scenario.load)
 
 
 def _parse_values(text: str, key: str, file: str) -> tuple[int, ...]:
@@ -166,16 +166,9 @@ def with_value(scenario: Scenario, key: str, owner: str, value: int) -> Scenario
         workers, instances = (value, None) if key == "workers" else (None, value)
         server = replace(scenario.world.servers[owner], workers=workers, instances=instances)
         return replace(scenario, world=replace(scenario.world, servers={**scenario.world.servers, owner: server}))
-    change: Callable[[JobBlock], JobBlock] = _with_rate(value) if key == "rate" else _with_window(value)
-    return replace(scenario, load=tuple(change(job) if job.id == owner else job for job in scenario.load))
-
-
-def _with_rate(value: int) -> Callable[[JobBlock], JobBlock]:
-    return lambda job: replace(job, rate=Rate(value, S), window=None)
-
-
-def _with_window(value: int) -> Callable[[JobBlock], JobBlock]:
-    return lambda job: replace(job, window=value, rate=None)
+    rate, window = (Rate(value, S), None) if key == "rate" else (None, value)
+    jobs = (replace(job, rate=rate, window=window) if job.id == owner else job for job in scenario.load)
+    return replace(scenario, load=tuple(jobs))
 
 
 # -- runs -------------------------------------------------------------------------------------------------------------
@@ -190,12 +183,9 @@ def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: in
         for value in vary.values
         for seed in seeds
     ]
-    pending: list[PlanPoint] = []
-    for point in parallel_map(run_trial, trials, jobs):
-        pending.append(point)
-        if len(pending) == len(seeds):
-            yield _median_point(pending)
-            pending = []
+    points = parallel_map(run_trial, trials, jobs)
+    while same_value := list(islice(points, len(seeds))):
+        yield _median_point(same_value)
 
 
 def run_trial(trial: Trial) -> PlanPoint:
@@ -214,28 +204,18 @@ once its result has been combined into a partial result.
 
 def measure_run(history: History, value: int, job: str, verdict: Verdict, expected: int) -> PlanPoint:
     """Compute the throughput and latency of one run. Raises HarnessError if no message was delivered."""
-    sent: dict[tuple[str, int], int] = {}
-    latencies: list[int] = []
-    first: int | None = None
-    last = 0
-    for entry in history.entries:
-        if job and not belongs_to_job(entry.job, job):
-            continue
-        if entry.kind is EntryKind.SENT:
-            sent.setdefault((entry.job, entry.sequence), entry.at)
-            first = entry.at if first is None else first
-        elif entry.kind in _COMPLETIONS and (entry.job, entry.sequence) in sent:
-            latencies.append(entry.at - sent[entry.job, entry.sequence])
-            last = entry.at
-    if not latencies or first is None:
+    spans = message_spans(history, job, *_COMPLETIONS)
+    if not spans:
         raise HarnessError(
             f"with the value {value}, no message was delivered in {history.end_ns / S:g} s of simulated time "
             "(raise clock.limit, or investigate with `palm simulate`)"
         )
-    latencies.sort()
+    latencies = sorted(span.end - span.start for span in spans)
+    sent = (entry for entry in history.entries if entry.kind is EntryKind.SENT)
+    first = next(entry.at for entry in sent if not job or belongs_to_job(entry.job, job))
     return PlanPoint(
         value=value,
-        throughput=len(latencies) * S / max(1, last - first),
+        throughput=len(latencies) * S / max(1, spans[-1].end - first),
         p50=quantile(latencies, 0.5),
         p99=quantile(latencies, 0.99),
         delivered=len(latencies),

@@ -33,7 +33,7 @@ class ClientProcess:
         self._loads: list[JobLoad] = []
         self._stores = {
             store.client: store
-            for store in StoreLoad.for_workloads(agent.scenario.stores, agent.clock)
+            for store in StoreLoad.for_workloads(agent.scenario.stores, agent.clock, self._report_ended)
             if store.machine == agent.config.machine
         }
 
@@ -48,10 +48,9 @@ class ClientProcess:
                 group.create_task(self._start_client(Peer(peer), client, loads))
 
     def _make_load(self, job: JobBlock, part: str) -> JobLoad:
-        load = JobLoad(job, part, self._agent.clock, self._agent.outbox)
-        load.received = [] if job.id in jobs_with_checked_results(self._agent.scenario) else None
-        load.on_end = self._report_ended
-        return load
+        agent = self._agent
+        is_checked = job.id in jobs_with_checked_results(agent.scenario)
+        return JobLoad(job, part, agent.clock, agent.outbox, keeps_results=is_checked, on_end=self._report_ended)
 
     async def _start_client(self, peer: Peer, client: ClientSpec, loads: list[JobLoad]) -> None:
         agent = self._agent
@@ -80,7 +79,6 @@ class ClientProcess:
             load.begin(engine, instrument)
         store = self._stores.get(client.name)
         if store is not None:
-            store.on_end = self._report_ended
             store.begin(engine, instrument)
         agent.channel.send(jobs={format_job_id(job): part for job, part in agent.outbox.jobs.items()})
 

@@ -5,10 +5,13 @@ counts.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import dataclass
+from itertools import chain
 from typing import Iterator, Sequence
 
 from palm.scenario.checks.checkers import CheckResult
+from palm.scenario.checks.verdict import durations_outside, message_spans, percentile
 from palm.scenario.scenario import Scenario
 from palm.sim.history import ENDS, EntryKind, History, Interval, belongs_to_job
 
@@ -60,9 +63,8 @@ def measurements(scenario: Scenario, sim: History, real: History) -> Iterator[Me
     handling time, and the counts of selected events.
     """
     for job in scenario.load:
-        simulated, measured = _in_flight(sim, job.id), _in_flight(real, job.id)
-        yield from _quantiles(f"{job.id}: in flight", _durations(simulated), _durations(measured))
-        fault_free = _durations(_outside_faults(sim, simulated)), _durations(_outside_faults(real, measured))
+        yield from _quantiles(f"{job.id}: in flight", _in_flight(sim, job.id), _in_flight(real, job.id))
+        fault_free = (_in_flight(history, job.id, history.active.values()) for history in (sim, real))
         yield from _quantiles(f"{job.id}: in flight, {OUTSIDE}", *fault_free)
         yield Measurement(f"{job.id}: from first to last", _span(sim, job.id), _span(real, job.id))
     for server in scenario.world.servers:
@@ -74,26 +76,9 @@ def measurements(scenario: Scenario, sim: History, real: History) -> Iterator[Me
             yield Measurement(kind.value, sim_counts[kind], real_counts[kind], "times")
 
 
-def _in_flight(history: History, job: str) -> list[Interval]:
-    """Return, for each message of a job, the interval from sending the message to delivering its result."""
-    sent: dict[tuple[str, int], int] = {}
-    spans = []
-    for entry in history.entries:
-        if belongs_to_job(entry.job, job):
-            if entry.kind is EntryKind.SENT:
-                sent[entry.job, entry.sequence] = entry.at
-            elif entry.kind is EntryKind.DELIVERED and (entry.job, entry.sequence) in sent:
-                spans.append(Interval(sent[entry.job, entry.sequence], entry.at))
-    return spans
-
-
-def _outside_faults(history: History, spans: list[Interval]) -> list[Interval]:
-    faults = [interval for intervals in history.active.values() for interval in intervals]
-    return [span for span in spans if not any(span.start <= fault.end and fault.start <= span.end for fault in faults)]
-
-
-def _durations(spans: list[Interval]) -> list[int]:
-    return [span.end - span.start for span in spans]
+def _in_flight(history: History, job: str, faults: Iterable[Sequence[Interval]] = ()) -> list[int]:
+    """Return the latency of each of a job's delivered messages that was not in flight during any of `faults`."""
+    return durations_outside(message_spans(history, job, EntryKind.DELIVERED), [*chain.from_iterable(faults)])
 
 
 def _span(history: History, job: str) -> float | None:
@@ -129,4 +114,4 @@ def _quantiles(label: str, sim: list[int], real: list[int]) -> Iterator[Measurem
 
 
 def _percentile_ms(times: list[int], percent: int) -> float | None:
-    return times[(len(times) * percent + 99) // 100 - 1] / 1e6 if times else None
+    return percentile(times, percent) / 1e6 if times else None

@@ -106,8 +106,7 @@ async def _run(
     testbed = RealTestbed(scenario, file, seed, scale, folder, command, make_etcd, record)
     try:
         await testbed.open()
-        zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
-        script: Script[InstanceSlot] = Script(scenario.script, testbed, zones, seed)
+        script: Script[InstanceSlot] = Script(scenario.script, testbed, scenario.world.zones, seed)
         await testbed.start_run()
         script.begin()
         await _run_phases(scenario, testbed, script)

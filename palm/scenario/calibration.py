@@ -12,12 +12,11 @@ from dataclasses import dataclass, field
 from types import MappingProxyType
 from typing import Annotated, Mapping
 
-from palm.errors import did_you_mean
 from palm.scenario import yaml_strict
 from palm.scenario.cpu import CLIENT_CPU, CPU
 from palm.scenario.distributions import DELAY
 from palm.scenario.files import find_at
-from palm.scenario.parsers import TEXT, FieldKey, Parser, block_of, integer, map_of, parse_block
+from palm.scenario.parsers import TEXT, FieldKey, block_of, exact_version, integer, map_of, parse_block
 from palm.scenario.world import LINKS, LinkBlock
 from palm.scenario.yaml_strict import Node, Text, YamlList, YamlMapping, node_at
 from palm.sim.draws import ZERO, Distribution
@@ -26,16 +25,7 @@ from palm.sim.processor import FREE, Costs
 VERSION = "calibration/1"
 
 
-def _read_version(node: Node) -> str:
-    if not isinstance(node, Text) or node.value != VERSION:
-        version = node.value if isinstance(node, Text) else ""
-        is_calibration = version.startswith("calibration/")
-        hint = " (written by another version: calibrate again)" if is_calibration else did_you_mean(version, [VERSION])
-        node.reject(VERSION, hint)
-    return node.value
-
-
-_VERSION = Parser(VERSION, _read_version, lambda: {"const": VERSION})
+_VERSION = exact_version(VERSION, "written by another version: calibrate again")
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -78,7 +68,7 @@ def apply_calibration(root: Node) -> Node:
     path = find_at(path_node, TEXT.read(path_node))
     fitted = yaml_strict.parse(yaml_strict.read_file(path), str(path))
     if isinstance(node_at(fitted, "palm"), Text):
-        _read_version(node_at(fitted, "palm"))  # checked first, because other versions may have different keys
+        _VERSION.read(node_at(fitted, "palm"))  # checked first, because other versions may have different keys
     parse_block(fitted, Calibration, description="calibration")
     assert isinstance(fitted, YamlMapping), "it was parsed as a mapping"
     servers = node_at(root, "world", "servers")

@@ -33,58 +33,40 @@ class FaultTargets:
 class RandomFault:
     """A randomly generated fault, as YAML text for a scenario's script.
 
-    The attribute `action` holds the YAML for the fault's action, without an id or trigger. The attribute `duration_ns`
+    The attribute `keys` holds the settings of the fault's action, such as `for: 2s`. The attribute `duration_ns`
     is the fault's duration. If a second action is needed to end the fault, such as a restart after a crash, `undo`
     holds the YAML for that action.
     """
 
-    action: str
+    keys: Sequence[str]
     duration_ns: int = 0
     undo: str = ""
 
 
-def _random_duration(random: Random, low_ms: int, high_ms: int) -> int:
-    return random.randint(low_ms, high_ms) * MS
+KeyGenerator = Callable[[Random, FaultTargets], str]
+FaultGenerator = Callable[[Random, FaultTargets], RandomFault]
 
 
-def _crash(random: Random, targets: FaultTargets) -> RandomFault:
-    instance = random.choice(targets.instances)
-    return RandomFault(
-        f'do: crash, who: "{instance}"', _random_duration(random, 50, 8000), f'do: restart, who: "{instance}"'
-    )
+def _instant(*keys: KeyGenerator, duration_ms: int = 0) -> FaultGenerator:
+    """Return a generator of faults without the key `for`. `duration_ms` is how long they take to end by themselves."""
+    return lambda random, targets: RandomFault([key(random, targets) for key in keys], duration_ms * MS)
 
 
-def _freeze(random: Random, targets: FaultTargets) -> RandomFault:
-    duration_ns = _random_duration(random, 200, 9000)
-    return RandomFault(
-        f'do: freeze, who: "{random.choice(targets.instances)}", for: {duration_ns // MS}ms', duration_ns
-    )
+def _lasting(low_ms: int, high_ms: int, *keys: KeyGenerator) -> FaultGenerator:
+    def generate(random: Random, targets: FaultTargets) -> RandomFault:
+        duration_ms = random.randint(low_ms, high_ms)
+        return RandomFault([*(key(random, targets) for key in keys), f"for: {duration_ms}ms"], duration_ms * MS)
+
+    return generate
 
 
-def _busy(random: Random, targets: FaultTargets) -> RandomFault:
-    duration_ns = _random_duration(random, 500, 5000)
-    return RandomFault(
-        f'do: busy, who: "{random.choice(targets.instances)}", by: {random.randint(5, 80)}ms, '
-        f"for: {duration_ns // MS}ms",
-        duration_ns,
-    )
+def _until_restart(random: Random, targets: FaultTargets) -> RandomFault:
+    who = _who(random, targets)
+    return RandomFault([who], random.randint(50, 8000) * MS, f"do: restart, {who}")
 
 
-def _drift(random: Random, targets: FaultTargets) -> RandomFault:
-    duration_ns, ppm = _random_duration(random, 1000, 9000), random.choice((-300, 300))
-    return RandomFault(
-        f'do: drift, who: "{random.choice(targets.instances)}", ppm: {ppm}, for: {duration_ns // MS}ms', duration_ns
-    )
-
-
-def _jump(random: Random, targets: FaultTargets) -> RandomFault:
-    return RandomFault(
-        f'do: jump-clock, who: "{random.choice(targets.instances)}", by: {random.choice(("1h", "-1h", "90s"))}'
-    )
-
-
-def _expire(random: Random, targets: FaultTargets) -> RandomFault:
-    return RandomFault(f'do: registry.expire, who: "{random.choice(targets.instances)}"')
+def _who(random: Random, targets: FaultTargets) -> str:
+    return f'who: "{random.choice(targets.instances)}"'
 
 
 def _link(random: Random, targets: FaultTargets) -> str:
@@ -92,74 +74,42 @@ def _link(random: Random, targets: FaultTargets) -> str:
     return f'link: "{src} {random.choice(("->", "<->"))} {dst}"'
 
 
-def _link_fault(name: str, max_ms: int, extra_keys: Callable[[Random], str] = lambda random: "") -> FaultGenerator:
-    def generate(random: Random, targets: FaultTargets) -> RandomFault:
-        duration_ns = _random_duration(random, 100, max_ms)
-        return RandomFault(
-            f"do: {name}, {_link(random, targets)}{extra_keys(random)}, for: {duration_ns // MS}ms", duration_ns
-        )
-
-    return generate
+def _drift(random: Random, targets: FaultTargets) -> str:
+    ppm = random.choice((-300, 300))
+    return f"{_who(random, targets)}, ppm: {ppm}"
 
 
-def _probability(random: Random) -> str:
-    return f", chance: {random.randint(5, 60)}%"
+def _number(template: str, low: int, high: int) -> KeyGenerator:
+    return lambda random, _: template.format(random.randint(low, high))
 
 
-def _rate(random: Random) -> str:
-    return f", rate: {random.randint(2, 200)}KB/s"
+_CHANCE = _number("chance: {}%", 5, 60)
 
-
-def _drain(random: Random, targets: FaultTargets) -> RandomFault:
-    instance = random.choice(targets.instances)
-    return RandomFault(
-        f'do: drain, who: "{instance}"', _random_duration(random, 50, 8000), f'do: restart, who: "{instance}"'
-    )
-
-
-def _reset(random: Random, targets: FaultTargets) -> RandomFault:
-    return RandomFault(f"do: reset, {_link(random, targets)}")
-
-
-def _registry_outage(name: str) -> FaultGenerator:
-    def generate(random: Random, targets: FaultTargets) -> RandomFault:
-        duration_ns = _random_duration(random, 500, 9000)
-        return RandomFault(f"do: {name}, for: {duration_ns // MS}ms", duration_ns)
-
-    return generate
-
-
-def _lag(random: Random, targets: FaultTargets) -> RandomFault:
-    duration_ns = _random_duration(random, 500, 9000)
-    return RandomFault(f"do: registry.lag-watch, by: {random.randint(1, 9)}s, for: {duration_ns // MS}ms", duration_ns)
-
-
-FaultGenerator = Callable[[Random, FaultTargets], RandomFault]
-
+# Changing the order of the random draws would change the faults of every pinned seed.
 FAULT_GENERATORS: Mapping[str, FaultGenerator] = {
-    "crash": _crash,
-    "drain": _drain,
-    "freeze": _freeze,
-    "busy": _busy,
-    "drift": _drift,
-    "jump-clock": _jump,
-    "cut": _link_fault("cut", 9000),
-    "hold": _link_fault("hold", 4000),
-    "slow": _link_fault("slow", 5000, lambda random: f", by: {random.randint(5, 300)}ms"),
-    "lose": _link_fault("lose", 5000, _probability),
-    "twice": _link_fault("twice", 5000, _probability),
-    "shuffle": _link_fault("shuffle", 5000, _probability),
-    "throttle": _link_fault("throttle", 5000, _rate),
-    "reset": _reset,
-    "registry.down": _registry_outage("registry.down"),
-    "registry.lose-quorum": _registry_outage("registry.lose-quorum"),
-    "registry.change-leader": lambda random, victims: RandomFault("do: registry.change-leader", 1500 * MS),
-    "registry.expire": _expire,
-    "registry.compact": lambda random, victims: RandomFault("do: registry.compact"),
-    "registry.lag-watch": _lag,
-    "registry.drop-watch": lambda random, victims: RandomFault("do: registry.drop-watch"),
-    "disk-full": _registry_outage("disk-full"),
-    "registry.unsure": lambda random, victims: RandomFault(f"do: registry.unsure, writes: {random.randint(1, 4)}"),
+    "crash": _until_restart,
+    "drain": _until_restart,
+    "freeze": _lasting(200, 9000, _who),
+    "busy": _lasting(500, 5000, _who, _number("by: {}ms", 5, 80)),
+    "drift": _lasting(1000, 9000, _drift),
+    "jump-clock": _instant(_who, lambda random, _: f"by: {random.choice(('1h', '-1h', '90s'))}"),
+    "cut": _lasting(100, 9000, _link),
+    "hold": _lasting(100, 4000, _link),
+    "slow": _lasting(100, 5000, _link, _number("by: {}ms", 5, 300)),
+    "lose": _lasting(100, 5000, _link, _CHANCE),
+    "twice": _lasting(100, 5000, _link, _CHANCE),
+    "shuffle": _lasting(100, 5000, _link, _CHANCE),
+    "throttle": _lasting(100, 5000, _link, _number("rate: {}KB/s", 2, 200)),
+    "reset": _instant(_link),
+    "registry.down": _lasting(500, 9000),
+    "registry.lose-quorum": _lasting(500, 9000),
+    "registry.change-leader": _instant(duration_ms=1500),
+    "registry.expire": _instant(_who),
+    "registry.compact": _instant(),
+    "registry.lag-watch": _lasting(500, 9000, _number("by: {}s", 1, 9)),
+    "registry.drop-watch": _instant(),
+    "disk-full": _lasting(500, 9000),
+    "registry.unsure": _instant(_number("writes: {}", 1, 4)),
 }
 
 

@@ -4,7 +4,7 @@ and per message.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from typing import Annotated
 
 from palm.scenario.distributions import DELAY
@@ -47,9 +47,7 @@ def _cpu_parser(block_type: type[_Cpu] | type[_ClientCpu], example: str) -> Pars
 
 
 def _to_costs(block: _Cpu | _ClientCpu) -> Costs:
-    if isinstance(block, _Cpu):
-        return Costs(handling=block.handling, handover=block.handover, frame=block.frame, message=block.message)
-    return Costs(frame=block.frame, message=block.message)
+    return Costs(**{field.name: getattr(block, field.name) for field in fields(block)})
 
 
 CPU = _cpu_parser(_Cpu, "{handling: 2ms, handover: 50us, frame: 40us, message: 3us}")

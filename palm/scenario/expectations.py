@@ -28,7 +28,7 @@ from palm.scenario.parsers import (
     one_of,
     parse_block,
     scalar,
-    schema_of,
+    variant_schemas,
 )
 from palm.scenario.sources import FUNCTION, CodeRef
 from palm.scenario.units import Rate
@@ -349,13 +349,8 @@ def _check_parser(phase: Phase) -> Parser[Check]:
         return check
 
     def schema() -> Mapping[str, Any]:
-        variants = []
-        for name, check_type in CHECKS.items():
-            if phase in check_type.phases:
-                variant = dict(schema_of(check_type, _CheckKeys))
-                variant["properties"] = {**variant["properties"], "check": {"const": name}}
-                variants.append(variant)
-        return {"anyOf": variants}
+        allowed = {name: check_type for name, check_type in CHECKS.items() if phase in check_type.phases}
+        return {"anyOf": variant_schemas("check", allowed, _CheckKeys)}
 
     return Parser("a check", read, schema)
 

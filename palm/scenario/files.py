@@ -92,7 +92,7 @@ class Source:
     """
 
 
-def read_source(node: Text, path: Path) -> Source:
+def read_source(node: Node, path: Path) -> Source:
     """Parse a Python file without running it, so that a scenario can be validated even if its servers' dependencies are
     not installed.
 
@@ -116,7 +116,7 @@ def read_source(node: Text, path: Path) -> Source:
                 ]
                 if len(texts) == len(functions):
                     served[name] = tuple(texts)
-    bases = {item.name: tuple(_base_names(item.bases)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
+    bases = {item.name: tuple(map(_base_name, item.bases)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
     imported = [
         (alias.asname or alias.name)
         for item in ast.walk(tree)
@@ -159,12 +159,6 @@ def _member_names(body: list[ast.stmt]) -> Iterator[str]:
             yield from (target.id for target in statement.targets if isinstance(target, ast.Name))
 
 
-def _base_names(bases: list[ast.expr]) -> Iterator[str]:
-    """Yield the last part of each dotted name, such as `ButterflyServer` for `palm.ButterflyServer`."""
-    for base in bases:
-        if isinstance(base, ast.Name):
-            yield base.id
-        elif isinstance(base, ast.Attribute):
-            yield base.attr
-        else:
-            yield ""
+def _base_name(base: ast.expr) -> str:
+    """Return the last part of a dotted name, such as `ButterflyServer` for `palm.ButterflyServer`."""
+    return base.id if isinstance(base, ast.Name) else getattr(base, "attr", "")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import count
 from typing import Callable, Iterator, Mapping
 
 from palm.sim.draws import DrawKey
@@ -10,19 +11,13 @@ _SYLLABLES = ("ba", "den", "fi", "gor", "ha", "ka", "lim", "mo", "nes", "pu", "r
 
 
 def _numbers(key: DrawKey) -> Iterator[bytes]:
-    number = 0
-    while True:
-        yield b"%d" % number
-        number += 1
+    return (b"%d" % number for number in count())
 
 
 def _words(key: DrawKey) -> Iterator[bytes]:
-    number = 0
-    while True:
-        random = key.random(number)
+    for random in map(key.random, count()):
         words = ("".join(random.choices(_SYLLABLES, k=random.randint(1, 3))) for _ in range(random.randint(3, 12)))
         yield " ".join(words).encode()
-        number += 1
 
 
 GENERATORS: Mapping[str, Callable[[DrawKey], Iterator[bytes]]] = {"numbers": _numbers, "words": _words}

@@ -5,12 +5,11 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Annotated
 
-from palm.errors import did_you_mean
 from palm.scenario.actions.registry import EnableSecureMode
 from palm.scenario.chaos import CHAOS, Chaos
 from palm.scenario.expectations import Expect
 from palm.scenario.jobs import LOAD, JobBlock
-from palm.scenario.parsers import NAME, TEXT, FieldKey, Parser, block_of
+from palm.scenario.parsers import NAME, TEXT, FieldKey, Parser, block_of, exact_version
 from palm.scenario.programs import PROGRAMS, ProgramBlock
 from palm.scenario.script import SCRIPT, Step
 from palm.scenario.stores import STORES, StoreWorkload
@@ -21,15 +20,7 @@ VERSION = "scenario/1"
 FOUND_FORMAT_VERSION = 1
 
 
-def read_version(node: Node) -> str:
-    if not isinstance(node, Text) or node.value != VERSION:
-        version = node.value if isinstance(node, Text) else ""
-        hint = " (this release of PALM reads no other version)" if version.startswith("scenario/") else ""
-        node.reject(VERSION, hint or did_you_mean(version, [VERSION]))
-    return node.value
-
-
-_VERSION = Parser(VERSION, read_version, lambda: {"const": VERSION})
+SCENARIO_VERSION = exact_version(VERSION, "this release of PALM reads no other version")
 
 
 def read_format(node: Node) -> int:
@@ -59,7 +50,7 @@ class FoundBlock:
 class Scenario:
     """One scenario: the processes, their load, the faults to inject, and the checks that must hold."""
 
-    version: Annotated[str, FieldKey("palm", _VERSION)]
+    version: Annotated[str, FieldKey("palm", SCENARIO_VERSION)]
     name: Annotated[str, FieldKey("name", NAME)]
     about: Annotated[str, FieldKey("about", TEXT)]
     """One sentence that says what the scenario demonstrates."""

@@ -83,9 +83,7 @@ def scalar(
     allowed = frozenset(kinds)
 
     def read(node: Node) -> T:
-        if not isinstance(node, Text):
-            node.reject(expected)
-        if node.kind == "null":
+        if not isinstance(node, Text) or node.kind == "null":
             node.reject(expected)
         try:
             read_value = convert(node.value)
@@ -132,6 +130,19 @@ def one_of(description: str, known: Iterable[str]) -> Parser[str]:
     return Parser(
         description, scalar(description, value).read, lambda: {"enum": list(known), "description": description}
     )
+
+
+def exact_version(version: str, other_version_hint: str) -> Parser[str]:
+    """Return a parser for a file's format, such as `scenario/1`. The hint is for a file with another number."""
+
+    def read(node: Node) -> str:
+        found = node.value if isinstance(node, Text) else ""
+        if found != version:
+            is_other_version = found.startswith(version.partition("/")[0] + "/")
+            node.reject(version, f" ({other_version_hint})" if is_other_version else did_you_mean(found, [version]))
+        return version
+
+    return Parser(version, read, lambda: {"const": version})
 
 
 def _parse_name(text: str) -> str:
@@ -241,15 +252,9 @@ def choice(description: str, known: Mapping[str, Parser[T]], *, bare: str = "") 
 # -- blocks -----------------------------------------------------------------------------------------------------------
 
 
-def keys_of(block: type[DataclassType]) -> Mapping[str, tuple[Field[Any], FieldKey]]:
-    """Return the YAML keys of the dataclass `block`, in the order of its fields."""
-    return _keys_of(block)
-
-
 @cache
-def _keys_of(
-    block: Any,
-) -> Mapping[str, tuple[Field[Any], FieldKey]]:  # mypy does not know that dataclasses hash as types
+def keys_of(block: Any) -> Mapping[str, tuple[Field[Any], FieldKey]]:  # mypy does not know that dataclass types hash
+    """Return the YAML keys of the dataclass `block`, in the order of its fields."""
     hints = get_type_hints(block, include_extras=True)
     keys: dict[str, tuple[Field[Any], FieldKey]] = {}
     for block_field in fields(block):
@@ -339,3 +344,13 @@ def schema_of(block: type[DataclassType], *extra_blocks: type[DataclassType]) ->
     if block.__doc__ and not block.__doc__.startswith(f"{block.__name__}("):  # skip the generated docstring
         json_schema["description"] = " ".join(block.__doc__.split())
     return json_schema
+
+
+def variant_schemas(
+    key: str, blocks: Mapping[str, type[DataclassType]], common: type[DataclassType]
+) -> list[dict[str, Any]]:
+    """Return the JSON Schemas of a mapping that has the keys of `common`, and of the block that its `key` names."""
+    schemas = {name: schema_of(block, common) for name, block in blocks.items()}
+    return [
+        {**schema, "properties": {**schema["properties"], key: {"const": name}}} for name, schema in schemas.items()
+    ]

@@ -8,7 +8,7 @@ The package `palm.scenario.actions` defines each fault in terms of the interface
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Callable, Hashable, Iterable, Protocol, Sequence, TypeVar
+from typing import Any, Callable, Hashable, Iterable, Protocol, Sequence, TypeVar
 
 from palm.scenario.administration import AdminTask
 from palm.scenario.sources import CodeRef
@@ -70,11 +70,23 @@ class ActionResult:
         return cls(lambda: count, undo)
 
     @classmethod
+    def until_ended(cls, count_affected: Callable[[], int], end: Callable[[], Any]) -> ActionResult:
+        """Create the result of a fault that `end` ends. Its count stays at the value that it had then."""
+        at_end: list[int] = []
+        return cls(lambda: at_end[0] if at_end else count_affected(), (lambda: at_end.append(count_affected()), end))
+
+    @classmethod
     def combine(cls, results: Iterable[ActionResult]) -> ActionResult:
         parts = tuple(results)
         return cls(
             lambda: sum(part.count_affected() for part in parts), tuple(undo for part in parts for undo in part.undo)
         )
+
+
+def count_from_now(total: Callable[[], int]) -> Callable[[], int]:
+    """Return a function that tells how much `total()` has grown since this call."""
+    before = total()
+    return lambda: total() - before
 
 
 # -- inside a process -------------------------------------------------------------------------------------------------

@@ -13,7 +13,6 @@ from palm.errors import did_you_mean
 from palm.scenario.actions import (
     ACTIONS,
     ClientFault,
-    JournalFault,
     LinkFault,
     ProcessAction,
     RegistryAction,
@@ -185,36 +184,26 @@ class _Names:
             node_at(node, "effect").position.reject(
                 "effect: wait needs a duration in 'by'; other effects do not accept 'by'"
             )
+        if isinstance(step.action, Cancel | Revoke):
+            self.check_known("job", step.action.job, self.jobs, node_at(node, "job"))
+        if (server := getattr(step.action, "server", None)) is not None:
+            programs = self.programs if isinstance(step.action, Intercept) else []
+            self.check_known("server", server, [*self.servers, *programs], node_at(node, "server"))
         match step.action:
-            case Cancel(job=job):
-                self.check_known("job", job, self.jobs, node_at(node, "job"))
-            case Revoke(job=job):
-                self.check_known("job", job, self.jobs, node_at(node, "job"))
+            case Revoke():
                 if not any(isinstance(other.action, EnableSecureMode) for other in self.steps.values()):
                     node_at(node, "do").reject(
                         "a script that also has a `secure` step", " (an open cluster admits every client)"
                     )
-            case MarkFault(server=None, name=name):
+            case MarkFault(name=name):
                 self.check_mark(name, node_at(node, "name"))
-            case Scale(server=server):
-                self.check_known("server", server, self.servers, node_at(node, "server"))
-            case MarkFault(server=str(server), name=name):
-                self.check_known("server", server, self.servers, node_at(node, "server"))
-                self.check_mark(name, node_at(node, "name"))
-            case Intercept(server=server, validation_error=error):
-                if server is not None:
-                    self.check_known("server", server, [*self.servers, *self.programs], node_at(node, "server"))
-                if error is not None:
-                    node_at(node, "fault").position.reject(error)
+            case Intercept(validation_error=str(error)):
+                node_at(node, "fault").position.reject(error)
             case _ if isinstance(step.action, ServiceFault):
                 if step.action.service not in [service.url for service in self.services.values()]:
                     self.check_known("service", step.action.service, self.services, node_at(node, "service"))
             case _ if isinstance(step.action, ClientFault):
                 self.check_known("program", step.action.client, self.programs, node_at(node, "client"))
-            case _ if isinstance(step.action, JournalFault):
-                pass
-            case Heal(link=None):
-                pass
             case _ if isinstance(step.action, ProcessAction):
                 self.check_target(step.action.target, step, node_at(node, "who"))
                 if isinstance(step.action, DiskFull):
@@ -228,8 +217,6 @@ class _Names:
                     node_at(node, "do").reject("cut", " (no other fault applies between registry members)")
             case RejectPasswords() if not self.requires_password:
                 node_at(node, "do").reject("a registry that requires a password", " (see world.registry.auth)")
-            case _:
-                assert isinstance(step.action, RegistryAction), step.action
 
     def check_when(self, when: When, node: Node) -> None:
         if when.server is not None:
@@ -464,7 +451,6 @@ class _StepTimes:
 
     def __init__(self, scenario: Scenario, root: Node) -> None:
         self._scenario = scenario
-        self._root = root
         self._steps = {step.id: step for step in scenario.script}
         self._nodes = {step.id: node_at(root, "script", index) for index, step in enumerate(scenario.script)}
         self._earliest: dict[str, int] = {}
@@ -507,15 +493,8 @@ class _StepTimes:
         return self._earliest[chain[0].id] if chain else self._earliest[step.id]
 
     def _reject_step(self, step: Step, reason: str) -> NoReturn:
-        node = self._nodes[step.id]
-        match step.trigger:
-            case At():
-                node = node_at(node, "at")
-            case After():
-                node = node_at(node, "after")
-            case When():
-                node = node_at(node, "when", "during")
-        node.position.reject(f"step {step.id} can never happen: {reason}")
+        path = {At: ["at"], After: ["after"], When: ["when", "during"]}[type(step.trigger)]
+        node_at(self._nodes[step.id], *path).position.reject(f"step {step.id} can never happen: {reason}")
 
 
 def _waits_for(step: Step) -> str | None:

@@ -15,9 +15,9 @@ from palm.scenario import yaml_strict
 from palm.scenario.calibration import apply_calibration
 from palm.scenario.distributions import shared_schemas
 from palm.scenario.jobs import route_schema
+from palm.scenario.model import SCENARIO_VERSION, read_format
 from palm.scenario.model import VERSION as VERSION
 from palm.scenario.model import Scenario as Scenario
-from palm.scenario.model import read_format, read_version
 from palm.scenario.parsers import parse_block, schema_of
 from palm.scenario.references import check_references
 from palm.scenario.yaml_strict import YamlMapping
@@ -34,7 +34,7 @@ def parse(text: str, file: str = "scenario") -> Scenario:
     """
     root = yaml_strict.parse(text, file)
     if isinstance(root, YamlMapping) and "palm" in root.entries:
-        read_version(root.entries["palm"])  # checked first, because other versions may have different keys
+        SCENARIO_VERSION.read(root.entries["palm"])  # checked first, because other versions may have different keys
     found = root.entries.get("found") if isinstance(root, YamlMapping) else None
     if isinstance(found, YamlMapping) and "format" in found.entries:
         read_format(found.entries["format"])

@@ -22,7 +22,7 @@ from palm.scenario.parsers import (
     list_of,
     one_of,
     parse_block,
-    schema_of,
+    variant_schemas,
 )
 from palm.scenario.yaml_strict import Node, YamlMapping
 
@@ -136,12 +136,8 @@ def _read_step(node: Node) -> Step:
 
 def _schema() -> Mapping[str, Any]:
     """Return a schema with one variant per action, because the action determines the allowed keys."""
-    variants = []
-    for name, action_type in ACTIONS.items():
-        variant = dict(schema_of(action_type, _StepKeys))
-        variant["properties"] = {**variant["properties"], "do": {"const": name}}
-        variants.append({**variant, **exactly_one("at", "after", "when")})
-    return {"anyOf": variants}
+    variants = variant_schemas("do", ACTIONS, _StepKeys)
+    return {"anyOf": [{**variant, **exactly_one("at", "after", "when")} for variant in variants]}
 
 
 SCRIPT = list_of(Parser("a step", _read_step, _schema))

@@ -59,17 +59,17 @@ def _read_server(node: Node) -> CodeRef:
     if isinstance(node, Text) and (program := _read_program(node)) is not None:
         return program
     file, class_name = _split_reference(node, RUN.expected)
-    assert isinstance(node, Text), "checked by _named"
     path = find_at(node, file)
     source = read_source(node, path)
     if class_name not in source.classes:
         node.reject(f"a class of {file}", did_you_mean(class_name, source.classes))
+    lineage = _lineage(class_name, source.bases)
     return CodeRef(
         path,
         class_name,
         source.served.get(class_name),
-        _is_parallel(class_name, source.bases),
-        _methods(class_name, source),
+        max((KINDS[name].parallel for name in lineage if name in KINDS), default=None),
+        _methods(lineage, source),
         source.may_call_servers,
         source.marks,
     )
@@ -91,45 +91,28 @@ def _read_program(node: Text) -> CodeRef | None:
     return CodeRef(Path(), name, None, may_call_servers=True, marks=(), command=command) if command else None
 
 
-def _methods(class_name: str, source: Source) -> tuple[str, ...] | None:
-    """Return the methods of the class and of its base classes. Return None if any base class is unknown, meaning that
-    neither the source file nor PALM defines it.
-    """
-    methods: dict[str, None] = {}
-    pending, seen = [class_name], set[str]()
+def _lineage(class_name: str, bases: Mapping[str, tuple[str, ...]]) -> list[str]:
+    """Return the names of a class and of its base classes, as far as its source file tells them."""
+    pending, found = [class_name], list[str]()
     while pending:
         name = pending.pop()
-        if name in KINDS or name in seen:
-            continue
-        if name not in source.bases:
-            return None
-        seen.add(name)
-        methods.update(dict.fromkeys(source.methods[name]))
-        pending += source.bases[name]
+        if name not in found:
+            found.append(name)
+            pending += () if name in KINDS else bases.get(name, ())
+    return found
+
+
+def _methods(lineage: list[str], source: Source) -> tuple[str, ...] | None:
+    """Return the public methods of these classes, or None if neither the source file nor PALM defines one of them."""
+    own = [name for name in lineage if name not in KINDS]
+    if any(name not in source.methods for name in own):
+        return None
+    methods = dict.fromkeys(method for name in own for method in source.methods[name])
     return None if "__getattr__" in methods else tuple(name for name in methods if not name.startswith("_"))
-
-
-def _is_parallel(class_name: str, bases: Mapping[str, tuple[str, ...]]) -> bool | None:
-    """Return whether the class is a parallel server, judging only by the names of its base classes in the source
-    file.
-    """
-    pending, seen = [class_name], set[str]()
-    is_parallel: bool | None = None
-    while pending:
-        name = pending.pop()
-        if name in KINDS:
-            is_parallel = KINDS[name].parallel
-            if is_parallel:
-                return True
-        if name not in seen:
-            seen.add(name)
-            pending += bases.get(name, ())
-    return is_parallel
 
 
 def _read_function(node: Node) -> CodeRef:
     file, name = _split_reference(node, FUNCTION.expected)
-    assert isinstance(node, Text), "checked by _named"
     path = find_at(node, file)
     functions = read_source(node, path).functions
     if name not in functions:

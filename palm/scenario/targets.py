@@ -148,8 +148,8 @@ def parse_target(text: str) -> Target:
     """
     if text == "that":
         return TriggeringInstance()
-    if text in (REGISTRY, f"{REGISTRY}.leader"):
-        return RegistryMembers(leader=text != REGISTRY)
+    if members := registry_members_of(text):
+        return members
     prefix, colon, rest = text.partition(":")
     if colon:
         if prefix not in ("zone", "step") or not is_name(rest):
@@ -162,8 +162,6 @@ def parse_target(text: str) -> Target:
             )
         return _CALLS[call[1]](call[2])
     if index := _INDEX.fullmatch(text):
-        if index[1] == REGISTRY:
-            return RegistryMembers(member=int(index[2]))
         return InstanceOf(index[1], int(index[2]))
     if not is_name(text):
         raise ValueError(

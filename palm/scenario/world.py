@@ -298,6 +298,11 @@ class WorldBlock:
     the path of a new temporary directory.
     """
 
+    @property
+    def zones(self) -> dict[str, str]:
+        """The zone of each host, or "" for a host without one."""
+        return {name: host.zone or "" for name, host in self.hosts.items()}
+
 
 # -- links ------------------------------------------------------------------------------------------------------------
 

@@ -7,7 +7,7 @@ scenarios.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Iterator, Mapping, NoReturn
 
@@ -195,21 +195,16 @@ def _pasted_text_hint(text: str, problem: str) -> str:
     return ""
 
 
-@dataclass(slots=True)
 class _Builder:
     """Builds YAML nodes from PyYAML's parser events. The builder is recursive, and rejects input that is nested more
     than `MAX_DEPTH` levels deep.
     """
 
-    text: str
-    file: str
-    nodes: int = 0
-    events: Iterator[yaml.Event] = field(init=False)
-    resolver: yaml.SafeLoader = field(init=False)
-
-    def __post_init__(self) -> None:
-        self.resolver = yaml.SafeLoader(self.text)
-        self.events = _events(self.resolver)
+    def __init__(self, text: str, file: str) -> None:
+        self.file = file
+        self.nodes = 0
+        self.resolver = yaml.SafeLoader(text)
+        self.events: Iterator[yaml.Event] = iter(self.resolver.get_event, None)
 
     def document(self) -> Node:
         root_position = YamlPosition(self.file, 1)
@@ -248,7 +243,7 @@ class _Builder:
         return YamlMapping(self.entries(position, depth), position)
 
     def items(self, position: YamlPosition, depth: int) -> Iterator[Node]:
-        for index, event in enumerate(iter(lambda: next(self.events), None)):
+        for index, event in enumerate(self.events):
             if isinstance(event, yaml.SequenceEndEvent):
                 return
             yield self.node(event, position.item(index, _line(event)), depth + 1)
@@ -280,11 +275,6 @@ class _Builder:
             truncated = truncate(event.value)
             position.reject(f"YAML reads {truncated!r} as a number in base 60: quote it, or write a time as 90s or 15m")
         return Text(event.value, kind if kind != "value" else "str", position)
-
-
-def _events(loader: yaml.SafeLoader) -> Iterator[yaml.Event]:
-    while loader.check_event():
-        yield loader.get_event()  # type: ignore[no-untyped-call]  # PyYAML's stubs leave it out
 
 
 def _line(event: yaml.Event) -> int:

@@ -151,10 +151,12 @@ class Cluster:
         ttl_s: int = LEASE_TTL_S,
         renew: int = RENEW_INTERVAL_NS,
         registry: RegistryShape = RegistryShape(),
+        can_be_secure: bool = False,
+        start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None,
     ) -> None:
         self.world = World(seed, registry_members=registry.members)
         self.world.kernel.on_stop = sandbox.restore_test_globals
-        self.can_be_secure = False
+        self.can_be_secure = can_be_secure
         """Whether each new process queries the registry to find out if the cluster requires encrypted connections.
         Processes in production make this query too. Checking for encryption adds one registry watch per process.
         """
@@ -183,7 +185,7 @@ class Cluster:
         """A callback that receives the `ProcessContext` of each new server process, before any of the user's server
         functions run.
         """
-        self.start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None
+        self.start_dispatcher = start_dispatcher
         """A callback that starts running background tasks in a server process, as `palm run --journal` does. The
         callback is not called until a background task or a task schedule has been added. Simulations without tasks
         therefore avoid the cost of running task dispatchers.

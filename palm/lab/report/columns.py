@@ -9,7 +9,6 @@ from typing import Any, Iterable, Sequence
 from palm.core.message import Batch, Direction
 from palm.errors import BadFrame
 from palm.lab.report.summary import describe_fault
-from palm.scenario import actions
 from palm.scenario.run.frame_log import BROKEN, FrameLog, LoggedFrame
 from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
@@ -77,7 +76,7 @@ def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str
         "events": events,
         "faults": [
             {
-                "title": f"{step.id}: {_action(step)}",
+                "title": f"{step.id}: {step.action_name}",
                 "description": describe_fault(step, result.history, frame_log),
                 "from": interval.start,
                 "to": interval.end,
@@ -122,22 +121,19 @@ def _lane_of(label: str) -> str:
     return label.partition("#")[0]
 
 
-def _action(step: Step) -> str:
-    return next((name for name, kind in actions.ACTIONS.items() if kind is type(step.action)), "")
-
-
 def _affected_lanes(step: Step, frame_log: FrameLog, scenario: Scenario, machines: dict[str, str]) -> list[str]:
     """Return the processes that are affected by the fault of one script step."""
     link = getattr(step.action, "link", None)
     if link is not None:
-        zones = {name: host.zone or "" for name, host in scenario.world.hosts.items()}
         ends = link.src, link.dst
         return [
-            name for name, machine in machines.items() if any(_matches_machine(end, machine, zones) for end in ends)
+            name
+            for name, machine in machines.items()
+            if any(_matches_machine(end, machine, scenario.world.zones) for end in ends)
         ]
     if step.id in frame_log.targets:
         return list(frame_log.targets[step.id])
-    targets_registry = _action(step).startswith("registry") or isinstance(
+    targets_registry = step.action_name.startswith("registry") or isinstance(
         getattr(step.action, "target", None), RegistryMembers
     )
     return [REGISTRY] if targets_registry else list(machines)

@@ -11,7 +11,7 @@ from typing import Annotated, ClassVar
 
 from palm.scenario.actions.report_text import ReportText
 from palm.scenario.parsers import DURATION, NAME, FieldKey
-from palm.scenario.primitives import ActionResult
+from palm.scenario.primitives import ActionResult, count_from_now
 from palm.sim.journal import SimJournal
 from palm.sim.portal import SimWorld
 
@@ -69,12 +69,8 @@ class JournalFull:
 
 
 def _fail_journal(journal: SimJournal, counter: str) -> ActionResult:
-    before = journal.refusals
-    refusals_at_end: list[int] = []
+    def add(change: int) -> None:
+        setattr(journal, counter, getattr(journal, counter) + change)
 
-    def end() -> None:
-        refusals_at_end.append(journal.refusals)
-        setattr(journal, counter, getattr(journal, counter) - 1)
-
-    setattr(journal, counter, getattr(journal, counter) + 1)
-    return ActionResult(lambda: (refusals_at_end[0] if refusals_at_end else journal.refusals) - before, (end,))
+    add(1)
+    return ActionResult.until_ended(count_from_now(lambda: journal.refusals), lambda: add(-1))

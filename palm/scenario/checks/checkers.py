@@ -16,17 +16,20 @@ from palm.scenario.checks.verdict import Verdict as Verdict
 from palm.scenario.checks.verdict import (
     broken,
     describe_message,
+    durations_outside,
     format_examples,
     format_ms,
     holds,
     inconclusive,
     job_entries,
+    message_spans,
     missed_deadline,
+    percentile,
     window_after,
 )
 from palm.scenario.expectations import ExpectedEvent
 from palm.scenario.units import format_duration, format_seconds
-from palm.sim.history import ENDS, Entry, EntryKind, History, Interval, belongs_to_job
+from palm.sim.history import ENDS, Entry, EntryKind, History, belongs_to_job
 from palm.sim.linearizable import Operation, linearizable
 
 # -- messages ---------------------------------------------------------------------------------------------------------
@@ -171,10 +174,7 @@ def in_order(history: History, *, job: str) -> CheckResult:
 
 def bounded(history: History, *, job: str, limit: int) -> CheckResult:
     """Check that no more than `limit` messages were ever in flight."""
-    peak, peak_at = 0, 0
-    for time_ns, in_flight in _in_flight_levels(history, job):
-        if in_flight > peak:
-            peak, peak_at = in_flight, time_ns
+    peak_at, peak = max(_in_flight_levels(history, job), key=lambda level: level[1], default=(0, 0))
     if peak == 0:
         return inconclusive("bounded", f"{job}: nothing was sent")
     explanation = f"{job}: at most {peak} in flight, at {format_seconds(peak_at)}; the limit is {limit}"
@@ -218,14 +218,9 @@ def latency(
     messages that were in flight during any of those faults.
     """
     name = "latency"
-    sent = {entry.sequence: entry.at for entry in job_entries(history, job, EntryKind.SENT)}
     faults = [interval for step in outside for interval in history.active.get(step, ())]
-    spans = [
-        (sent[entry.sequence], entry.at)
-        for entry in job_entries(history, job, EntryKind.DELIVERED)
-        if entry.sequence in sent
-    ]
-    times = sorted(end - start for start, end in spans if not any(_overlaps(start, end, fault) for fault in faults))
+    spans = message_spans(history, job, EntryKind.DELIVERED)
+    times = durations_outside(spans, faults)
     detail = f"{len(times)} of {len(spans)} messages" + (" outside the faults" if outside else "")
     needed = 100 if p99_ns is not None else 2
     if len(times) < needed:
@@ -233,7 +228,7 @@ def latency(
     parts, is_exceeded = [], False
     for label, percent, limit in (("p50", 50, p50_ns), ("p99", 99, p99_ns)):
         if limit is not None:
-            value = times[(len(times) * percent + 99) // 100 - 1]
+            value = percentile(times, percent)
             parts.append(f"{label} {format_ms(value)} (limit {format_duration(limit)})")
             is_exceeded = is_exceeded or value > limit
     explanation = f"{job}: {', '.join(parts)} over {detail}"
@@ -369,19 +364,19 @@ def sometimes(expected_event: ExpectedEvent, history: History) -> CheckResult:
     scenario is meant to test.
     """
     name = f"sometimes {_describe_event(expected_event)}"
-    count, first = _count_matches(expected_event, history)
-    if first is None:
+    seen = _occurrences(expected_event, history)
+    if not seen:
         return inconclusive(name, "the event never occurred")
-    return holds(name, f"seen {_format_times(count)}, first at {format_seconds(first.at)}")
+    return holds(name, _describe_occurrences(seen))
 
 
 def never(expected_event: ExpectedEvent, history: History) -> CheckResult:
     name = f"never {_describe_event(expected_event)}"
-    count, first = _count_matches(expected_event, history)
-    if first is None:
+    seen = _occurrences(expected_event, history)
+    if not seen:
         return holds(name, "the event did not occur")
-    subject = describe_message(first) if first.job else first.instance or first.server
-    return broken(name, f"seen {_format_times(count)}, first at {format_seconds(first.at)}: {subject}")
+    subject = describe_message(seen[0]) if seen[0].job else seen[0].instance or seen[0].server
+    return broken(name, f"{_describe_occurrences(seen)}: {subject}")
 
 
 def faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
@@ -402,21 +397,18 @@ def random_faults_had_effect(steps: Sequence[str], history: History) -> CheckRes
     return holds("chaos must-bite", explanation) if effective else inconclusive("chaos must-bite", explanation)
 
 
-def _count_matches(expected_event: ExpectedEvent, history: History) -> tuple[int, Entry | None]:
+def _occurrences(expected_event: ExpectedEvent, history: History) -> list[Entry]:
     kind = EntryKind(expected_event.kind)
     during = history.active.get(expected_event.during, ()) if expected_event.during is not None else None
-    count, first = 0, None
-    for entry in history.entries:
-        if (
-            entry.kind is kind
-            and expected_event.server in (None, entry.server)
-            and expected_event.name in (None, entry.detail)
-            and (expected_event.job is None or belongs_to_job(entry.job, expected_event.job))
-            and (during is None or any(_overlaps(entry.at, entry.at, interval) for interval in during))
-        ):
-            count += 1
-            first = first or entry
-    return count, first
+    return [
+        entry
+        for entry in history.entries
+        if entry.kind is kind
+        and expected_event.server in (None, entry.server)
+        and expected_event.name in (None, entry.detail)
+        and (expected_event.job is None or belongs_to_job(entry.job, expected_event.job))
+        and (during is None or any(interval.start <= entry.at <= interval.end for interval in during))
+    ]
 
 
 # -- helpers ----------------------------------------------------------------------------------------------------------
@@ -435,15 +427,11 @@ def _in_flight_levels(history: History, job: str) -> Iterator[tuple[int, int]]:
         yield entry.at, len(in_flight)
 
 
-def _overlaps(start: int, end: int, interval: Interval) -> bool:
-    return start <= interval.end and end >= interval.start
-
-
 def _describe_event(expected_event: ExpectedEvent) -> str:
     filters = {name: getattr(expected_event, name) for name in ("server", "job", "name", "during")}
     parts = [f"{name} {value}" for name, value in filters.items() if value is not None]
     return " ".join([expected_event.kind, *parts])
 
 
-def _format_times(count: int) -> str:
-    return "once" if count == 1 else f"{count} times"
+def _describe_occurrences(seen: Sequence[Entry]) -> str:
+    return f"seen {'once' if len(seen) == 1 else f'{len(seen)} times'}, first at {format_seconds(seen[0].at)}"

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 from typing import Iterator, Sequence
 
 from palm.scenario.units import format_seconds
-from palm.sim.history import Entry, EntryKind, History, Interval
+from palm.sim.history import Entry, EntryKind, History, Interval, belongs_to_job
 
 MAX_EXAMPLES = 5
 """The maximum number of example items, such as message numbers, that the explanation of a check result lists."""
@@ -40,6 +41,36 @@ class CheckResult:
 
 def job_entries(history: History, job: str, *kinds: EntryKind) -> Iterator[Entry]:
     return (entry for entry in history.entries if entry.kind in kinds and entry.job == job)
+
+
+def message_spans(history: History, job: str, *ends: EntryKind) -> list[Interval]:
+    """Return, for each message of a job, the interval from its sending to an event of one of the kinds `ends`.
+
+    The intervals are in the order in which they ended. An empty `job` selects all jobs.
+    """
+    sent: dict[tuple[str, int], int] = {}
+    spans = []
+    for entry in history.entries:
+        if not job or belongs_to_job(entry.job, job):
+            if entry.kind is EntryKind.SENT:
+                sent.setdefault((entry.job, entry.sequence), entry.at)
+            elif entry.kind in ends and (entry.job, entry.sequence) in sent:
+                spans.append(Interval(sent[entry.job, entry.sequence], entry.at))
+    return spans
+
+
+def durations_outside(spans: Iterable[Interval], faults: Sequence[Interval]) -> list[int]:
+    """Return the lengths of the intervals that overlap none of `faults`, in ascending order."""
+    return sorted(
+        span.end - span.start
+        for span in spans
+        if not any(span.start <= fault.end and fault.start <= span.end for fault in faults)
+    )
+
+
+def percentile(ascending: Sequence[int], percent: int) -> int:
+    """Return a percentile by the nearest-rank method."""
+    return ascending[(len(ascending) * percent + 99) // 100 - 1]
 
 
 def window_after(history: History, within_ns: int | None, after: str | None) -> Interval | None:

@@ -10,7 +10,7 @@ from random import Random
 from typing import Sequence
 
 from palm.scenario import yaml_strict
-from palm.scenario.chaos import FAULT_GENERATORS, Chaos, FaultTargets, RandomFault
+from palm.scenario.chaos import FAULT_GENERATORS, Chaos, FaultTargets
 from palm.scenario.document import read, write
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import SCRIPT
@@ -64,14 +64,17 @@ def generate_faults(chaos: Chaos, world: WorldBlock, seed: int, short_load: int 
         [kind] = random.choices(list(mix), list(mix.values()))
         hits_busy_instance = short_load and number == 0 and not chaos.exempt
         fault = FAULT_GENERATORS[kind](random, replace(targets, instances=["that"]) if hits_busy_instance else targets)
-        fault = replace(fault, undo=fault.undo.replace('"that"', f'"step:{PREFIX}0"'))
         ends.append(start + fault.duration_ns)
         trigger = f"at: {start // MS}ms"
         if short_load and number == 0:
             first_start, trigger = start, f"when: {{event: handling, nth: {random.randint(1, short_load)}}}"
         elif short_load:
             trigger = f"after: {{step: {PREFIX}0, plus: {(start - first_start) // MS}ms}}"
-        lines += _fault_lines(number, trigger, fault)
+        name = f"{PREFIX}{number}"
+        lines.append(f"- {{{', '.join([f'id: {name}', trigger, f'do: {kind}', *fault.keys])}}}")
+        if fault.undo:
+            undo = fault.undo.replace('"that"', f'"step:{name}"')
+            lines.append(f"- {{id: {name}-over, after: {{step: {name}, plus: {fault.duration_ns // MS}ms}}, {undo}}}")
     return tuple(lines)
 
 
@@ -93,14 +96,6 @@ def _short_load_size(scenario: Scenario, chaos: Chaos) -> int:
         and not any(job.start_ns for job in scenario.load)
     )
     return sum(job.messages.count for job in scenario.load) if is_short else 0
-
-
-def _fault_lines(number: int, trigger: str, fault: RandomFault) -> list[str]:
-    name = f"{PREFIX}{number}"
-    lines = [f"- {{id: {name}, {trigger}, {fault.action}}}"]
-    if fault.undo:
-        lines.append(f"- {{id: {name}-over, after: {{step: {name}, plus: {fault.duration_ns // MS}ms}}, {fault.undo}}}")
-    return lines
 
 
 def _fault_targets(chaos: Chaos, world: WorldBlock) -> FaultTargets:

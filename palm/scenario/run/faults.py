@@ -12,11 +12,11 @@ from typing import Callable
 from palm.core.message import Peer
 from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import AdminTask, administer
-from palm.scenario.primitives import ActionResult, Undo
+from palm.scenario.primitives import ActionResult, Undo, count_from_now
 from palm.scenario.targets import RegistryMembers, SameAs, Target, registry_members_of
 from palm.sim.cluster import Cluster
 from palm.sim.draws import Distribution
-from palm.sim.host import Host, SimClock, Slowdown
+from palm.sim.host import Host, Slowdown
 from palm.sim.network import Ends, Hold
 from palm.sim.registry.server import REGISTRY_MACHINE, Applied, RegistryServer
 
@@ -25,12 +25,9 @@ class SimProcess:
     """Injects faults into one simulated process, by implementing `palm.scenario.primitives.ProcessFaults`."""
 
     def __init__(self, host: Host, registry: RegistryServer) -> None:
+        self.clock = host.clock
         self._host = host
         self._registry = registry
-
-    @property
-    def clock(self) -> SimClock:
-        return self._host.clock
 
     def slow(self, delay: Distribution) -> ActionResult:
         host, slowdown = self._host, Slowdown(delay)
@@ -42,49 +39,37 @@ class SimProcess:
     def refuse_writes(self) -> ActionResult:
         client, readers = (self._host.machine, self._host.label), self._registry.readers
         readers[client] = 0
-        refused: list[int] = []
-        return ActionResult(
-            lambda: refused[0] if refused else readers[client], (lambda: refused.append(readers.pop(client)),)
-        )
+        return ActionResult.until_ended(lambda: readers[client], partial(readers.pop, client))
 
 
-class SimConnections:
-    """Injects faults into the connections of all simulated processes, by implementing
-    `palm.scenario.primitives.ConnectionFaults`.
+class SimRegistryFaults:
+    """Injects faults into the simulated registry (etcd) and into open connections, by implementing `RegistryFaults` and
+    `ConnectionFaults` of `palm.scenario.primitives`.
     """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-
-    def reset(self, link: Ends) -> ActionResult:
-        ends = resolve_leader(link, self._cluster)
-        return ActionResult.with_count(self._cluster.world.fabric.reset(ends) + self._cluster.registry.reset(ends))
-
-    def drop_watches(self) -> ActionResult:
-        count_affected = hit_counter(self._cluster, "drop-watch")
-        self._cluster.registry.drop_watches()
-        return ActionResult(count_affected)
-
-    def lag_watches(self, by_ns: int) -> ActionResult:
-        registry = self._cluster.registry
-        registry.lag_watch(by_ns)
-        return ActionResult(hit_counter(self._cluster, "lag-watch"), (Undo(registry.lag_watch, 0),))
-
-
-class SimRegistryFaults:
-    """Injects faults into the simulated registry (etcd), by implementing `palm.scenario.primitives.RegistryFaults`."""
-
-    def __init__(self, cluster: Cluster) -> None:
-        self._cluster = cluster
         self._registry = cluster.registry
+        self.members = cluster.registry.members.count
         self._member_by_step: dict[str, int | None] = {}
         """Maps the id of each script step to the index of the etcd member that the step affected. The value is None for
         a step that affected all members.
         """
 
-    @property
-    def members(self) -> int:
-        return self._registry.members.count
+    # -- connections --------------------------------------------------------------------------------------------------
+
+    def reset(self, link: Ends) -> ActionResult:
+        ends = resolve_leader(link, self._cluster)
+        return ActionResult.with_count(self._cluster.world.fabric.reset(ends) + self._registry.reset(ends))
+
+    def drop_watches(self) -> ActionResult:
+        count_affected = self._hit_counter("drop-watch")
+        self._registry.drop_watches()
+        return ActionResult(count_affected)
+
+    def lag_watches(self, by_ns: int) -> ActionResult:
+        self._registry.lag_watch(by_ns)
+        return ActionResult(self._hit_counter("lag-watch"), (Undo(self._registry.lag_watch, 0),))
 
     # -- the whole registry -------------------------------------------------------------------------------------------
 
@@ -204,15 +189,8 @@ class SimRegistryFaults:
         return member
 
     def _hit_counter(self, fault: str) -> Callable[[], int]:
-        return hit_counter(self._cluster, fault)
-
-
-def hit_counter(cluster: Cluster, fault: str) -> Callable[[], int]:
-    """Return a function that counts the effects of one kind of registry fault. The function returns the number of times
-    that this kind of fault has affected a process since `hit_counter` was called.
-    """
-    before = cluster.registry.hits.get(fault, 0)
-    return lambda: cluster.registry.hits.get(fault, 0) - before
+        """Return a function that tells how often this kind of registry fault has affected a process since now."""
+        return count_from_now(lambda: self._registry.hits.get(fault, 0))
 
 
 def resolve_leader(ends: Ends, cluster: Cluster) -> Ends:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from typing import NoReturn
 
 from palm.scenario.actions.processes import MarkFault
-from palm.sim.history import Entry, EntryKind
+from palm.scenario.primitives import ActionResult, Undo
+from palm.sim.history import Entry
 from palm.sim.host import Host
 from palm.sim.user_code.sandbox import running_process
 
@@ -33,23 +35,16 @@ class MarkFaults:
 
     def __init__(self) -> None:
         self._armed: dict[str, MarkFault] = {}
-        self.hits: dict[str, int] = {}
+        self._hits = Counter[str]()
 
-    def arm(self, step: str, fault: MarkFault) -> None:
+    def arm(self, step: str, fault: MarkFault) -> ActionResult:
         self._armed[step] = fault
-        self.hits[step] = 0
-
-    def disarm(self, step: str) -> None:
-        self._armed.pop(step, None)
+        return ActionResult(lambda: self._hits[step], (Undo(self._armed.pop, step),))
 
     def on_entry(self, entry: Entry) -> None:
-        if entry.kind is not EntryKind.MARK:
-            return
         for step, fault in list(self._armed.items()):
-            if fault.matches(entry.detail, entry.server):
-                self.hits[step] += 1
-                if self.hits[step] >= fault.times:
-                    self.disarm(step)
+            if fault.matches(entry.detail, entry.server) and self._hits[step] < fault.times:
+                self._hits[step] += 1
                 host = running_process()  # an instance's process or one of its children
                 assert isinstance(host, Host), "marks are only reached by user code in a simulated process"
                 fault.inject(entry.server, SimUserCode(host))

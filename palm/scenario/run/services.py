@@ -13,7 +13,7 @@ from palm.errors import BadRequest, HarnessError, ScenarioError
 from palm.scenario.actions import ServiceFault
 from palm.scenario.actions.services import REQUEST_FAULTS, Intercept
 from palm.scenario.model import Scenario
-from palm.scenario.primitives import ActionResult
+from palm.scenario.primitives import ActionResult, count_from_now
 from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
@@ -72,15 +72,7 @@ def fail_service(cluster: Cluster, fault: ServiceFault) -> ActionResult:
     affects.
     """
     service = find_service(cluster.world.kernel, fault.service)
-    before = service.requests
-    requests_at_end: list[int] = []
-    stop = fault.start(service)
-
-    def end() -> None:
-        requests_at_end.append(service.requests)
-        stop()
-
-    return ActionResult(lambda: (requests_at_end[0] if requests_at_end else service.requests) - before, (end,))
+    return ActionResult.until_ended(count_from_now(lambda: service.requests), fault.start(service))
 
 
 class Interceptor:

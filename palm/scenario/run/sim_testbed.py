@@ -7,22 +7,19 @@ from typing import Callable, Mapping, Sequence
 
 from palm.fake_etcd.values import EtcdRefused
 from palm.scenario.actions import ClientFault, ConnectionFault, InProcessFault, JournalFault, SimulatorOnlyAction
-from palm.scenario.actions.processes import MarkFault
 from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
-from palm.scenario.primitives import ActionResult
-from palm.scenario.run.faults import SimConnections, SimProcess, SimRegistryFaults, resolve_leader
+from palm.scenario.primitives import ActionResult, count_from_now
+from palm.scenario.run.faults import SimProcess, SimRegistryFaults, resolve_leader
 from palm.scenario.run.mark_faults import MarkFaults
 from palm.scenario.run.server_classes import class_of
 from palm.scenario.run.services import Interceptor, fail_service
 from palm.scenario.sources import CodeRef
 from palm.sim.cluster import Cluster, SimInstance
-from palm.sim.history import Entry, belongs_to_job
-from palm.sim.kernel import Kernel
+from palm.sim.history import belongs_to_job
 from palm.sim.network import Action as LinkAction
 from palm.sim.network import Ends, Rule
 from palm.sim.portal import SimWorld
-from palm.sim.recorder import Recorder
 
 
 class SimTestbed:
@@ -34,59 +31,39 @@ class SimTestbed:
     """
 
     def __init__(self, cluster: Cluster, on_cancel: Callable[[str], int], clients: Mapping[str, SimWorld]) -> None:
-        self._clients = clients
-        self.registry = SimRegistryFaults(cluster)
         self._cluster = cluster
         self._on_cancel = on_cancel
-        self._mark_faults = MarkFaults()
-        self._connections = SimConnections(cluster)
+        self._clients = clients
+        self.registry = SimRegistryFaults(cluster)
 
-    @property
-    def clock(self) -> Kernel:
-        return self._cluster.world.kernel
-
-    @property
-    def recorder(self) -> Recorder:
-        return self._cluster.recorder
-
-    @property
-    def instances(self) -> Mapping[str, Sequence[SimInstance]]:
-        return self._cluster.instances
-
-    def leader(self, server: str) -> Sequence[SimInstance]:
-        return self._cluster.leader(server)
-
-    def on_entry(self, entry: Entry) -> None:
-        self._mark_faults.on_entry(entry)
+        # The cluster and the mark faults provide these parts of the interface unchanged.
+        self.clock = cluster.world.kernel
+        self.recorder = cluster.recorder
+        self.instances = cluster.instances
+        self.leader = cluster.leader
+        self.start = cluster.start
+        self.crash = cluster.crash
+        self.suspend = cluster.suspend
+        self.drain = cluster.drain
+        self.scale = cluster.scale
+        self.remove_rule = cluster.world.network.remove_rule
+        mark_faults = MarkFaults()
+        self.arm = mark_faults.arm
+        self.on_entry = mark_faults.on_entry
 
     # -- links and connections ----------------------------------------------------------------------------------------
 
     def add_rule(self, ends: Ends, action: LinkAction, name: str) -> Rule:
         return self._cluster.world.network.add_rule(resolve_leader(ends, self._cluster), action, name)
 
-    def remove_rule(self, rule: Rule) -> None:
-        self._cluster.world.network.remove_rule(rule)
-
     def inject_into_connections(self, step: str, fault: ConnectionFault) -> ActionResult:
-        return fault.inject(self._connections)
+        return fault.inject(self.registry)
 
     # -- processes ----------------------------------------------------------------------------------------------------
 
     def inject_into_processes(self, step: str, fault: InProcessFault, instances: Sequence[SimInstance]) -> ActionResult:
         hosts = [instance.host for instance in instances if instance.host is not None and instance.is_up]
         return ActionResult.combine(fault.inject(SimProcess(host, self._cluster.registry)) for host in hosts)
-
-    def start(self, instance: SimInstance) -> None:
-        self._cluster.start(instance)
-
-    def crash(self, instance: SimInstance) -> None:
-        self._cluster.crash(instance)
-
-    def suspend(self, instance: SimInstance) -> None:
-        self._cluster.suspend(instance)
-
-    def drain(self, instance: SimInstance) -> None:
-        self._cluster.drain(instance)
 
     def freeze(self, instance: SimInstance) -> Callable[[], None]:
         host = instance.host
@@ -98,9 +75,6 @@ class SimTestbed:
         make = class_of(server_class, self._cluster.world.kernel.seed)
         for instance in instances:
             self._cluster.upgrade(instance, make)
-
-    def scale(self, server: str, count: int) -> int:
-        return self._cluster.scale(server, count)
 
     def expire(self, instances: Sequence[SimInstance]) -> ActionResult:
         return ActionResult.with_count(sum(map(self._expire, instances)))
@@ -117,10 +91,11 @@ class SimTestbed:
 
     def fill_disks(self, instances: Sequence[SimInstance]) -> ActionResult:
         disks = [disk for instance in instances if (disk := self._cluster.disks.get(instance.name)) is not None]
-        before = sum(disk.refused for disk in disks)
         for disk in disks:
             disk.full = True
-        return ActionResult(lambda: sum(disk.refused for disk in disks) - before, tuple(disk.free for disk in disks))
+        return ActionResult(
+            count_from_now(lambda: sum(disk.refused for disk in disks)), tuple(disk.free for disk in disks)
+        )
 
     def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
         if isinstance(fault, Intercept):
@@ -130,10 +105,6 @@ class SimTestbed:
         if isinstance(fault, JournalFault):
             return fault.perform(self._cluster.world.journal)
         return fail_service(self._cluster, fault)
-
-    def arm(self, step: str, fault: MarkFault) -> ActionResult:
-        self._mark_faults.arm(step, fault)
-        return ActionResult(lambda: self._mark_faults.hits[step], (partial(self._mark_faults.disarm, step),))
 
     def cancel(self, job: str) -> ActionResult:
         return ActionResult.with_count(self._on_cancel(job))
