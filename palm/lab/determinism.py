@@ -3,9 +3,9 @@ their event traces.
 
 The two processes differ in PYTHONHASHSEED (which affects set order), in memory addresses (which affect `id()`), in time
 zone, and by one second in start time. The second process also runs the scenario once beforehand. This extra run exposes
-libraries that keep random state, counters or caches between runs. If the traces differ, the first differing event is
-found by bisection. The scenario then runs twice more with detailed tracing, to find the code that produced that event
-and the first line of user code that behaved differently.
+libraries that keep random state, counters or caches between runs. If the traces differ, the scenario runs twice more
+with detailed tracing, to find the code that produced the first differing event and the first line of user code that
+behaved differently.
 """
 
 from __future__ import annotations
@@ -18,7 +18,9 @@ import sys
 import tempfile
 import threading
 import time
+from contextlib import suppress
 from dataclasses import dataclass
+from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Self, Sequence
 
@@ -76,47 +78,10 @@ def check_determinism(path: str | Path, seed: int) -> DeterminismResult:
 
 
 class DeterminismChecker:
-    """A reusable pair of processes for checking that simulations are deterministic. Reusing the processes saves time,
+    """A reusable pair of child processes (`palm.lab.trace_logger`) that run the same simulation for comparison.
+
+    The processes start one second apart, receive the same requests, and answer in order. Reusing them saves time,
     because starting them takes longer than a short simulation.
-    """
-
-    def __init__(self) -> None:
-        self._processes = _ProcessPair()
-
-    def __enter__(self) -> Self:
-        self._processes.__enter__()
-        return self
-
-    def __exit__(self, *error: object) -> None:
-        self._processes.__exit__(*error)
-
-    def compare(self, path: str | Path, seed: int) -> DeterminismResult:
-        """Run one seed of a scenario file in both of this object's processes, and compare the two traces."""
-        files = self._processes.request_run("lines", path, seed)
-        replies = self._processes.read_replies()
-        lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
-        first = _first_difference(*lines)
-        difference = None
-        if first is not None:
-            with _ProcessPair() as processes:
-                processes.request_run("close", path, seed, first, _calls_in_progress(lines[0], first))
-                difference = _explain_difference(
-                    first, [line[first : first + 1] for line in lines], processes.read_replies()
-                )
-        elif "failed" in replies[0]:
-            raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
-        hashes = tuple(str(answer.get("trace_hash", "")) for answer in replies)
-        return DeterminismResult(
-            seed=seed,
-            trace_hashes=(hashes[0], hashes[1]),
-            events=int(replies[0].get("events", 0)),
-            difference=difference,
-        )
-
-
-class _ProcessPair:
-    """The two child processes (`palm.lab.trace_logger`) that run the same simulation for comparison. The processes
-    start one second apart, receive the same requests, and answer in order.
     """
 
     def __init__(self) -> None:
@@ -146,23 +111,44 @@ class _ProcessPair:
             process.communicate()
         self._temporary.cleanup()
 
-    def request_run(
+    def compare(self, path: str | Path, seed: int) -> DeterminismResult:
+        """Run one seed of a scenario file in both of this object's processes, and compare the two traces."""
+        files = self._request_run("lines", path, seed)
+        replies = self._read_replies()
+        lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
+        first = _first_difference(*lines)
+        difference = None
+        if first is not None:
+            with DeterminismChecker() as processes:
+                processes._request_run("close", path, seed, first, _calls_in_progress(lines[0], first))
+                difference = _explain_difference(
+                    first, [line[first : first + 1] for line in lines], processes._read_replies()
+                )
+        elif "failed" in replies[0]:
+            raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
+        one, other = (str(reply.get("trace_hash", "")) for reply in replies)
+        return DeterminismResult(
+            seed=seed,
+            trace_hashes=(one, other),
+            events=int(replies[0].get("events", 0)),
+            difference=difference,
+        )
+
+    def _request_run(
         self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()
     ) -> list[Path]:
         """Ask both child processes to run a scenario. Return the paths of their trace files, which are complete once
-        `read_replies` has returned.
+        `_read_replies` has returned.
         """
         files = [self._folder / f"{name}.{number}" for number in range(len(_ENVIRONMENTS))]
         for process, file in zip(self._running, files, strict=True):
             assert process.stdin is not None, "it was started with a pipe"
-            try:
+            with suppress(BrokenPipeError):  # `_read_replies` reports the failure
                 process.stdin.write(json.dumps([str(path), seed, str(file), event, *calls]) + "\n")
                 process.stdin.flush()
-            except BrokenPipeError:
-                pass  # `read_replies` reports the failure
         return files
 
-    def read_replies(self) -> list[dict[str, Any]]:
+    def _read_replies(self) -> list[dict[str, Any]]:
         """Wait until both child processes have answered the oldest outstanding request. Raises HarnessError if a
         process fails or times out.
         """
@@ -197,20 +183,8 @@ class _ProcessPair:
 
 
 def _first_difference(first: Sequence[str], second: Sequence[str]) -> int | None:
-    """Return the index of the first differing line, or None if the traces are identical.
-
-    Bisection works because each line starts with a running hash, so all lines after the first difference differ too.
-    """
-    low, high = 0, min(len(first), len(second))
-    if first[:high][-1:] == second[:high][-1:]:
-        return None if len(first) == len(second) else high
-    while low < high:
-        middle = (low + high) // 2
-        if first[middle] == second[middle]:
-            low = middle + 1
-        else:
-            high = middle
-    return low
+    """Return the index of the first differing line, or None if the traces are identical."""
+    return next((index for index, (one, other) in enumerate(zip_longest(first, second)) if one != other), None)
 
 
 def _calls_in_progress(lines: Sequence[str], event: int) -> list[int]:
@@ -218,12 +192,12 @@ def _calls_in_progress(lines: Sequence[str], event: int) -> list[int]:
     of these calls may have caused the difference.
     """
     running: dict[int, None] = {}
-    for line in lines[: event + 1]:
-        record = json.loads(line.partition(" ")[2])
+    for index, line in enumerate(lines[: event + 1]):
+        record = json.loads(line)
         if "call" in record:
             if record["what"] == "took":
                 running[record["call"]] = None
-            elif record["what"] in ("returned", "ended") and line is not lines[event]:
+            elif record["what"] in ("returned", "ended") and index != event:
                 running.pop(record["call"], None)
     return list(running)
 
@@ -271,7 +245,7 @@ def _describe_step(first: list[Any], second: list[Any]) -> str:
 def _describe(line: list[str]) -> str:
     if not line:
         return "the run has ended"
-    record = json.loads(line[0].partition(" ")[2])
+    record = json.loads(line[0])
     if "call" in record:
         return f"{record['instance']}: {record['function']} {record['what']} {record['value']}"
     if "end" in record:
@@ -283,5 +257,5 @@ def _describe(line: list[str]) -> str:
 
 def _event_location(line: list[str]) -> str:
     """Return the file and line of the user's function that produced this event, or "" for a network event."""
-    record = json.loads(line[0].partition(" ")[2]) if line else {}
+    record = json.loads(line[0]) if line else {}
     return str(record.get("where", ""))

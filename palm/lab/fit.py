@@ -13,7 +13,7 @@ from array import array
 from bisect import bisect_right
 from dataclasses import dataclass
 from itertools import combinations
-from math import erf, exp, fsum, inf, log, pi, sqrt
+from math import exp, fsum, inf, log, sqrt
 from operator import mul
 from statistics import NormalDist, fmean, pstdev
 from typing import Callable, Iterable, Iterator, Sequence
@@ -54,14 +54,12 @@ _MIN_RIDGE = 1e-5
 class Fit:
     """One candidate probability distribution, and how well it fits the measured times.
 
-    `ks` is the Kolmogorov-Smirnov distance, from 0 to 1. `likelihood` is the mean log-likelihood per sample (nats), or
-    None if the distribution has no density.
+    `ks` is the Kolmogorov-Smirnov distance, from 0 to 1.
     """
 
     kind: str
     distribution: Distribution
     ks: float
-    likelihood: float | None
 
     def quantile(self, share: float) -> int:
         """Return a quantile of the fitted distribution, in ns. `share` is the cumulative probability, from 0 to 1."""
@@ -98,7 +96,10 @@ def fit(samples: Iterable[int]) -> Fitted:
     ascending = array("q", sorted(samples))
     if not ascending:
         raise ValueError("nothing was measured")
-    candidates = [_score(kind, distribution, ascending) for kind, distribution in _candidates(ascending)]
+    candidates = [
+        Fit(kind=kind, distribution=distribution, ks=ks_distance(ascending, cdf_of(distribution)))
+        for kind, distribution in _candidates(ascending)
+    ]
     candidates.sort(key=lambda candidate: candidate.ks)
     low, high = quantile(ascending, 0.01), quantile(ascending, 0.99)
     by_kind = {candidate.kind: candidate for candidate in candidates}
@@ -159,15 +160,6 @@ def _interpolated_quantiles(ascending: Sequence[int], first: float, end: float, 
         yield low + round((position - below) * (high - low))
 
 
-def _score(kind: str, distribution: Distribution, ascending: Sequence[int]) -> Fit:
-    return Fit(
-        kind=kind,
-        distribution=distribution,
-        ks=ks_distance(ascending, cdf_of(distribution)),
-        likelihood=_likelihood(distribution, ascending),
-    )
-
-
 def ks_distance(ascending: Sequence[int], cdf: Callable[[float], float]) -> float:
     """Return the Kolmogorov-Smirnov distance, which is the largest difference between the samples' empirical CDF and
     `cdf`. The two functions are compared at each sample value and just below it.
@@ -190,10 +182,11 @@ def cdf_of(distribution: Distribution) -> Callable[[float], float]:
         case Uniform(low=low, high=high):
             return lambda x: min(1.0, max(0.0, (x - low) / (high - low))) if high > low else float(x >= low)
         case Normal(mean=mean, deviation=deviation):
-            return lambda x: 0.0 if x < 0 else _normal_cdf(x - mean, max(deviation, _MIN_DEVIATION))
+            normal = NormalDist(mean, max(deviation, _MIN_DEVIATION))
+            return lambda x: 0.0 if x < 0 else normal.cdf(x)
         case LogNormal(p50=p50, p99=p99):
-            sigma = max(log(p99 / p50) / _Z99, 1e-9)
-            return lambda x: 0.0 if x <= 0 else _normal_cdf(log(x) - log(p50), sigma)
+            logs = NormalDist(log(p50), max(log(p99 / p50) / _Z99, 1e-9))
+            return lambda x: 0.0 if x <= 0 else logs.cdf(log(x))
         case Empirical(samples=samples):
             return lambda x: _empirical_cdf(samples, x)
         case Mix(parts=parts):
@@ -204,34 +197,13 @@ def cdf_of(distribution: Distribution) -> Callable[[float], float]:
     )
 
 
-def _normal_cdf(x: float, deviation: float) -> float:
-    return 0.5 * (1.0 + erf(x / (deviation * sqrt(2.0))))
-
-
 def _empirical_cdf(points: tuple[int, ...], x: float) -> float:
     """Evaluate the cumulative distribution function of the `Empirical` distribution that these points define."""
-    last = len(points) - 1
-    if last == 0 or x < points[0]:
-        return float(x >= points[0]) if last == 0 else 0.0
-    if x >= points[-1]:
-        return 1.0
     above = bisect_right(points, x)
+    if above in (0, len(points)):
+        return float(above > 0)
     low, high = points[above - 1], points[above]
-    return (above - 1 + (x - low) / (high - low)) / last
-
-
-def _likelihood(distribution: Distribution, ascending: Sequence[int]) -> float | None:
-    match distribution:
-        case Uniform(low=low, high=high):
-            return -log(max(high - low, 1))
-        case Normal(mean=mean, deviation=deviation):
-            spread = max(deviation, _MIN_DEVIATION)
-            return -log(spread * sqrt(2 * pi)) - fmean(((x - mean) / spread) ** 2 for x in ascending) / 2
-        case LogNormal(p50=p50, p99=p99):
-            sigma, logs = max(log(p99 / p50) / _Z99, 1e-9), [log(x) for x in ascending]
-            spread_of_logs = fmean(((x - log(p50)) / sigma) ** 2 for x in logs) / 2
-            return -fmean(logs) - log(sigma * sqrt(2 * pi)) - spread_of_logs
-    return None
+    return (above - 1 + (x - low) / (high - low)) / (len(points) - 1)
 
 
 # -- costs ------------------------------------------------------------------------------------------------------------
@@ -314,9 +286,5 @@ def knee(points: Sequence[tuple[float, float]]) -> float | None:
     low, high = min(ys), max(ys)
     if high - low <= MIN_GROWTH * high:
         return None
-    best, best_x = -inf, xs[0]
-    for x, y in points:
-        above = (y - ys[0]) / (high - ys[0] or inf) - (x - xs[0]) / (xs[-1] - xs[0])
-        if above > best:
-            best, best_x = above, x
-    return best_x if best >= MIN_KNEE_HEIGHT else None
+    heights = [(y - ys[0]) / (high - ys[0] or inf) - (x - xs[0]) / (xs[-1] - xs[0]) for x, y in points]
+    return xs[heights.index(max(heights))] if max(heights) >= MIN_KNEE_HEIGHT else None

@@ -1,8 +1,7 @@
 """The child process that `palm.lab.determinism` starts twice to check that simulations are deterministic. The process
 runs scenarios and logs everything that could differ between runs.
 
-Each log line records a trace event or a result of user code. Each line starts with a running hash of the log so far, so
-that bisection can find the first difference between two logs. On request, the process also captures the stack that
+Each log line records a trace event or a result of user code. On request, the process also captures the stack that
 produced one event. The process can also log every line executed in selected calls of user code, with the variables that
 each line changed.
 """
@@ -16,8 +15,8 @@ import os
 import sys
 import traceback
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field
-from hashlib import blake2b
 from types import FrameType
 from typing import IO, Any
 
@@ -34,7 +33,6 @@ WARM_UP_EVENTS = 1_000
 """The number of events after which the warm-up simulation is stopped. After this many events, a simulation has had
 nearly all of its side effects on the process, such as imports and filled caches.
 """
-_HASH_CHARS = 16
 _MAX_CHARS = 200
 _DEEP, _WIDE = 3, 50
 
@@ -61,14 +59,11 @@ class TraceLogger:
     def __init__(self, write: Callable[[str], object], inspection: Inspection) -> None:
         self._write = write
         self._inspection = inspection
-        self._hash = blake2b(digest_size=_HASH_CHARS // 2)
         self._lines = 0
         self._calls = 0
 
     def log(self, line: str) -> None:
-        self._hash.update(line.encode())
-        self._hash.update(b"\n")
-        self._write(f"{self._hash.hexdigest()} {line}\n")
+        self._write(f"{line}\n")
         if self._lines == self._inspection.event:
             self._inspection.stack = [
                 f"{frame.filename}:{frame.lineno} in {frame.name}" for frame in traceback.extract_stack()[:-1]
@@ -208,11 +203,14 @@ def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> di
     from palm.scenario.run.simulation import run
 
     logger = TraceLogger(out.write, inspection)
-    summary: dict[str, Any] = {}
     try:
         result = run(load(path), seed, trace=logger.log, wrap=logger.wrap)
         logger.log(json.dumps({"end": [repr(check) for check in result.checks]}))
-        summary = {"trace_hash": result.trace_hash, "events": result.events, "verdict": result.verdict.value}
+        summary: dict[str, Any] = {
+            "trace_hash": result.trace_hash,
+            "events": result.events,
+            "verdict": result.verdict.value,
+        }
     except PalmError as error:
         summary = {"failed": f"{type(error).__name__}: {error}"}
         logger.log(json.dumps(summary))
@@ -237,10 +235,8 @@ def warm_up(path: str, seed: int) -> None:
 
     from palm.scenario.run.simulation import run
 
-    try:
+    with suppress(PalmError):
         run(load(path), seed, trace=count)
-    except PalmError:
-        pass
 
 
 def main() -> None:

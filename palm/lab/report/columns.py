@@ -4,6 +4,7 @@ and names as indices.
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import Any, Iterable, Sequence
 
 from palm.core.message import Batch, Direction
@@ -44,12 +45,16 @@ class NameTable(dict[str, int]):
         self[name] = index = len(self)
         return index
 
+    @classmethod
+    def of(cls, names: Iterable[str]) -> NameTable:
+        return cls((name, index) for index, name in enumerate(names))
+
 
 def columns(scenario: Scenario, result: Result, frame_log: FrameLog) -> dict[str, Any]:
     """Return all the data that the page displays."""
     lanes, machines = _lanes(scenario)
-    jobs = NameTable({job.id: index for index, job in enumerate(scenario.load)})
-    fates = NameTable({fate: index for index, fate in enumerate(("sent", "held", "cut", "lost", BROKEN))})
+    jobs = NameTable.of(job.id for job in scenario.load)
+    fates = NameTable.of(("sent", "held", "cut", "lost", BROKEN))
     logged = frame_log.frames
     frames = _frames(logged, frame_log, lanes, jobs, fates)
     entries = result.history.entries[:MAX_EVENTS]
@@ -97,15 +102,11 @@ def _lanes(scenario: Scenario) -> tuple[NameTable, dict[str, str]]:
     """Return the processes to show in the report's diagram, and the host of each process. The processes are listed in
     the order in which a message visits them.
     """
-    lanes, machines = NameTable(), dict[str, str]()
-    for job in scenario.load:
-        machines[_client(job.client)] = job.client
+    machines = {_client(job.client): job.client for job in scenario.load}
     for name, server in scenario.world.servers.items():
         machines.update({f"{name}[{index}]": machine for index, machine in enumerate(server.machines)})
     machines[REGISTRY] = REGISTRY
-    for name in machines:
-        lanes[name]
-    return lanes, machines
+    return NameTable.of(machines), machines
 
 
 def _client(machine: str) -> str:
@@ -212,8 +213,4 @@ def _events(entries: Sequence[Entry], lanes: NameTable, jobs: NameTable) -> tupl
 
 
 def _differences(values: Iterable[int]) -> list[int]:
-    last, out = 0, []
-    for value in values:
-        out.append(value - last)
-        last = value
-    return out
+    return [value - before for before, value in pairwise((0, *values))]

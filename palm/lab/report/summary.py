@@ -16,7 +16,7 @@ from palm.scenario.run.simulation import Result
 from palm.scenario.scenario import Scenario
 from palm.scenario.script import Step
 from palm.scenario.units import format_seconds
-from palm.sim.history import ENDS, Entry, EntryKind, History, Interval
+from palm.sim.history import ENDS, EntryKind, History, Interval
 from palm.sim.network import Ends
 
 MAX_UNPLANNED_EVENTS = 40
@@ -83,12 +83,8 @@ def _faults(scenario: Scenario, history: History, frame_log: FrameLog) -> list[S
 
 
 def describe_fault(step: Step, history: History, frame_log: FrameLog) -> str:
-    """Describe what a step of the fault script did, for how long, and what it affected. Returns "" if the step never
-    ran.
-    """
-    intervals = history.active.get(step.id, ())
-    if not intervals:
-        return ""
+    """Describe what a step of the fault script did, for how long, and what it affected. It must have run."""
+    intervals = history.active[step.id]
     begin, end = intervals[0].start, intervals[-1].end
     died = isinstance(step.action, Crash) and step.action.memory == "lost"
     down = ", and was down" if died else ""
@@ -128,13 +124,10 @@ def _link(ends: Ends) -> str:
 
 def _describe_consequences(history: History, interval: Interval) -> str:
     """Describe what happened while a fault was active."""
-    counts: Counter[EntryKind] = Counter()
-    expired: dict[str, None] = {}
-    if interval.end > interval.start:
-        for entry in _between(history.entries, interval):
-            counts[entry.kind] += 1
-            if entry.kind is EntryKind.LEASE_EXPIRED:
-                expired[entry.instance] = None
+    entries = [entry for entry in history.entries if interval.start <= entry.at <= interval.end]
+    entries = entries if interval.end > interval.start else []
+    counts = Counter(entry.kind for entry in entries)
+    expired = dict.fromkeys(entry.instance for entry in entries if entry.kind is EntryKind.LEASE_EXPIRED)
     parts = []
     if counts[EntryKind.REDELIVERED]:
         parts.append(f"{_count(counts[EntryKind.REDELIVERED], 'message was', 'messages were')} sent again")
@@ -148,10 +141,6 @@ def _describe_consequences(history: History, interval: Interval) -> str:
         if kind is not EntryKind.DELIVERED and counts[kind]
     ]
     return f" Meanwhile {', '.join(parts)}." if parts else ""
-
-
-def _between(entries: Sequence[Entry], interval: Interval) -> list[Entry]:
-    return [entry for entry in entries if interval.start <= entry.at <= interval.end]
 
 
 # -- unscripted events ------------------------------------------------------------------------------------------------

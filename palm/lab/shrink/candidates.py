@@ -17,6 +17,7 @@ from collections import Counter, deque
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field, replace
+from functools import partial
 from types import TracebackType
 from typing import Callable, Iterable, Iterator, Mapping, NamedTuple, Self
 
@@ -198,8 +199,8 @@ def _preceding_events(history: History, time_ns: int) -> Iterator[TriggerEvent]:
         yield TriggerEvent(*kind, counts[kind], last[kind])
 
 
-CandidateRunner = Callable[[Candidate, str, int, Target], TrialResult]
-"""The type of a function that runs one candidate scenario. Worker processes import the function by name, so it must be
+CandidateRunner = Callable[..., TrialResult]
+"""The type of a function with the arguments of `run_candidate`. Worker processes import it by name, so it must be
 defined at module level.
 """
 
@@ -225,10 +226,9 @@ class Trials:
         self.last_passed: str | None = None
         """The last candidate scenario that ran and passed the check."""
         self._file = file
-        self._seed = seed
         self._jobs = jobs
         self._max_runs = max_runs
-        self._run_candidate = run
+        self._run_candidate = partial(run, file=file, seed=seed, target=target)
         self._ends_at = time.monotonic() + seconds
         self._cache: dict[Candidate, TrialResult] = {}
         self._pool: ProcessPoolExecutor | None = None
@@ -270,6 +270,10 @@ class Trials:
                     yield self._collect(*waiting.popleft())
             while waiting:
                 yield self._collect(*waiting.popleft())
+        except BrokenProcessPool as error:
+            raise HarnessError(
+                "a worker process crashed; shrink with --jobs 1 to find the candidate that caused it"
+            ) from error
         finally:
             for _, future in waiting:
                 if future is not None:
@@ -281,7 +285,7 @@ class Trials:
         """
         if self._pool is None or candidate in self._cache or self.is_exhausted or self._validation_error(candidate):
             return None
-        return self._pool.submit(self._run_candidate, candidate, self._file, self._seed, self.target)
+        return self._pool.submit(self._run_candidate, candidate)
 
     def _collect(self, candidate: Candidate, future: Future[TrialResult] | None) -> tuple[Candidate, TrialResult]:
         if candidate not in self._cache:
@@ -292,20 +296,8 @@ class Trials:
                 self._cache[candidate] = TrialResult(fails=False, explanation=error)
             else:
                 self.count += 1
-                self._cache[candidate] = self._result(candidate, future)
+                self._cache[candidate] = self._run_candidate(candidate) if future is None else future.result()
         return candidate, self._cache[candidate]
-
-    def _result(self, candidate: Candidate, future: Future[TrialResult] | None) -> TrialResult:
-        try:
-            return (
-                self._run_candidate(candidate, self._file, self._seed, self.target)
-                if future is None
-                else future.result()
-            )
-        except BrokenProcessPool as error:
-            raise HarnessError(
-                "a worker process crashed; shrink with --jobs 1 to find the candidate that caused it"
-            ) from error
 
     def _validation_error(self, candidate: Candidate) -> str:
         """Return the reason why the candidate is not a valid scenario, or "" if it is valid. Validation rejects most

@@ -53,23 +53,19 @@ def _heals(heal: Step, fault: Step) -> bool:
 
 def _restarts(restart: Step, crash: Step) -> bool:
     target = unquote(restart.get("who"))
-    return id_of(crash) in (_trigger_step(restart), target.removeprefix("step:")) or target == unquote(crash.get("who"))
-
-
-def _trigger_step(step: Step) -> str:
-    after = step.get("after")
-    return unquote(after.get("step")) if isinstance(after, dict) else ""
+    return id_of(crash) in (
+        unquote(restart.get("after", {}).get("step")),
+        target.removeprefix("step:"),
+    ) or target == unquote(crash.get("who"))
 
 
 def _dependencies(step: Step) -> Iterator[str]:
     """Yield the IDs of the script steps that the given step refers to in its trigger or its target."""
-    if after := _trigger_step(step):
-        yield after
-    when = step.get("when")
-    if isinstance(when, dict) and "during" in when:
-        yield unquote(when["during"])
-    if unquote(step.get("who")).startswith("step:"):
-        yield unquote(step["who"]).removeprefix("step:")
+    who = unquote(step.get("who"))
+    names = step.get("after", {}).get("step"), step.get("when", {}).get("during")
+    yield from map(unquote, filter(None, names))
+    if who.startswith("step:"):
+        yield who.removeprefix("step:")
 
 
 def _required_steps(tree: Tree) -> Iterator[str]:
@@ -99,24 +95,14 @@ def with_only(tree: Tree, ids: Collection[str]) -> Tree:
     """
     steps = steps_of(tree)
     removed = {step_id for step_id in removable_faults(tree) if step_id not in ids}
-    while True:
-        dependents = {
-            id_of(step)
-            for step in steps
-            if id_of(step) not in removed
-            and (
-                any(step_id in removed for step_id in _dependencies(step))
-                or _undoes_only_removed(faults_undone_by(step, steps), removed)
-            )
-        }
-        if not dependents:
-            break
-        removed |= dependents
+
+    def is_orphaned(step: Step) -> bool:
+        undone = faults_undone_by(step, steps)
+        return not removed.isdisjoint(_dependencies(step)) or (bool(undone) and removed.issuperset(undone))
+
+    while orphans := {id_of(step) for step in steps if is_orphaned(step)} - removed:
+        removed |= orphans
     return _without(tree, removed)
-
-
-def _undoes_only_removed(undone: list[str], removed: set[str]) -> bool:
-    return bool(undone) and removed.issuperset(undone)
 
 
 def _without(tree: Tree, removed: set[str]) -> Tree:

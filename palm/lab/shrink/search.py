@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import Callable, Iterable, Iterator, Sequence
 
 from palm.lab.shrink import variants
-from palm.lab.shrink.candidates import JOB_EVENTS, SERVER_EVENTS, Candidate, TrialResult, Trials, TriggerEvent
+from palm.lab.shrink.candidates import JOB_EVENTS, SERVER_EVENTS, Candidate, TrialResult, Trials
 from palm.lab.shrink.ddmin import minimize
 from palm.lab.shrink.script import (
     faults_undone_by,
@@ -183,7 +183,7 @@ class _Search:
 
     def _triggers(self, step: str) -> list[tuple[str, str, str, int]]:
         events = list(self.result.preceding_events.get(step, ()))[:MAX_TRIGGER_CANDIDATES]
-        events.sort(key=_trigger_preference)
+        events.sort(key=lambda event: (*SERVER_EVENTS, *JOB_EVENTS).index(event.event))
         return [(event.event, event.server, event.job, event.nth) for event in events]
 
     def _apply_repeatedly(self, simplify: Callable[[Tree], Iterable[Tree]]) -> None:
@@ -223,7 +223,3 @@ class _Search:
             ineffective_steps=self.result.ineffective_steps,
             dead_servers=self.result.dead_servers,
         )
-
-
-def _trigger_preference(event: TriggerEvent) -> int:
-    return (*SERVER_EVENTS, *JOB_EVENTS).index(event.event)

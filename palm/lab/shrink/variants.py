@@ -31,6 +31,13 @@ def with_value(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
     return copy
 
 
+def _value_at(tree: Any, path: Path) -> Any:  # any tree or list
+    """Return the entry at `path`, or None if a mapping on the way lacks its key."""
+    for key in path:
+        tree = tree.get(key) if isinstance(tree, dict) else tree[key] if isinstance(tree, list) else None
+    return tree
+
+
 def smaller_numbers(number: int) -> list[int]:
     """Return a few smaller values to try in place of `number`. The values are in ascending order, starting at 1. The
     list includes `number - 1` only if `number` is small.
@@ -49,12 +56,7 @@ def _with_smaller_number(tree: Tree, *path: str | int) -> Iterator[Tree]:
     """Yield copies of the scenario in which the number at `path` is smaller. Nothing is yielded if `path` does not hold
     a number.
     """
-    value: Any = tree
-    for key in path:
-        if isinstance(value, dict) and key not in value:
-            return
-        value = value[key]
-    for candidate in smaller_numbers(_number(value)):
+    for candidate in smaller_numbers(_number(_value_at(tree, path))):
         yield with_value(tree, path, str(candidate))
 
 
@@ -64,9 +66,7 @@ def _without_each_item(tree: Tree, *path: str | int, min_items: int = 0) -> Iter
 
     Nothing is yielded if fewer than `min_items` items would remain.
     """
-    value: Any = tree
-    for key in path:
-        value = value.get(key, ()) if isinstance(value, dict) else value[key]
+    value = _value_at(tree, path) or ()
     if len(value) > min_items:
         for key in reversed(list(value) if isinstance(value, dict) else range(len(value))):
             yield with_value(tree, (*path, key), None)
@@ -102,8 +102,7 @@ def fewer_nodes(tree: Tree) -> Iterator[Tree]:
     for server in tree["world"]["servers"]:
         yield from _fewer_instances(tree, server)
         yield from _with_smaller_number(tree, "world", "servers", server, "workers")
-        if "hosts" in tree["world"]["servers"][server]:
-            yield from _without_each_item(tree, "world", "servers", server, "hosts", min_items=1)
+        yield from _without_each_item(tree, "world", "servers", server, "hosts", min_items=1)
     yield from _without_each_item(tree, "world", "hosts", min_items=1)
     if _number(tree["world"].get("registry", {}).get("members")) > 1:
         yield with_value(tree, ("world", "registry", "members"), None)
@@ -153,9 +152,8 @@ def earlier_events(tree: Tree) -> Iterator[Tree]:
     """Yield scenarios in which a fault is triggered by an earlier occurrence of the same event (a smaller `nth` in its
     `when` trigger).
     """
-    for index, step in enumerate(steps_of(tree)):
-        if isinstance(step.get("when"), dict):
-            yield from _with_smaller_number(tree, "script", index, "when", "nth")
+    for index in range(len(steps_of(tree))):
+        yield from _with_smaller_number(tree, "script", index, "when", "nth")
 
 
 def rounder_times(tree: Tree) -> Iterator[Tree]:
@@ -193,11 +191,8 @@ def _time_paths(step: Step) -> Iterator[tuple[str, ...]]:
 
 def _time_at(step: Step, path: tuple[str, ...]) -> int:
     """Return the time value (in ns) at `path` in a script step, or 0 if the step has no valid time at that path."""
-    value: Any = step
-    for key in path:
-        value = value.get(key) if isinstance(value, dict) else None
     try:
-        return duration_ns(unquote(value))
+        return duration_ns(unquote(_value_at(step, path)))
     except ValueError:
         return 0
 
@@ -261,13 +256,6 @@ def count_messages_and_processes(tree: Tree) -> tuple[int, int]:
     messages += sum(_number(workload["operations"]) * len(workload["clients"]) for workload in tree.get("stores", []))
     servers = tree["world"]["servers"].values()
     return messages, sum(
-        _number(server.get("instances")) or len(server.get("hosts", [1])) * _instances_per_host(server)
+        _number(server.get("instances")) or len(server.get("hosts", [1])) * (_number(server.get("workers")) or 1)
         for server in servers
     )
-
-
-def _instances_per_host(server: Tree) -> int:
-    """Return the number of a server's instances on each host. For a parallel server, the count excludes the leader,
-    which is the instance that coordinates the workers.
-    """
-    return _number(server.get("workers")) or 1
