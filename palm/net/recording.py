@@ -12,7 +12,7 @@ import logging
 import os
 import threading
 import time
-from typing import Any, Awaitable, Callable, Mapping, Sequence
+from typing import Any, Awaitable, Callable, Sequence
 
 from palm.core.effect import Deliver, Effect, Send
 from palm.core.event import BatchReceived, Event, Offered
@@ -30,8 +30,7 @@ from palm.observe.record import (
     encode_line,
 )
 from palm.ports.host import Executor
-from palm.ports.transport import Address, Arrival, Arrived, LinkState, Peer, Sink, Transport, TransportCounters
-from palm.runtime.driver import Instrument
+from palm.ports.transport import Arrival, Arrived, Peer, Sink, Transport
 
 FLUSH_INTERVAL_S = 0.05
 FLUSHES_PER_CPU_SAMPLE = 4
@@ -79,18 +78,18 @@ class Tape:
     # -- from any thread ----------------------------------------------------------------------------------------------
 
     def sent(self, src: Peer, dst: Peer, frame: Frame) -> None:
-        self.frames += 1
-        if frame[0][_KIND] != _CONTROL:
-            checksum = int.from_bytes(frame[0][_CHECKSUM], "big")
-            self._lines.sent.append(FrameEvent(time.monotonic_ns(), src, dst, sum(map(len, frame)), checksum))
+        self._add_frames(self._lines.sent, src, dst, (frame,))
 
     def received(self, src: Peer, dst: Peer, frames: Sequence[Frame]) -> None:
+        self._add_frames(self._lines.came, src, dst, frames)
+
+    def _add_frames(self, events: list[FrameEvent], src: Peer, dst: Peer, frames: Sequence[Frame]) -> None:
         now = time.monotonic_ns()
         self.frames += len(frames)
         for frame in frames:
             if len(frame[0]) > _KIND and frame[0][_KIND] != _CONTROL:
                 checksum = int.from_bytes(frame[0][_CHECKSUM], "big")
-                self._lines.came.append(FrameEvent(now, src, dst, sum(map(len, frame)), checksum))
+                events.append(FrameEvent(now, src, dst, sum(map(len, frame)), checksum))
 
     def handled(self, function: str, began: int, computed: int, waited: int) -> None:
         self._handled.append(CallEvent(began, function, time.monotonic_ns() - began, computed, waited))
@@ -164,57 +163,26 @@ class RecordedTransport:
     """Wraps a `palm.ports.transport.Transport` and records the frames that it sends and receives."""
 
     def __init__(self, inner: Transport, tape: Tape) -> None:
+        self.peer = inner.peer
+        self.counters = inner.counters
         self._inner = inner
         self._tape = tape
 
-    @property
-    def peer(self) -> Peer:
-        return self._inner.peer
-
-    @peer.setter
-    def peer(self, peer: Peer) -> None:
-        self._inner.peer = peer
-
-    @property
-    def counters(self) -> TransportCounters:
-        return self._inner.counters
-
-    @counters.setter
-    def counters(self, counters: TransportCounters) -> None:
-        self._inner.counters = counters
+    def __getattr__(self, name: str) -> Any:  # the rest of the wrapped transport's interface
+        return getattr(self._inner, name)
 
     def start(self, sink: Sink) -> None:
-        tape, peer = self._tape, self._inner.peer
-
         def recording_sink(arrivals: list[Arrival]) -> None:
             for arrival in arrivals:
                 if isinstance(arrival, Arrived):
-                    tape.received(arrival.peer, peer, arrival.frames)
+                    self._tape.received(arrival.peer, self.peer, arrival.frames)
             sink(arrivals)
 
         self._inner.start(recording_sink)
 
-    def bind(self) -> Address:
-        return self._inner.bind()
-
-    def connect(self, peer: Peer, address: Address) -> None:
-        self._inner.connect(peer, address)
-
-    def disconnect(self, peer: Peer) -> None:
-        self._inner.disconnect(peer)
-
-    def watch(self, peers: Mapping[Peer, Address]) -> None:
-        self._inner.watch(peers)
-
     def send(self, peer: Peer, frame: Frame) -> None:
-        self._tape.sent(self._inner.peer, peer, frame)
+        self._tape.sent(self.peer, peer, frame)
         self._inner.send(peer, frame)
-
-    def link_state(self, peer: Peer) -> LinkState:
-        return self._inner.link_state(peer)
-
-    async def aclose(self, linger_s: float = 0.0) -> None:
-        await self._inner.aclose(linger_s)
 
 
 class RecordedExecutor:
@@ -223,6 +191,9 @@ class RecordedExecutor:
     def __init__(self, inner: Executor, tape: Tape) -> None:
         self._inner = inner
         self._tape = tape
+
+    def __getattr__(self, name: str) -> Any:  # the rest of the wrapped executor's interface
+        return getattr(self._inner, name)
 
     def execute(
         self,
@@ -253,18 +224,6 @@ class RecordedExecutor:
         self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
     ) -> None:
         self._inner.execute_in_threads(self._timed("", run), items, done)
-
-    def mark_blocking(self, label: str) -> None:
-        self._inner.mark_blocking(label)
-
-    def busy_ns(self) -> int:
-        return self._inner.busy_ns()
-
-    def state(self) -> Mapping[str, int]:
-        return self._inner.state()
-
-    async def aclose(self, timeout_s: float) -> bool:
-        return await self._inner.aclose(timeout_s)
 
     def _timed(self, label: str, run: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def timed(item: Any) -> Any:
@@ -311,25 +270,6 @@ class RecordedSteps:
                 tape.messages += len(effect.batch)
             elif isinstance(effect, Deliver) and not effect.emitted:
                 tape.delivered(str(effect.number), effect.sequences)
-
-
-class Both:
-    """An `Instrument` that forwards every call to two other instruments."""
-
-    def __init__(self, one: Instrument, other: Instrument) -> None:
-        self._instruments = one, other
-
-    def begins(self, header: Header, sequence: int, attempt: int) -> None:
-        for instrument in self._instruments:
-            instrument.begins(header, sequence, attempt)
-
-    def marks(self, name: str, header: Header | None, sequence: int) -> None:
-        for instrument in self._instruments:
-            instrument.marks(name, header, sequence)
-
-    def step(self, now: int, event: Event, effects: list[Effect]) -> None:
-        for instrument in self._instruments:
-            instrument.step(now, event, effects)
 
 
 _thread_state = threading.local()

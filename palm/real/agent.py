@@ -7,10 +7,12 @@ from __future__ import annotations
 import asyncio
 from typing import Any, Callable, Coroutine
 
+from palm.core.effect import Effect
+from palm.core.event import Event
 from palm.core.message import Peer
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
-from palm.net.recording import Both, RecordedSteps, Tape
+from palm.net.recording import RecordedSteps, Tape
 from palm.net.threads.main_thread import MainThread
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.registry import ChangeKind, WatchEvent
@@ -52,7 +54,6 @@ class Agent:
         self._machines: dict[Peer, str] = {}
         self._registries: list[ShimRegistry] = []
         self._first_seen: dict[str, int] = {}
-        self._views: list[dict[str, list[Peer]]] = []
 
     def host(self, peer: Peer, *, name: str = "", port: int = 0) -> RealHost:
         """Create a `RealHost`, which provides the network, clock and threads. `name` identifies the client if the
@@ -101,11 +102,12 @@ class Agent:
 
     def _on_watch_events(self, changes: tuple[WatchEvent, ...]) -> None:
         now, config = self.clock.now, self.config
-        self._first_seen |= {
+        seen = {
             registration_of(event): now
             for event in changes
             if event.kind is ChangeKind.PUT and event.record.version == 1
         }
+        self._first_seen = seen | self._first_seen
         if config.server:
             self.outbox.add(EntryKind.WATCH_EVENT, server=config.server, instance=config.name, detail=str(len(changes)))
 
@@ -113,7 +115,7 @@ class Agent:
         """Wrap `instrument` so that it also records timings for `palm calibrate`. If this run is not being recorded,
         return `instrument` unchanged.
         """
-        return instrument if self._tape is None else Both(instrument, RecordedSteps(self._tape))
+        return instrument if self._tape is None else _AlsoRecorded(instrument, self._tape)
 
     def execute_command(self, command: str, argument: Any) -> None:
         """Execute one command from the scenario runner."""
@@ -129,7 +131,6 @@ class Agent:
         flusher = asyncio.create_task(self._flush())
         if self._tape is not None:
             self._tape.start()
-        task: asyncio.Task[None] | None = None
         self.channel.send(ready=True)
         async for message in self.channel:
             for command, argument in message.items():
@@ -158,12 +159,22 @@ class Agent:
 
     def flush(self) -> None:
         """Send the scenario runner all events and state changes that have not yet been reported."""
-        if self._first_seen:
-            first_seen, self._first_seen = self._first_seen, {}
-            self.channel.send(first_seen=first_seen)
-        views = [{server: sorted(table) for server, table in directory.view.items()} for directory in self.directories]
-        if views != self._views:
-            self._views = views
-            self.channel.send(views=views)
-        failures = sum(registry.failures for registry in self._registries)
-        self.outbox.flush(self.faults.rules, self.faults.affected_counts, failures)
+        self.outbox.flush(
+            first_seen=self._first_seen,
+            views=[{server: sorted(table) for server, table in item.view.items()} for item in self.directories],
+            hits=self.faults.affected_counts,
+            failures=sum(registry.failures for registry in self._registries),
+        )
+
+
+class _AlsoRecorded:
+    """Wraps an `Instrument` so that its steps are also written to a recording."""
+
+    def __init__(self, inner: Instrument, tape: Tape) -> None:
+        self.begins = inner.begins
+        self.marks = inner.marks
+        self._instruments = inner, RecordedSteps(tape)
+
+    def step(self, now: int, event: Event, effects: list[Effect]) -> None:
+        for instrument in self._instruments:
+            instrument.step(now, event, effects)

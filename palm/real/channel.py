@@ -1,22 +1,23 @@
-"""The connection between the scenario runner and a process that it started: JSON lines over a socket pair."""
+"""The connection between the scenario runner and a process that it started: pickles over a socket pair.
+
+Unpickling is safe, because both ends are parts of one program, run by one user.
+"""
 
 from __future__ import annotations
 
 import asyncio
-import json
+import pickle
 import socket
+from contextlib import suppress
 from typing import Any, AsyncIterator
 
-MAX_LINE_BYTES = 64 * 1024 * 1024
-"""The maximum length in bytes of one JSON line between the scenario runner and a process. The limit is large enough for
-a batch of events, or for all results of a job.
-"""
+_LENGTH_BYTES = 8
 
 
 class Channel:
-    """One end of a connection that carries JSON objects.
+    """One end of a connection that carries dicts.
 
-    `send` never blocks. To receive objects, use `async for` on the channel; the loop ends when the other end closes.
+    `send` never blocks. To receive, use `async for` on the channel; the loop ends when the other end closes.
     """
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -26,31 +27,24 @@ class Channel:
     @classmethod
     async def from_socket(cls, sock: socket.socket) -> Channel:
         """Wrap one end of a `socket.socketpair`, taking ownership of it."""
-        return cls(*await asyncio.open_unix_connection(sock=sock, limit=MAX_LINE_BYTES))
+        return cls(*await asyncio.open_unix_connection(sock=sock))
 
     def send(self, **message: Any) -> None:
-        """Send the keyword arguments as one JSON object. The object is discarded if the other end has closed the
-        connection.
-        """
+        """Send the keyword arguments as one dict. It is discarded if the other end has closed the connection."""
         if not self._writer.is_closing():
-            self._writer.write(json.dumps(message).encode() + b"\n")
+            data = pickle.dumps(message)
+            self._writer.write(len(data).to_bytes(_LENGTH_BYTES) + data)
 
     async def flush(self) -> None:
         """Wait until everything that was sent has been passed to the kernel."""
-        try:
+        with suppress(OSError):  # the other end has closed
             await self._writer.drain()
-        except OSError:
-            pass  # the other end has closed
 
     async def __aiter__(self) -> AsyncIterator[dict[str, Any]]:
-        while True:
-            try:
-                line = await self._reader.readline()
-            except OSError:
-                return
-            if not line.endswith(b"\n"):
-                return  # end of stream, or a partial line from a killed process
-            yield json.loads(line)
+        with suppress(OSError, asyncio.IncompleteReadError):  # a killed process may have sent part of a message
+            while True:
+                length = int.from_bytes(await self._reader.readexactly(_LENGTH_BYTES))
+                yield pickle.loads(await self._reader.readexactly(length))
 
     def close(self) -> None:
         self._writer.close()

@@ -9,7 +9,6 @@ from palm.core.message import Peer
 from palm.errors import RegistryError
 from palm.real.agent import Agent
 from palm.real.config import ClientSpec, clients_on
-from palm.real.outbox import format_job_id, row_of
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.security.membership import Membership
 from palm.scenario.checks.evaluate import jobs_with_checked_results
@@ -80,7 +79,7 @@ class ClientProcess:
         store = self._stores.get(client.name)
         if store is not None:
             store.begin(engine, instrument)
-        agent.channel.send(jobs={format_job_id(job): part for job, part in agent.outbox.jobs.items()})
+        agent.channel.send(jobs=agent.outbox.jobs)
 
     def _report_ended(self) -> None:
         self._agent.flush()
@@ -92,24 +91,18 @@ class ClientProcess:
         match command:
             case "cancel":
                 count = sum(load.cancel() for load in self._loads if load.job.id == argument)
-                channel.send(cancelled=[argument, count])
+                channel.send(cancelled={argument: count})
             case "open":
-                channel.send(open=[format_job_id(job) for engine in self._engines for job in open_jobs(engine)])
+                channel.send(open=[job for engine in self._engines for job in open_jobs(engine)])
             case "held":
                 for item in self._loads:
                     item.update_ledger()
                 self._agent.flush()
                 channel.send(
-                    ledgers={load.name: list(load.ledger) for load in self._loads},
-                    received={
-                        load.name: [
-                            (at, None if result is None else result.hex(), error) for at, result, error in load.received
-                        ]
-                        for load in self._loads
-                        if load.received is not None
-                    },
+                    ledgers={load.name: load.ledger for load in self._loads},
+                    received={load.name: load.received for load in self._loads if load.received is not None},
                     operations=[
-                        [store.workload.id, row_of(operation)]
+                        (store.workload.id, operation)
                         for store in self._stores.values()
                         for operation in store.all_operations()
                     ],

@@ -6,12 +6,11 @@ from __future__ import annotations
 
 from typing import Any
 
-from palm.core.message import Peer
+from palm.core.message import JobId, Peer
 from palm.observe.ledger import Ledger
-from palm.real.outbox import entry_of, operation_of, parse_job_id
+from palm.real.outbox import format_job_id
 from palm.sim.history import Received, belongs_to_job
 from palm.sim.linearizable import Operation
-from palm.sim.network import Rule
 from palm.sim.recorder import Recorder
 
 
@@ -21,14 +20,6 @@ class Collector:
     """
 
     def __init__(self, recorder: Recorder) -> None:
-        self.rules: dict[str, Rule] = {}
-        """The network fault, such as loss or delay, that each step of the fault script injects. Each process applies
-        these faults to its own traffic.
-        """
-        self.affected_counts: dict[str, int] = {}
-        """How many times each step of the fault script had an effect. Steps that inject network faults are not
-        included.
-        """
         self.ended: set[str] = set()
         """The names of the jobs that have finished. If several clients share a job, each client's share has its own
         name.
@@ -42,7 +33,8 @@ class Collector:
         self.ledgers: dict[str, Ledger] = {}
         self.received: dict[str, list[Received]] = {}
         self._recorder = recorder
-        self._jobs: dict[str, str] = {}
+        self._jobs: dict[JobId, str] = {}
+        self._job_names: dict[str, str] = {}
         self._hits: dict[Peer, dict[str, int]] = {}
         self._operations: dict[Peer, list[tuple[str, Operation]]] = {}
 
@@ -59,42 +51,32 @@ class Collector:
 
     def callers(self, job: str) -> set[Peer]:
         """Return the peer IDs of the clients that run the given job."""
-        return {parse_job_id(value).client for value, part in self._jobs.items() if belongs_to_job(part, job)}
+        return {job_id.client for job_id, part in self._jobs.items() if belongs_to_job(part, job)}
+
+    def hits(self, step: str) -> int:
+        """Return how many times a step of the fault script has had an effect, in all processes together."""
+        return sum(counts.get(step, 0) for counts in self._hits.values())
 
     def on_report(self, peer: Peer, kind: str, body: Any) -> None:
         """Handle one report from a process."""
         match kind:
             case "entries":
-                for row in body:
-                    entry = entry_of(row)
-                    self._recorder.append(entry._replace(job=self._jobs.get(entry.job, entry.job)))
+                for entry in body:
+                    self._recorder.append(entry._replace(job=self._job_names.get(entry.job, entry.job)))
             case "hits":
-                self._add_hits(body, self._hits.get(peer, {}))
                 self._hits[peer] = body
             case "jobs":
                 self._jobs |= body
+                self._job_names = {format_job_id(job_id): part for job_id, part in self._jobs.items()}
             case "ended":
                 self.ended.update(body)
             case "cancelled":
-                job, count = body
-                self.cancelled[job] = count
+                self.cancelled |= body
             case "nested":
                 self.calling_servers.add(body)
             case "ledgers":
-                self.ledgers |= {job: Ledger(*row) for job, row in body.items()}
+                self.ledgers |= body
             case "received":
-                self.received |= {job: [_received(*row) for row in rows] for job, rows in body.items()}
+                self.received |= body
             case "operations":
-                self._operations[peer] = [(workload, operation_of(row)) for workload, row in body]
-
-    def _add_hits(self, counts: dict[str, int], before: dict[str, int]) -> None:
-        for step, count in counts.items():
-            added = count - before.get(step, 0)
-            if step in self.rules:
-                self.rules[step].hits += added
-            else:
-                self.affected_counts[step] = self.affected_counts.get(step, 0) + added
-
-
-def _received(sequence: int, result: str | None, error: str) -> Received:
-    return Received(sequence, None if result is None else bytes.fromhex(result), error)
+                self._operations[peer] = body

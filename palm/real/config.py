@@ -46,9 +46,9 @@ class ProcessConfig:
     server: str = ""
     index: int = 0
     incarnation: int = 0
-    upgraded: list[str]
-    """The file and server class to run after an upgrade, instead of the ones that the scenario file names. The list is
-    empty if there has been no upgrade.
+    upgraded: tuple[str, str] | None = None
+    """The file and server class to run after an upgrade, instead of the ones that the scenario file names. None if
+    there has been no upgrade.
     """
     record: str = ""
     """The path of the file in which the process records timings for `palm calibrate`, or an empty string to record

@@ -15,7 +15,6 @@ from palm.errors import HarnessError
 from palm.real.etcd import Ports, RealEtcd
 
 if TYPE_CHECKING:
-    from testcontainers.core.container import DockerContainer
     from testcontainers.core.network import Network
 
 # Disable testcontainers' cleanup container (Ryuk), whose image would have to be pulled. Each test run removes its own
@@ -65,10 +64,12 @@ class ContainerMember:
     """An `EtcdMember` that runs in a container."""
 
     def __init__(self, image: str, network: Network, name: str, port: int, initial: str) -> None:
+        from testcontainers.core.container import DockerContainer
+
         self.endpoint = f"127.0.0.1:{port}"
         self._is_created = False
         self._is_frozen = False
-        self._container = _container(image).with_network(network).with_network_aliases(name)
+        self._container = DockerContainer(image).with_network(network).with_network_aliases(name)
         self._container.with_command(
             [
                 f"--name={name}",
@@ -139,9 +140,3 @@ class ContainerMember:
         wrapped = self._container.get_wrapped_container()
         wrapped.reload()
         return str(wrapped.status)
-
-
-def _container(image: str) -> DockerContainer:
-    from testcontainers.core.container import DockerContainer
-
-    return DockerContainer(image)

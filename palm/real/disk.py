@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import resource
 import sys
-from typing import AsyncIterator, Callable
+from contextlib import suppress
+from typing import Any, Callable
 
 from palm.net.storage import LmdbStorage
 from palm.ports.storage import Changes, Storage
@@ -36,8 +37,8 @@ class CountedDisk:
         self._inner: Storage = LmdbStorage(base, server)
         self._on_failure = on_failure
 
-    def load(self) -> AsyncIterator[list[tuple[bytes, bytes]]]:
-        return self._inner.load()
+    def __getattr__(self, name: str) -> Any:  # the rest of the wrapped storage's interface
+        return getattr(self._inner, name)
 
     def commit(self, changes: Changes, done: Callable[[str], None]) -> None:
         def counted(error: str) -> None:
@@ -48,9 +49,6 @@ class CountedDisk:
         self._on_commit()
         self._inner.commit(changes, counted)
 
-    async def aclose(self) -> None:
-        await self._inner.aclose()
-
 
 def set_disk_full(pid: int, full: bool) -> None:
     """Make the disk appear full to the process `pid`, or normal again if `full` is false. Does nothing if the process
@@ -58,8 +56,6 @@ def set_disk_full(pid: int, full: bool) -> None:
     """
     if sys.platform != "linux":
         return  # real runs are supported only on Linux
-    try:
+    with suppress(ProcessLookupError):  # the limit is applied again when it restarts
         _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (META_BYTES if full else hard, hard))
-    except ProcessLookupError:
-        pass  # it has exited; the limit is applied again when it restarts

@@ -14,6 +14,7 @@ import signal
 import socket
 import subprocess
 import sys
+from contextlib import aclosing
 from dataclasses import replace
 from pathlib import Path
 from typing import Callable, Protocol, Sequence
@@ -89,6 +90,9 @@ class RealEtcd:
         self, members: Sequence[EtcdMember], *, is_immediate: bool = True, close: Callable[[], None] = lambda: None
     ) -> None:
         self.is_immediate = is_immediate
+        self.endpoints = tuple(member.endpoint for member in members)
+        self.settings = EtcdSettings(endpoints=self.endpoints)
+        self.majority = len(members) // 2 + 1
         self._members = members
         self._alarmed_member = 0
         self._crashed: set[int] = set()
@@ -96,10 +100,6 @@ class RealEtcd:
         they are explicitly restarted, even when another fault ends.
         """
         self._close = close
-
-    @property
-    def endpoints(self) -> tuple[str, ...]:
-        return tuple(member.endpoint for member in self._members)
 
     @property
     def is_up(self) -> bool:
@@ -171,65 +171,39 @@ class RealEtcd:
         for member in self._members:
             member.thaw()
 
-    @property
-    def majority(self) -> int:
-        return len(self._members) // 2 + 1
-
     async def leader(self) -> int:
         """Return the index of the etcd member that is the leader. If there is no leader, wait for several election
         timeouts and then raise HarnessError.
         """
-        registry = EtcdRegistry(replace(self.settings, timeout_s=1.0))
-        try:
+        async with aclosing(EtcdRegistry(replace(self.settings, timeout_s=1.0))) as registry:
             for _ in range(LEADER_POLLS):
                 for index, state in enumerate(await registry.status()):
                     if state.member_id and state.member_id == state.leader_id:
                         return index
                 await asyncio.sleep(0.05)
-        finally:
-            await registry.aclose()
         raise HarnessError(f"etcd has no leader: {self._last_output()}")
 
     async def compact(self) -> int:
         """Compact etcd's whole revision history, and return the number of revisions that the history covered."""
-        registry = EtcdRegistry(self.settings)
-        try:
+        async with aclosing(EtcdRegistry(self.settings)) as registry:
             revision = (await registry.calls.send(wire.STATUS, wire.StatusRequest())).header.revision
             await registry.calls.send(wire.COMPACT, wire.CompactionRequest(revision=revision, physical=True))
-        finally:
-            await registry.aclose()
         return revision - 1
 
-    async def refuse_writes(self) -> None:
-        """Raise etcd's NOSPACE alarm. All members then reject requests that need space, until `accept_writes` clears
-        the alarm.
-        """
-        await self._alarm(wire.AlarmRequest.ACTIVATE)
-
-    async def accept_writes(self) -> None:
-        """Clear the NOSPACE alarm, as an administrator would after freeing space."""
-        await self._alarm(wire.AlarmRequest.DEACTIVATE)
-
-    async def _alarm(self, action: wire.AlarmRequest.Action) -> None:
-        registry = EtcdRegistry(self.settings)
-        try:
+    async def set_full(self, is_full: bool) -> None:
+        """Raise or clear etcd's NOSPACE alarm. While it is raised, all members reject requests that need space."""
+        action = wire.AlarmRequest.ACTIVATE if is_full else wire.AlarmRequest.DEACTIVATE
+        async with aclosing(EtcdRegistry(self.settings)) as registry:
             member = (await registry.calls.send(wire.STATUS, wire.StatusRequest())).header.member_id
-            if action == wire.AlarmRequest.ACTIVATE:
+            if is_full:
                 self._alarmed_member = member
             request = wire.AlarmRequest(action=action, member_id=self._alarmed_member, alarm=wire.AlarmRequest.NOSPACE)
             await registry.calls.send(wire.ALARM, request)
-        finally:
-            await registry.aclose()
-
-    @property
-    def settings(self) -> EtcdSettings:
-        return EtcdSettings(endpoints=self.endpoints)
 
     async def wait_until_ready(self) -> None:
         """Wait until the cluster serves requests. Raises HarnessError on timeout or if a member exits."""
         until = asyncio.get_running_loop().time() + START_TIMEOUT_S
-        registry = EtcdRegistry(self.settings)
-        try:
+        async with aclosing(EtcdRegistry(self.settings)) as registry:
             while True:
                 states = await registry.status()
                 if all(not state.problem and state.leader_id for state in states):
@@ -238,8 +212,6 @@ class RealEtcd:
                 if ended or asyncio.get_running_loop().time() > until:
                     raise HarnessError(f"etcd did not start within {START_TIMEOUT_S:g} s: {self._last_output()}")
                 await asyncio.sleep(0.05)
-        finally:
-            await registry.aclose()
 
     def _last_output(self) -> str:
         return "; ".join(member.last_output() for member in self._members)
@@ -268,11 +240,21 @@ class LocalMember:
 
     def __init__(self, program: str, name: str, port: int, peer_url: str, folder: Path, initial: str) -> None:
         self.endpoint = f"127.0.0.1:{port}"
-        self._program = program
-        self._name = name
-        self._peer_url = peer_url
-        self._folder = folder
-        self._initial = initial
+        self._data = folder / name
+        self._backup = folder / f"{name}.saved"
+        self._log = folder / f"{name}.log"
+        self._command = [
+            *(sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, program),
+            f"--name={name}",
+            f"--data-dir={self._data}",
+            f"--listen-client-urls=http://{self.endpoint}",
+            f"--advertise-client-urls=http://{self.endpoint}",
+            f"--listen-peer-urls={peer_url}",
+            f"--initial-advertise-peer-urls={peer_url}",
+            f"--initial-cluster={initial}",
+            "--logger=zap",
+            f"--initial-cluster-token={folder.name}",
+        ]
         self._process: subprocess.Popen[bytes] | None = None
 
     @property
@@ -282,18 +264,7 @@ class LocalMember:
     def start(self) -> None:
         with open(self._log, "ab") as log:
             self._process = subprocess.Popen(
-                [
-                    *(sys.executable, "-I", "-S", "-c", _EXEC_WITH_PDEATHSIG, self._program),
-                    f"--name={self._name}",
-                    f"--data-dir={self._folder / self._name}",
-                    f"--listen-client-urls=http://{self.endpoint}",
-                    f"--advertise-client-urls=http://{self.endpoint}",
-                    f"--listen-peer-urls={self._peer_url}",
-                    f"--initial-advertise-peer-urls={self._peer_url}",
-                    f"--initial-cluster={self._initial}",
-                    f"--initial-cluster-token={self._folder.name}",
-                    "--logger=zap",
-                ],
+                self._command,
                 env={name: value for name, value in os.environ.items() if not name.startswith("ETCD_")},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
@@ -316,23 +287,15 @@ class LocalMember:
 
     def back_up(self) -> None:
         shutil.rmtree(self._backup, ignore_errors=True)
-        shutil.copytree(self._folder / self._name, self._backup)
+        shutil.copytree(self._data, self._backup)
 
     def lose_data(self) -> None:
-        shutil.rmtree(self._folder / self._name, ignore_errors=True)
+        shutil.rmtree(self._data, ignore_errors=True)
         if self._backup.exists():
-            shutil.copytree(self._backup, self._folder / self._name)
-
-    @property
-    def _backup(self) -> Path:
-        return self._folder / f"{self._name}.saved"
+            shutil.copytree(self._backup, self._data)
 
     def last_output(self) -> str:
         return self._log.read_text(errors="replace")[-300:].strip()
-
-    @property
-    def _log(self) -> Path:
-        return self._folder / f"{self._name}.log"
 
 
 class Ports:
@@ -346,10 +309,7 @@ class Ports:
             # Bound but not listening: connections are refused, and etcd can share the port through SO_REUSEADDR.
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             sock.bind(("127.0.0.1", 0))
-
-    @property
-    def numbers(self) -> list[int]:
-        return [sock.getsockname()[1] for sock in self._sockets]
+        self.numbers: list[int] = [sock.getsockname()[1] for sock in self._sockets]
 
     def close(self) -> None:
         for sock in self._sockets:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import aclosing
 from functools import partial
 from types import MappingProxyType
-from typing import Any, Callable, Collection, Coroutine, Mapping
+from typing import Any, Callable, Collection, Mapping, TypeVar
 
 from palm.core.message import Peer
 from palm.errors import HarnessError
@@ -17,10 +20,12 @@ from palm.real.etcd import RealEtcd
 from palm.real.tokens import Tokens
 from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import AdminTask, administer
-from palm.scenario.primitives import ActionResult, Undo
+from palm.scenario.primitives import ActionResult, Undo, count_from_now
 from palm.scenario.targets import RegistryMembers, SameAs, Target
 from palm.sim.registry.server import Applied
 from palm.wire.record import instances_prefix
+
+T = TypeVar("T")
 
 
 class EtcdFaults:
@@ -39,49 +44,41 @@ class EtcdFaults:
         fail: Callable[[str], None],
         reply_drops: Mapping[str, Tokens] = MappingProxyType({}),
     ) -> None:
+        self.members = len(etcd.endpoints)
         self._etcd = etcd
         self._failures = failures
         self._fail = fail
         self._reply_drops = reply_drops
         self._members: dict[str, int] = {}
         """For each script step that targets one etcd member, the member's index, or -1 while it is being determined."""
-        self._tasks: set[asyncio.Task[None]] = set()
-        self._last: asyncio.Task[None] | None = None
+        self._tasks: set[asyncio.Future[Any]] = set()
+        self._thread = ThreadPoolExecutor(1)
+        """Runs the blocking operations, in order."""
         self._admin_lock = asyncio.Lock()
         """The lock that serializes administrative operations on etcd."""
-
-    @property
-    def members(self) -> int:
-        return len(self._etcd.endpoints)
 
     # -- the whole cluster --------------------------------------------------------------------------------------------
 
     def stop(self) -> ActionResult:
-        count_affected = self._failures_from_now()
-        self._run(self._etcd.kill_all)
-        return ActionResult(count_affected, (Undo(self._run, self._etcd.start_all),))
+        return self._outage(self._etcd.kill_all, self._etcd.start_all)
 
     def back_up(self) -> ActionResult:
-        saved: list[int] = []
-        self._run_on_thread(self._etcd.back_up, lambda: saved.append(1))
-        return ActionResult(lambda: len(saved))
+        backup = self._run_on_thread(self._etcd.back_up)
+        return ActionResult(lambda: int(_has_succeeded(backup)))
 
     def lose_data(self) -> ActionResult:
-        count_affected = self._failures_from_now()
         self._run_on_thread(self._etcd.lose_data)
-        return ActionResult(count_affected, (Undo(self._run_on_thread, self._etcd.start_all),))
+        return ActionResult(count_from_now(self._failures), (Undo(self._run_on_thread, self._etcd.start_all),))
 
     def lose_quorum(self) -> ActionResult:
-        return self._freeze(self._etcd.majority)
+        return self._outage(partial(self._etcd.freeze, self._etcd.majority), self._etcd.thaw)
 
     def compact(self) -> ActionResult:
-        counts: list[int] = []
-        self._spawn(self._compact(counts))
-        return ActionResult(lambda: sum(counts))
+        return self._count_in_background(self._etcd.compact())
 
     def fill_disk(self) -> ActionResult:
-        self._spawn(self._etcd.refuse_writes())
-        return ActionResult(self._failures_from_now(), (self._accept_writes,))
+        self._set_full(True)
+        return ActionResult(count_from_now(self._failures), (Undo(self._set_full, False),))
 
     def drop_write_replies(self, step: str, writes: int, applied: Applied) -> ActionResult:
         """Arrange for the replies to the next `writes` registry writes to be lost. Each process under test discards the
@@ -110,9 +107,7 @@ class EtcdFaults:
 
     def expire(self, peers: Collection[Peer]) -> ActionResult:
         """Revoke the etcd leases of the given server instances, as if the leases had expired."""
-        ended: list[Peer] = []
-        self._spawn(self._expire(peers, ended))
-        return ActionResult(lambda: len(ended))
+        return self._count_in_background(self._expire(peers))
 
     # -- the whole cluster or one member ------------------------------------------------------------------------------
 
@@ -121,9 +116,7 @@ class EtcdFaults:
             return ActionResult(
                 self._apply_to_member(step, target, self._etcd.crash), (partial(self._restart_member, step),)
             )
-        count_affected = self._failures_from_now()
-        self._run(self._etcd.crash_all)
-        return ActionResult(count_affected, (Undo(self._run, self._etcd.restart_all),))
+        return self._outage(self._etcd.crash_all, self._etcd.restart_all)
 
     def restart(self, step: str, target: Target) -> ActionResult:
         if self._is_member(target):
@@ -133,25 +126,21 @@ class EtcdFaults:
 
     def freeze(self, step: str, target: Target) -> ActionResult:
         if not self._is_member(target):
-            return self._freeze(self.members)
+            return self._outage(partial(self._etcd.freeze, self.members), self._etcd.thaw)
         return ActionResult(
             self._apply_to_member(step, target, partial(self._etcd.freeze, 1)), (Undo(self._run, self._etcd.thaw),)
         )
 
-    def _freeze(self, count: int) -> ActionResult:
-        count_affected = self._failures_from_now()
-        self._run(partial(self._etcd.freeze, count))
-        return ActionResult(count_affected, (Undo(self._run, self._etcd.thaw),))
+    def _outage(self, begin: Callable[[], None], end: Callable[[], None]) -> ActionResult:
+        self._run(begin)
+        return ActionResult(count_from_now(self._failures), (Undo(self._run, end),))
 
     async def aclose(self) -> None:
         """Cancel all pending operations."""
         for task in tuple(self._tasks):
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-
-    def _failures_from_now(self) -> Callable[[], int]:
-        before = self._failures()
-        return lambda: self._failures() - before
+        await asyncio.to_thread(self._thread.shutdown)
 
     def _is_member(self, target: Target) -> bool:
         """Return whether a script step's target is a single etcd member rather than the whole cluster."""
@@ -185,22 +174,20 @@ class EtcdFaults:
         if self._members[step] >= 0:
             self._run(partial(self._etcd.restart, self._members[step]))
 
-    async def _compact(self, counts: list[int]) -> None:
-        counts.append(await self._etcd.compact())
+    async def _expire(self, peers: Collection[Peer]) -> int:
+        async with aclosing(EtcdRegistry(self._etcd.settings)) as registry:
+            records = (await registry.get(instances_prefix("palm"))).records
+            leases = [record.lease for record in records if record.key.rpartition("/")[2] in peers]
+            for lease in leases:
+                await registry.revoke(lease)
+        return len(leases)
 
-    async def _expire(self, peers: Collection[Peer], ended: list[Peer]) -> None:
-        registry = EtcdRegistry(self._etcd.settings)
-        try:
-            for record in (await registry.get(instances_prefix("palm"))).records:
-                peer = Peer(record.key.rpartition("/")[2])
-                if peer in peers:
-                    await registry.revoke(record.lease)
-                    ended.append(peer)
-        finally:
-            await registry.aclose()
+    def _set_full(self, is_full: bool) -> None:
+        self._spawn(self._etcd.set_full(is_full))
 
-    def _accept_writes(self) -> None:
-        self._spawn(self._etcd.accept_writes())
+    def _count_in_background(self, work: Awaitable[int]) -> ActionResult:
+        task = self._spawn(work)
+        return ActionResult(lambda: task.result() if _has_succeeded(task) else 0)
 
     def _run(self, operation: Callable[[], None]) -> None:
         """Run an operation on the etcd cluster. If the members are local processes, the operation runs immediately on
@@ -211,23 +198,20 @@ class EtcdFaults:
         else:
             self._run_on_thread(operation)
 
-    def _run_on_thread(self, *operations: Callable[[], None]) -> None:
-        """Run the operations in order on a thread, after those that are already queued."""
-        for operation in operations:
-            self._last = self._spawn(self._run_after(self._last, operation))
+    def _run_on_thread(self, operation: Callable[[], None]) -> asyncio.Future[None]:
+        return self._spawn(asyncio.wrap_future(self._thread.submit(operation)))
 
-    async def _run_after(self, before: asyncio.Task[None] | None, operation: Callable[[], None]) -> None:
-        if before is not None:
-            await asyncio.wait([before])
-        await asyncio.to_thread(operation)
-
-    def _spawn(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        task = asyncio.create_task(work)
+    def _spawn(self, work: Awaitable[T]) -> asyncio.Future[T]:
+        task = asyncio.ensure_future(work)
         self._tasks.add(task)
         task.add_done_callback(self._on_task_done)
         return task
 
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, task: asyncio.Future[Any]) -> None:
         self._tasks.discard(task)
         if not task.cancelled() and (error := task.exception()) is not None:
             self._fail(f"could not inject a registry fault: {error}")
+
+
+def _has_succeeded(task: asyncio.Future[Any]) -> bool:
+    return task.done() and not task.cancelled() and task.exception() is None

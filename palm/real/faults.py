@@ -18,11 +18,11 @@ from palm.real.proxies import Proxies
 from palm.real.tokens import take_token
 from palm.scenario import actions
 from palm.scenario.actions.registry import DropWriteReplies
-from palm.scenario.primitives import ActionResult, Undos, end_fault
+from palm.scenario.primitives import ActionResult, Undos, apply_link_fault, end_fault
 from palm.scenario.scenario import Scenario
 from palm.scenario.targets import LOCAL
 from palm.sim.draws import Distribution, DrawKey
-from palm.sim.network import Network, Rule
+from palm.sim.network import Network
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
 
@@ -62,7 +62,6 @@ class Faults:
         requirements = requirements_of(scenario)
         self.steps = {step.id: step.action for step in scenario.script}
         self.network = _network(scenario, clock)
-        self.rules: dict[str, Rule] = {}
         self.process = LocalProcessFaults() if requirements.in_process_faults else None
         self.registry_proxies = Proxies(config.machine, self.network) if requirements.proxies_to_registry else None
         self.peer_proxies = self.registry_proxies if requirements.proxies_to_peers else None
@@ -82,21 +81,17 @@ class Faults:
         """For each active script step, the callbacks that undo it."""
 
     def execute_command(self, command: str, step: str) -> None:
-        action = self.steps[step]
-        match command:
-            case "add_rule":
-                assert isinstance(action, actions.LinkFault), "the runner installs rules only for link steps"
-                self.rules[step] = self.network.add_rule(action.link, action.link_action(), step)
-            case "remove_rule":
-                self.network.remove_rule(self.rules[step])
-            case "begin":
-                result = self._active[step] = self._begin(action)
-                self._undo[step] = result.undo
-            case "end" if step in self._active:
-                end_fault(step, self._undo)
-                self.add_hits(step, self._active.pop(step).count_affected())
+        """Begin a step of the fault script if `command` is "begin", and otherwise end it."""
+        if command == "begin":
+            result = self._active[step] = self._begin(step, self.steps[step])
+            self._undo[step] = result.undo
+        elif step in self._active:
+            end_fault(step, self._undo)
+            self.add_hits(step, self._active.pop(step).count_affected())
 
-    def _begin(self, action: actions.Action) -> ActionResult:
+    def _begin(self, step: str, action: actions.Action) -> ActionResult:
+        if isinstance(action, actions.LinkFault):
+            return apply_link_fault(self.network, action.link, action.link_action(), step)
         if isinstance(action, actions.ConnectionFault):
             assert self.registry_proxies is not None, "`requirements_of` sets up proxies for connection faults"
             return action.inject(self.registry_proxies)
@@ -109,9 +104,7 @@ class Faults:
 
     @property
     def affected_counts(self) -> dict[str, int]:
-        """Return how many times each step of the fault script has affected this process so far. Steps that inject
-        network faults are not included.
-        """
+        """Return how many times each step of the fault script has affected this process so far."""
         return self._counts | {step: result.count_affected() for step, result in self._active.items()}
 
     def next_write_fault(self) -> Callable[[], None] | None:

@@ -11,7 +11,7 @@ import asyncio
 import time
 from functools import partial
 from itertools import count
-from typing import Any, Awaitable, Callable, Mapping, Sequence
+from typing import Any, Awaitable, Callable, Sequence
 
 from palm.net.host import NetHost
 from palm.net.recording import RecordedExecutor, Tape
@@ -170,6 +170,9 @@ class PaddedExecutor:
         self._inner: Executor = inner if tape is None else RecordedExecutor(inner, tape)
         self._service = service
 
+    def __getattr__(self, name: str) -> Any:  # the rest of the wrapped executor's interface
+        return getattr(self._inner, name)
+
     def execute(
         self,
         label: str,
@@ -203,18 +206,6 @@ class PaddedExecutor:
         self, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[int, Any], None]
     ) -> None:
         self._inner.execute_in_threads(self._padded(run), items, done)
-
-    def mark_blocking(self, label: str) -> None:
-        self._inner.mark_blocking(label)
-
-    def busy_ns(self) -> int:
-        return self._inner.busy_ns()
-
-    def state(self) -> Mapping[str, int]:
-        return self._inner.state()
-
-    async def aclose(self, timeout_s: float) -> bool:
-        return await self._inner.aclose(timeout_s)
 
     def _padded(self, run: Callable[[Any], Any]) -> Callable[[Any], Any]:
         def padded(item: Any) -> Any:

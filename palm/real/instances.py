@@ -88,7 +88,7 @@ class RunProcess:
         """The server instances that the process has discovered in the registry, by server name. The list has one such
         mapping for each client or server instance that runs in the process.
         """
-        self.replies: asyncio.Queue[list[str]] = asyncio.Queue()
+        self.replies: asyncio.Queue[list[Any]] = asyncio.Queue()
         self.listener: asyncio.Task[None] | None = None
         self._log = log
 
@@ -96,7 +96,7 @@ class RunProcess:
         if self.channel is not None and self.is_up:
             self.channel.send(**message)
 
-    async def query(self, command: str, argument: object) -> list[str]:
+    async def query(self, command: str, argument: object) -> list[Any]:
         """Send a query to the process under test and return its answer. Raises HarnessError on timeout."""
         self.send(**{command: argument})
         try:

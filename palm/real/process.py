@@ -15,6 +15,7 @@ import selectors
 import signal
 import socket
 import sys
+from typing import cast
 
 from palm.errors import PalmError
 from palm.net.children.fork_server import run_fork_server
@@ -66,7 +67,7 @@ async def _main(scenario: Scenario, seed: int, sock: socket.socket, main_thread:
 
 async def _read_config(channel: Channel) -> ProcessConfig:
     async for message in channel:
-        return ProcessConfig(**message["config"])
+        return cast(ProcessConfig, message["config"])
     os._exit(0)  # the scenario runner has exited
 
 

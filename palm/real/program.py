@@ -11,7 +11,6 @@ import os
 from collections import deque
 from collections.abc import Callable, Sequence
 from functools import partial
-from logging import LogRecord
 from typing import Any, NamedTuple
 
 from palm.core.message import Header
@@ -72,6 +71,9 @@ class SerialChild:
         self._child = start(self)
         self.name = self._child.name
 
+    def __getattr__(self, name: str) -> Any:  # the rest of the interfaces `Parent` and `Child`
+        return getattr(self._parent if name.startswith("on_") else self._child, name)
+
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         self._function = function
         singles = iter([group.slice(index, index + 1) for group in messages for index in range(len(group.batch))])
@@ -96,15 +98,6 @@ class SerialChild:
         self._calls.clear()
         return count
 
-    def cancel(self) -> None:
-        self._child.cancel()
-
-    def kill(self) -> None:
-        self._child.kill()
-
-    def end(self) -> None:
-        self._child.end()
-
     def _start_next(self) -> None:
         messages, is_batch = self._calls.popleft()
         self._announce(messages)
@@ -119,11 +112,10 @@ class SerialChild:
         if self._has_died:
             return
         outcomes, self._outcomes = self._outcomes, []
-        if self._calls:
-            self._parent.on_ended(outcomes, elapsed_ns, is_idle=False)
+        is_idle = not self._calls
+        self._parent.on_ended(outcomes, elapsed_ns, is_idle=is_idle)  # if idle, may call `submit` again immediately
+        if not is_idle:
             self._start_next()
-        else:
-            self._parent.on_ended(outcomes, elapsed_ns, is_idle=True)  # may call `submit` again immediately
 
     # -- Parent -------------------------------------------------------------------------------------------------------
 
@@ -134,21 +126,12 @@ class SerialChild:
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
         """Do nothing, because only Python child processes report that a call has begun."""
 
-    def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
-        self._parent.on_yielded(header, sequence, index, result)
-
     def on_ended(self, outcomes: Sequence[Any], duration_ns: int, *, is_idle: bool) -> None:
         self._outcomes += outcomes
         if is_idle:
             loop = asyncio.get_running_loop()
             padding = loop.run_in_executor(None, self._pad_call, duration_ns)
             padding.add_done_callback(lambda _: self._on_padded(duration_ns))
-
-    def on_logged(self, record: LogRecord) -> None:
-        self._parent.on_logged(record)
-
-    def on_marked(self, name: str, header: Header | None, sequence: int) -> None:
-        self._parent.on_marked(name, header, sequence)
 
     def on_died(self, cause: str) -> None:
         self._has_died = True

@@ -16,7 +16,7 @@ from palm.core.peers.address import with_key, without_key
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.transport import Address, Peer
 from palm.real.proxy import Proxy
-from palm.scenario.primitives import ActionResult, Undo
+from palm.scenario.primitives import ActionResult, Undo, count_from_now
 from palm.sim.network import Ends, Network
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
@@ -96,17 +96,15 @@ class Proxies:
         return ActionResult.with_count(sum(proxy.cut() for proxy in self._watch_proxies))
 
     def lag_watches(self, by_ns: int) -> ActionResult:
-        before = self._delayed_bytes()
         self._lag(by_ns / 1e9)
-        return ActionResult(lambda: self._delayed_bytes() - before, (Undo(self._lag, 0.0),))
+        return ActionResult(
+            count_from_now(lambda: sum(proxy.late_bytes for proxy in self._watch_proxies)), (Undo(self._lag, 0.0),)
+        )
 
     def _lag(self, seconds: float) -> None:
         self._lag_s = seconds
         for proxy in self._watch_proxies:
             proxy.lag(seconds)
-
-    def _delayed_bytes(self) -> int:
-        return sum(proxy.late_bytes for proxy in self._watch_proxies)
 
     def drop_write_replies(self) -> None:
         """Drop all responses on the current registry connections, and reset each connection shortly after its next

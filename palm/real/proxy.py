@@ -10,13 +10,17 @@ import asyncio
 import socket
 import struct
 from collections import deque
-from typing import cast
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass, field
+from math import inf
 
 MAX_BUFFERED_BYTES = 1 << 20
 """The proxy buffers up to this many bytes in each direction of a connection and then stops reading, like a full TCP
 window.
 """
 BACKLOG = 1024
+_CHUNK_BYTES = 1 << 18
 
 
 class Proxy:
@@ -27,15 +31,15 @@ class Proxy:
     """
 
     def __init__(self, target: str) -> None:
-        self._host, _, port = target.rpartition(":")
-        self._port = int(port)
+        host, _, port = target.rpartition(":")
+        self.target = host, int(port)
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._server: asyncio.Task[asyncio.Server] | None = None
-        self._open: dict[_Connection, None] = {}
+        self._open: set[_Connection] = set()
         self._refusing = False
         self._stalled = False
-        self._limit: int | None = None
+        self.limit_bytes: int | None = None
         self.lag_s = 0.0
         self.rate: int | None = None
         """The bandwidth limit for each direction of each connection, in bytes per second, or None."""
@@ -49,9 +53,7 @@ class Proxy:
         """The number of bytes that were delayed by `lag`."""
 
     def start(self) -> None:
-        self._loop = asyncio.get_running_loop()
-        listening = self._loop.create_server(lambda: _Connection(self).to_server, sock=self._listener)
-        self._server = self._loop.create_task(listening)
+        self._server = asyncio.create_task(asyncio.start_server(self._serve, sock=self._listener))
 
     @property
     def open_connections(self) -> int:
@@ -62,7 +64,7 @@ class Proxy:
         until `resume` is called.
         """
         self._refusing = refuse
-        broken = list(self._open)
+        broken, self._open = self._open, set()
         for connection in broken:
             connection.reset()
         return len(broken)
@@ -74,44 +76,46 @@ class Proxy:
         permanently.
         """
         self._stalled = new_too
-        for connection in list(self._open):
-            connection.to_server.block(forever=not new_too)
-            connection.to_client.block(forever=not new_too)
+        for connection in self._open:
+            connection.is_stalled = True
+            if not new_too:
+                connection.to_server.is_held = connection.to_client.is_held = True
 
     def hold_answers(self, *, break_after_s: float | None = None) -> None:
         """Stop forwarding data to the client on the current connections. Data from the client still reaches the server.
 
         If `break_after_s` is given, each connection is reset that many seconds after its first response is withheld.
         """
-        for connection in list(self._open):
+        for connection in self._open:
             connection.break_after_s = break_after_s
-            connection.to_client.block(forever=True)
+            connection.to_client.is_held = True
 
     def hold_requests(self, *, break_after_s: float) -> None:
         """Stop forwarding data to the server on the current connections. Each connection is reset `break_after_s`
         seconds after its first request is withheld.
         """
-        for connection in list(self._open):
+        for connection in self._open:
             connection.break_after_s = break_after_s
-            connection.to_server.block(forever=True)
+            connection.to_server.is_held = True
 
     def lag(self, seconds: float) -> None:
         """Delay all data to the client by `seconds`. A value of 0 ends the delay, and forwards the delayed data
         immediately.
         """
         self.lag_s = seconds
-        for connection in list(self._open):
-            connection.to_client.forward_due()
+        for connection in self._open:
+            connection.changed.set()
 
     def resume(self) -> None:
         """Undo `cut(refuse=True)` and `stall()`, and forward the buffered data."""
         self._refusing = self._stalled = False
-        for connection in list(self._open):
-            connection.open()
+        for connection in self._open:
+            connection.is_stalled = False
+            connection.changed.set()
 
     def limit(self, size_bytes: int | None) -> None:
         """Reset each connection once it has carried `size_bytes` to the client. Pass None to remove the limit."""
-        self._limit = size_bytes
+        self.limit_bytes = size_bytes
 
     async def aclose(self) -> None:
         """Close the proxy and all its connections. A proxy that was never started can be closed too."""
@@ -120,224 +124,126 @@ class Proxy:
             return
         server = await self._server
         server.close()
+        tasks = [connection.task for connection in self._open]
         self.cut(refuse=True)
-        await asyncio.sleep(0)  # aborted transports notify their protocols in the next iteration
+        await asyncio.gather(*tasks, return_exceptions=True)
 
-    # -- called by connections ----------------------------------------------------------------------------------------
-
-    def _on_connected(self, connection: _Connection) -> None:
+    def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
-        self._open[connection] = None
+        connection = _Connection(self, reader, writer, is_stalled=self._stalled)
+        self._open.add(connection)
+        connection.task.add_done_callback(lambda _: self._open.discard(connection))
         if self._refusing:
             connection.reset()
-            return
-        if self._stalled:
-            connection.to_server.block()
-            connection.to_client.block()
-        connection.dialing = self._loop.create_task(self._dial(connection))
 
-    async def _dial(self, connection: _Connection) -> None:
-        await connection.to_server.opened.wait()
-        try:
-            await self._loop.create_connection(lambda: connection.to_client, self._host, self._port)
-        except OSError:
-            connection.reset()  # the target is down; the client sees an ordinary reset
-            return
-        connection.join()
 
-    def _on_closed(self, connection: _Connection) -> None:
-        self._open.pop(connection, None)
+@dataclass(slots=True)
+class _Direction:
+    """The data that has arrived from one end of a connection and has not been forwarded yet."""
+
+    chunks: deque[tuple[float, bytes]] = field(default_factory=deque)
+    """Each chunk with its time of arrival. An empty chunk is the end of the stream."""
+    buffered_bytes: int = 0
+    is_held: bool = False
+    """Whether forwarding has stopped for good."""
 
 
 class _Connection:
-    """One connection through the proxy, with its two directions."""
+    """One connection through the proxy. In each direction, one task receives the data and another forwards it."""
 
-    def __init__(self, proxy: Proxy) -> None:
-        self.proxy = proxy
-        self.to_server = _Direction(self, to_client=False)
-        self.to_client = _Direction(self, to_client=True)
-        self.dialing: asyncio.Task[None] | None = None
+    def __init__(
+        self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_stalled: bool
+    ) -> None:
+        self.to_server = _Direction()
+        self.to_client = _Direction()
+        self.is_stalled = is_stalled
         self.break_after_s: float | None = None
-
-    def join(self) -> None:
-        """Start forwarding data between the client and the server, once both sockets are connected."""
-        self.to_server.sink, self.to_client.sink = self.to_client.source, self.to_server.source
-        self.to_server.forward_due()
-        self.to_client.forward_due()
-
-    def open(self) -> None:
-        self.to_server.unblock()
-        self.to_client.unblock()
-
-    def other(self, direction: _Direction) -> _Direction:
-        return self.to_client if direction is self.to_server else self.to_server
-
-    def on_data_withheld(self) -> None:
-        """Called when the proxy receives data and withholds it. If the fault also asks for a reset of the connection,
-        schedule that reset.
-        """
-        if self.break_after_s is not None:
-            self.proxy._loop.call_later(self.break_after_s, self.reset)
-            self.break_after_s = None
-
-    def close(self) -> None:
-        """Close the connection after both directions have ended normally."""
-        self.proxy._on_closed(self)
-        for direction in (self.to_server, self.to_client):
-            if direction.source is not None:
-                direction.source.close()
+        self.changed = asyncio.Event()
+        """Set whenever a waiting task may be able to continue."""
+        self._proxy = proxy
+        self._writers = [writer]
+        self._loop = asyncio.get_running_loop()
+        self.task = self._loop.create_task(self._run(reader, writer))
 
     def reset(self) -> None:
         """Reset both ends and discard buffered data. Does nothing if the connection is already closed."""
-        self.proxy._on_closed(self)
-        if self.dialing is not None and self.dialing is not asyncio.current_task():
-            self.dialing.cancel()
-        for direction in (self.to_server, self.to_client):
-            direction.discard_buffer()
-            if direction.source is not None and not direction.is_closed:
-                raw = direction.source.get_extra_info("socket")
-                if raw is not None and raw.fileno() >= 0:
-                    raw.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
-                direction.source.abort()
+        self.task.cancel()
+        for writer in self._writers:
+            if not writer.is_closing():
+                writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                writer.transport.abort()
 
+    async def _run(self, client_reader: asyncio.StreamReader, client_writer: asyncio.StreamWriter) -> None:
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._receive(client_reader, self.to_server))
+                await self._wait_until(lambda: not self._is_blocked(self.to_server))
+                server_reader, server_writer = await asyncio.open_connection(*self._proxy.target)
+                self._writers.append(server_writer)
+                group.create_task(self._receive(server_reader, self.to_client))
+                group.create_task(self._forward(self.to_server, server_writer))
+                group.create_task(self._forward(self.to_client, client_writer))
+        except* OSError:  # the target is down, or one end has reset the connection
+            self.reset()
+        finally:
+            for writer in self._writers:
+                writer.close()
 
-class _Direction(asyncio.Protocol):
-    """One direction of a proxied connection, implemented as the asyncio protocol of the source socket.
+    async def _receive(self, reader: asyncio.StreamReader, direction: _Direction) -> None:
+        proxy, arrived_at = self._proxy, 0.0
+        while data := await reader.read(_CHUNK_BYTES):
+            arrived_at = max(arrived_at, self._loop.time()) + (len(data) / proxy.rate if proxy.rate else 0)
+            if self._is_blocked(direction):
+                proxy.held_bytes += len(data)
+                if self.break_after_s is not None:
+                    self._loop.call_later(self.break_after_s, self.reset)
+            elif self._lag_s(direction):
+                proxy.late_bytes += len(data)
+            direction.chunks.append((arrived_at, data))
+            direction.buffered_bytes += len(data)
+            self.changed.set()
+            await self._wait_until(lambda: direction.buffered_bytes <= MAX_BUFFERED_BYTES)
+        direction.chunks.append((-inf, b""))
+        self.changed.set()
 
-    Data is forwarded immediately, unless an injected fault delays it. Delayed data is buffered until the delay has
-    passed.
-    """
+    async def _forward(self, direction: _Direction, writer: asyncio.StreamWriter) -> None:
+        proxy, carried_bytes = self._proxy, 0
+        while data := await self._next_due(direction):
+            carried_bytes += len(data)
+            if direction is self.to_server:
+                proxy.bytes_to_server += len(data)
+            else:
+                proxy.bytes_to_client += len(data)
+                if proxy.limit_bytes is not None and carried_bytes >= proxy.limit_bytes:
+                    proxy.cuts_by_limit += 1
+                    raise ConnectionResetError
+            writer.write(data)
+            await writer.drain()
+        writer.write_eof()
 
-    def __init__(self, connection: _Connection, *, to_client: bool) -> None:
-        self.source: asyncio.Transport | None = None
-        self.sink: asyncio.Transport | None = None
-        self.opened = asyncio.Event()
-        self.opened.set()
-        self.is_closed = False
-        """Whether the source socket has closed."""
-        self._connection = connection
-        self._to_client = to_client
-        self._forever = False
-        self._waiting: deque[tuple[float, bytes]] = deque()
-        self._waiting_bytes = 0
-        self._is_full = False
-        self._ended = False
-        self._sent_eof = False
-        self._carried = 0
-        self._timer: asyncio.TimerHandle | None = None
-        self._busy_until = 0.0
+    async def _next_due(self, direction: _Direction) -> bytes:
+        """Remove and return the direction's first chunk, once no fault holds it back."""
+        while True:
+            await self._wait_until(lambda: bool(direction.chunks) and not self._is_blocked(direction))
+            due_at = direction.chunks[0][0] + self._lag_s(direction)
+            if due_at <= self._loop.time():
+                break
+            self.changed.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout_at(due_at):
+                    await self.changed.wait()
+        _, data = direction.chunks.popleft()
+        direction.buffered_bytes -= len(data)
+        self.changed.set()
+        return data
 
-    # -- faults -------------------------------------------------------------------------------------------------------
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self.changed.clear()
+            await self.changed.wait()
 
-    def block(self, *, forever: bool = False) -> None:
-        self.opened.clear()
-        self._forever = self._forever or forever
+    def _is_blocked(self, direction: _Direction) -> bool:
+        return self.is_stalled or direction.is_held
 
-    def unblock(self) -> None:
-        if not self._forever:
-            self.opened.set()
-            self.forward_due()
-
-    def discard_buffer(self) -> None:
-        self._waiting.clear()
-        if self._timer is not None:
-            self._timer.cancel()
-
-    # -- asyncio.Protocol ---------------------------------------------------------------------------------------------
-
-    def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.source = cast(asyncio.Transport, transport)  # always true for a stream
-        if not self._to_client:
-            self._connection.proxy._on_connected(self._connection)
-
-    def data_received(self, data: bytes) -> None:
-        proxy = self._connection.proxy
-        lag_s = proxy.lag_s if self._to_client else 0.0
-        arrived_at = proxy._loop.time()
-        if proxy.rate is not None:
-            arrived_at = self._busy_until = max(arrived_at, self._busy_until) + len(data) / proxy.rate
-        if not self.opened.is_set():
-            proxy.held_bytes += len(data)
-            self._connection.on_data_withheld()
-        elif lag_s:
-            proxy.late_bytes += len(data)
-        elif not self._waiting and self.sink is not None and proxy.rate is None:
-            self._forward(data)
-            return
-        self._waiting.append((arrived_at, data))
-        self._waiting_bytes += len(data)
-        if self._waiting_bytes > MAX_BUFFERED_BYTES and self.source is not None:
-            self._is_full = True
-            self.source.pause_reading()
-        self.forward_due()
-
-    def eof_received(self) -> bool:
-        self._ended = True
-        self.forward_due()
-        return True  # keep the other direction open
-
-    def connection_lost(self, error: Exception | None) -> None:
-        self.is_closed = True
-        if error is not None:
-            self._connection.reset()
-
-    def pause_writing(self) -> None:
-        other = self._connection.other(self)
-        if other.source is not None and not other.is_closed:
-            other.source.pause_reading()
-
-    def resume_writing(self) -> None:
-        other = self._connection.other(self)
-        if other.source is not None and not other.is_closed and not other._is_full:
-            other.source.resume_reading()
-
-    # -- forwarding ---------------------------------------------------------------------------------------------------
-
-    def forward_due(self) -> None:
-        """Forward the buffered data whose injected delay has elapsed."""
-        proxy = self._connection.proxy
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if not self.opened.is_set() or self.sink is None:
-            return
-        lag_s = proxy.lag_s if self._to_client else 0.0
-        while self._waiting:
-            arrived_at, data = self._waiting[0]
-            if arrived_at + lag_s > proxy._loop.time():
-                self._timer = proxy._loop.call_at(arrived_at + lag_s, self.forward_due)
-                return
-            self._waiting.popleft()
-            self._waiting_bytes -= len(data)
-            self._forward(data)
-        if self._ended:
-            self._forward_eof(self.sink)
-        elif self._is_full and self.source is not None:
-            self._is_full = False
-            self.source.resume_reading()
-
-    def _forward_eof(self, sink: asyncio.Transport) -> None:
-        """Forward the EOF after the last data. Close the connection once both directions have ended."""
-        if not self._sent_eof and not sink.is_closing():
-            self._sent_eof = True
-            try:
-                sink.write_eof()
-            except OSError:
-                self._connection.reset()  # that end has already closed, but its protocol has not been notified yet
-                return
-            if self._connection.other(self)._sent_eof:
-                self._connection.close()
-
-    def _forward(self, data: bytes) -> None:
-        assert self.sink is not None, "the caller has checked"
-        proxy, limit = self._connection.proxy, self._connection.proxy._limit
-        self._carried += len(data)
-        if self._to_client:
-            proxy.bytes_to_client += len(data)
-            if limit is not None and self._carried >= limit:
-                proxy.cuts_by_limit += 1
-                self._connection.reset()
-                return
-        else:
-            proxy.bytes_to_server += len(data)
-        self.sink.write(data)
+    def _lag_s(self, direction: _Direction) -> float:
+        return self._proxy.lag_s if direction is self.to_client else 0.0

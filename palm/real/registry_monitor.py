@@ -5,17 +5,15 @@ etcd over a direct connection, which injected network faults do not affect.
 from __future__ import annotations
 
 import asyncio
-from functools import partial
+from contextlib import aclosing
 from typing import Mapping
 
 from palm.core.message import Peer
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.registry import ChangeKind, Revision, WatchEvent
-from palm.real.clock import RealClock
 from palm.real.instances import RunProcess
 from palm.real.outbox import registration_of
-from palm.scenario.run.simulation import COMPARE_INTERVAL_NS
 from palm.sim.history import Entry, EntryKind
 from palm.sim.recorder import Recorder
 from palm.wire.record import instances_prefix
@@ -24,14 +22,13 @@ PREFIX = instances_prefix("palm")
 
 
 class RegistryMonitor:
-    """Logs the registrations of server instances and the expiry of their leases. It also logs whether every process's
+    """Logs the registrations of server instances and the expiry of their leases. It also tells whether every process's
     cached list of instances matches the registry.
 
     `processes` holds every process of the test run. A process is added to `processes` before it can register.
     """
 
-    def __init__(self, clock: RealClock, recorder: Recorder, processes: Mapping[Peer, RunProcess]) -> None:
-        self._clock = clock
+    def __init__(self, recorder: Recorder, processes: Mapping[Peer, RunProcess]) -> None:
         self._recorder = recorder
         self._processes = processes
         self._registered: dict[str, set[str]] = {}
@@ -63,16 +60,7 @@ class RegistryMonitor:
         first_seen = self._first_seen.get(self._registrations.get(entry, ""), entry.at)
         return entry if first_seen >= entry.at else entry._replace(at=first_seen)
 
-    def compare_views(self, before: str | None = None) -> None:
-        """Periodically compare each process's cached list of server instances with the registry. Log an event whenever
-        the cached lists begin to differ from the registry, and whenever they match it again.
-        """
-        stale = self._describe_stale_view()
-        if before is None or bool(stale) != bool(before):
-            self._recorder.add(EntryKind.DIVERGED if stale else EntryKind.CONVERGED, detail=stale)
-        self._clock.call_at(self._clock.now + COMPARE_INTERVAL_NS, partial(self.compare_views, stale))
-
-    def _describe_stale_view(self) -> str:
+    def describe_stale_view(self) -> str:
         """Find a running process whose cached list of server instances differs from the registry, and return a
         description of the problem. Return "" if there is no such process.
         """
@@ -86,14 +74,12 @@ class RegistryMonitor:
         return ""
 
     async def _watch(self, registry: EtcdRegistry, after: Revision) -> None:
-        try:
+        async with aclosing(registry):
             async for changes in registry.watch(PREFIX, after):
                 for change in changes:
                     process = self._processes.get(Peer(change.record.key.rpartition("/")[2]))
                     if process is not None:
                         self._record_change(change, process)
-        finally:
-            await registry.aclose()
 
     def _record_change(self, change: WatchEvent, process: RunProcess) -> None:
         """Log that a server instance was added to or removed from the registry.

@@ -20,7 +20,6 @@ from palm.real.child import Settings, class_of, start_child
 from palm.real.disk import FAILED_COMMITS, CountedDisk
 from palm.real.host import CallPadding
 from palm.real.mark_faults import MarkFaults
-from palm.real.outbox import format_job_id, parse_job_id
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.security.secure_listener import SecureListener
@@ -47,7 +46,7 @@ class ServerProcess:
         config = agent.config
         self._block = agent.scenario.world.servers[config.server]
         run = self._block.run
-        self._file = tuple(config.upgraded) if config.upgraded else (str(run.file), run.class_name)
+        self._file = config.upgraded or (str(run.file), run.class_name)
         self._program = Program(run.command) if run.command and not config.upgraded else None
         self._make = class_of(*self._file) if self._program is None else self._program.make
         self._instance: ServerInstance | None = None
@@ -153,11 +152,10 @@ class ServerProcess:
                 self._start_drain()
             case "open":
                 engines = [world.engine for world in self._nested_worlds if world.engine is not None]
-                self._agent.channel.send(open=[format_job_id(job) for engine in engines for job in open_jobs(engine)])
+                self._agent.channel.send(open=[job for engine in engines for job in open_jobs(engine)])
             case "held":
-                still_open = {parse_job_id(job) for job in argument}
                 name, instance = self._agent.config.name, self._instance
-                held = [] if instance is None else held_by_instance(name, instance, still_open)
+                held = [] if instance is None else held_by_instance(name, instance, set(argument))
                 self._agent.channel.send(held=held)
             case _:
                 self._agent.execute_command(command, argument)

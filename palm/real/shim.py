@@ -10,8 +10,9 @@ partition. Traffic within one host is not affected. Faults that break TCP connec
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from functools import partial
-from typing import AsyncIterator, Awaitable, Callable, Mapping, Sequence, TypeVar
+from typing import Any, AsyncIterator, Awaitable, Callable, Mapping, Sequence, TypeVar
 
 from palm.errors import AuthRefused, Indefinite, RegistryError, RegistryRefused, RegistryTimeout, RegistryUnavailable
 from palm.ports.registry import (
@@ -33,12 +34,9 @@ from palm.ports.transport import (
     Arrival,
     Frame,
     GuardedTransport,
-    LinkState,
-    MayJoin,
     Peer,
     PeerGone,
     Sink,
-    TransportCounters,
 )
 from palm.real.proxies import Proxies
 from palm.sim.network import Network, Pipe
@@ -71,6 +69,8 @@ class ShimTransport:
         machines: Mapping[Peer, str],
         proxies: Proxies | None = None,
     ) -> None:
+        self.peer = inner.peer
+        self.counters = inner.counters
         self._inner = inner
         self._proxies = proxies
         self._network = network
@@ -80,21 +80,8 @@ class ShimTransport:
         self._pipes: dict[Peer, Pipe[Frame]] = {}
         self._dialed: dict[Peer, None] = {}
 
-    @property
-    def peer(self) -> Peer:
-        return self._inner.peer
-
-    @peer.setter
-    def peer(self, peer: Peer) -> None:
-        self._inner.peer = peer
-
-    @property
-    def counters(self) -> TransportCounters:
-        return self._inner.counters
-
-    @counters.setter
-    def counters(self, counters: TransportCounters) -> None:
-        self._inner.counters = counters
+    def __getattr__(self, name: str) -> Any:  # the rest of the wrapped transport's interface
+        return getattr(self._inner, name)
 
     def start(self, sink: Sink) -> None:
         def filtered_sink(arrivals: list[Arrival]) -> None:
@@ -108,19 +95,6 @@ class ShimTransport:
                 sink(reachable)
 
         self._inner.start(filtered_sink)
-
-    def bind(self) -> Address:
-        return self._inner.bind()
-
-    def guard(self, may_join: MayJoin | None) -> Address:
-        return self._inner.guard(may_join)
-
-    @property
-    def previous_links(self) -> int:
-        return self._inner.previous_links
-
-    async def close_previous_listener(self) -> Address:
-        return await self._inner.close_previous_listener()
 
     def connect(self, peer: Peer, address: Address) -> None:
         self._dialed[peer] = None
@@ -138,9 +112,6 @@ class ShimTransport:
         else:
             pipe.call_after_delivery(partial(self._close_when_flushed, peer, pipe), 0)
 
-    def watch(self, peers: Mapping[Peer, Address]) -> None:
-        self._inner.watch(peers)
-
     def send(self, peer: Peer, frame: Frame) -> None:
         pipe = self._pipes.get(peer)
         if pipe is None:
@@ -150,12 +121,6 @@ class ShimTransport:
                 return
             pipe = self._pipes[peer] = self._pipe(peer, machine)
         pipe.send(frame, frame)
-
-    def link_state(self, peer: Peer) -> LinkState:
-        return self._inner.link_state(peer)
-
-    async def aclose(self, linger_s: float = 0.0) -> None:
-        await self._inner.aclose(linger_s)
 
     def _is_reachable(self, peer: Peer) -> bool:
         machine = self._machines.get(peer, self._machine)
@@ -277,19 +242,15 @@ class ShimRegistry:
     async def _write(self, operation: str, request: Callable[[], Awaitable[T]]) -> T:
         inject_fault = self._write_fault()
         if inject_fault is not None:
-            try:
+            with suppress(RegistryError):  # the write will fail in the same way
                 await self._inner.get(UNUSED_PREFIX)  # make sure that a connection exists for the fault to act on
-            except RegistryError:
-                pass  # the write will fail in the same way
             inject_fault()
         return await self._request(operation, request)
 
     async def _request(self, operation: str, request: Callable[[], Awaitable[T]], timeout_s: float | None = None) -> T:
-        loop = asyncio.get_running_loop()
         timeout_s = self._timeout_s if timeout_s is None else timeout_s
-        until = loop.time() + timeout_s
+        until = asyncio.get_running_loop().time() + timeout_s
         if not await self._up.transmit(until):
-            await asyncio.sleep(max(0.0, until - loop.time()))
             raise RegistryUnavailable(f"{operation}: no answer from the registry in {timeout_s:g} s: the link is cut")
         try:
             reply = await request()
@@ -298,7 +259,6 @@ class ShimRegistry:
             self.failures += is_unavailable or type(error) is RegistryRefused  # the base class itself means NOSPACE
             raise
         if not await self._down.transmit(until):
-            await asyncio.sleep(max(0.0, until - loop.time()))
             raise RegistryTimeout(f"{operation}: the registry did not reply within {timeout_s:g} s")
         return reply
 
@@ -310,13 +270,12 @@ class _RegistryPipe:
         self._pipe: Pipe[asyncio.Future[None]] = network.pipe(src, dst, name, self._arrive)
 
     async def transmit(self, until: float) -> bool:
-        """Wait for the simulated network delay of one message. Return False if the message is lost, or if it would
-        arrive after the deadline `until` (on the event loop's clock).
+        """Wait for the simulated network delay of one message. If the message has not arrived by the deadline
+        `until` (on the event loop's clock), return False then.
         """
         loop = asyncio.get_running_loop()
         delivery: asyncio.Future[None] = loop.create_future()
-        if not self._pipe.send(delivery, (b"",)):
-            return False
+        self._pipe.send(delivery, (b"",))
         await asyncio.wait([delivery], timeout=max(0.0, until - loop.time()))
         return delivery.done()
 

@@ -34,12 +34,12 @@ from palm.scenario import actions
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.administration import revoke
-from palm.scenario.primitives import ActionResult, Undo
+from palm.scenario.primitives import ActionResult, Undo, count_from_now
+from palm.scenario.run.simulation import compare_views
 from palm.scenario.scenario import Scenario
 from palm.scenario.sources import CodeRef
 from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Entry, EntryKind
-from palm.sim.network import Action, Ends, Rule
 from palm.sim.recorder import Recorder
 
 COMMAND = (sys.executable, "-P", "-m", "palm.real.process")
@@ -101,7 +101,7 @@ class RealTestbed:
             fail=self._fail,
             reply_drops=self._tokens,
         )
-        self.monitor = RegistryMonitor(self.clock, self.recorder, self._started)
+        self.monitor = RegistryMonitor(self.recorder, self._started)
 
     # -- lifecycle ----------------------------------------------------------------------------------------------------
 
@@ -112,7 +112,7 @@ class RealTestbed:
         else:
             await asyncio.to_thread(self._etcd.start_all)
         for slot in [*self._clients, *(slot for group in self.instances.values() for slot in group)]:
-            slot.current = self._fork(slot)
+            self._fork(slot)
         await self._etcd.wait_until_ready()
         ready = asyncio.gather(*(child.ready.wait() for child in self._started.values()))
         try:
@@ -134,7 +134,7 @@ class RealTestbed:
             if child.slot.server:
                 child.record_event(EntryKind.STARTED, self.recorder)
             child.start_at(self.clock.start_ns)
-        self.monitor.compare_views()
+        compare_views(self.clock, self.recorder, self.monitor.describe_stale_view)
 
     def raise_if_failed(self) -> None:
         """Raise HarnessError if any process has reported an internal error."""
@@ -180,7 +180,6 @@ class RealTestbed:
 
     def start(self, instance: InstanceSlot) -> None:
         child = self._fork(instance)
-        instance.current = child
         if instance.disk_is_full:
             set_disk_full(child.process.pid, True)
         child.record_event(EntryKind.STARTED, self.recorder)
@@ -206,35 +205,26 @@ class RealTestbed:
         instance.current.freeze()
         return instance.current.thaw
 
-    def add_rule(self, ends: Ends, action: Action, name: str) -> Rule:
-        """Tell every process to start applying the network fault of a script step. Only the step's name is sent,
-        because each process has its own copy of the scenario.
-        """
-        rule = self.collector.rules[name] = Rule(name=name, ends=ends, action=action)
-        _broadcast(self._started.values(), add_rule=name)
-        return rule
-
-    def remove_rule(self, rule: Rule) -> None:
-        if rule.active:
-            rule.active = False
-            _broadcast(self._started.values(), remove_rule=rule.name)
-
     def suspend(self, instance: InstanceSlot) -> None:
         raise HarnessError("a real process cannot be suspended: a killed process cannot keep its memory")
 
     def upgrade(self, instances: Sequence[InstanceSlot], server_class: CodeRef) -> None:
         for slot in instances:
-            self._upgrade(slot, (str(server_class.file), server_class.class_name))
+            slot.upgraded = str(server_class.file), server_class.class_name
+            if slot.current is None or not slot.is_up:
+                self.start(slot)
+            elif not slot.is_draining:
+                slot.current.on_clean_exit = partial(self.start, slot)
+                self.drain(slot)
 
     def expire(self, instances: Sequence[InstanceSlot]) -> ActionResult:
         return self.registry.expire({slot.current.peer for slot in instances if slot.current is not None})
 
     def fill_disks(self, instances: Sequence[InstanceSlot]) -> ActionResult:
-        before = self.collector.affected_counts.get(FAILED_COMMITS, 0)
         for slot in instances:
             slot.fill_disk(True)
         undo = tuple(Undo(slot.fill_disk, False) for slot in instances)
-        return ActionResult(lambda: self.collector.affected_counts.get(FAILED_COMMITS, 0) - before, undo)
+        return ActionResult(count_from_now(lambda: self.collector.hits(FAILED_COMMITS)), undo)
 
     def cancel(self, job: str) -> ActionResult:
         client = next(item.client for item in self._scenario.load if item.id == job)
@@ -257,7 +247,7 @@ class RealTestbed:
     ) -> ActionResult:
         return self._begin_step(step, _running_processes(instances))
 
-    def inject_into_connections(self, step: str, fault: actions.ConnectionFault) -> ActionResult:
+    def inject_into_network(self, step: str, fault: actions.NetworkFault) -> ActionResult:
         if actions.has_duration(fault):
             self._active_steps[step] = None
         return self._begin_step(step, self._started.values())
@@ -274,7 +264,7 @@ class RealTestbed:
             _broadcast(children, end=step)
 
         _broadcast(children, begin=step)
-        return ActionResult(lambda: self.collector.affected_counts.get(step, 0), (undo,))
+        return ActionResult(lambda: self.collector.hits(step), (undo,))
 
     def on_entry(self, entry: Entry) -> None:
         """Ignore a newly logged event. The simulator uses this hook to inject a fault at the instant of an event. A run
@@ -282,16 +272,6 @@ class RealTestbed:
         """
 
     # -- processes ----------------------------------------------------------------------------------------------------
-
-    def _upgrade(self, slot: InstanceSlot, server_class: tuple[str, str]) -> None:
-        """Drain the instance and restart it with another server class. Later restarts also use the new class."""
-        slot.upgraded = server_class
-        if not slot.is_up:
-            self.start(slot)
-        elif not slot.is_draining:
-            assert slot.current is not None, "a running instance has a process"
-            slot.current.on_clean_exit = partial(self.start, slot)
-            self.drain(slot)
 
     def scale(self, server: str, count: int) -> int:
         """Scale a server to `count` instances. Return the number of instances that were started or stopped."""
@@ -323,10 +303,12 @@ class RealTestbed:
             server=slot.server,
             index=slot.index,
             incarnation=slot.starts,
-            upgraded=[*(slot.upgraded or ())],
+            upgraded=slot.upgraded,
             record=self._record,
         )
-        child = RunProcess(slot, config, self._fork_server, self._folder / f"process-{len(self._started) + 1}.log")
+        child = slot.current = RunProcess(
+            slot, config, self._fork_server, self._folder / f"process-{len(self._started) + 1}.log"
+        )
         self._started[child.peer] = child
         slot.starts += 1
         machines = dict.fromkeys(peers, slot.machine)
@@ -337,11 +319,8 @@ class RealTestbed:
 
     async def _listen(self, child: RunProcess) -> None:
         channel = child.channel = await Channel.from_socket(child.socket)
-        channel.send(config=asdict(child.config))
+        channel.send(config=child.config)
         channel.send(machines=self._machines)
-        for name, rule in self.collector.rules.items():
-            if rule.active:
-                channel.send(add_rule=name)
         for step in self._active_steps:
             channel.send(begin=step)
         async for message in channel:

@@ -8,13 +8,15 @@ The package `palm.scenario.actions` defines each fault in terms of the interface
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Callable, Hashable, Iterable, Protocol, Sequence, TypeVar
 
 from palm.scenario.administration import AdminTask
 from palm.scenario.sources import CodeRef
 from palm.scenario.targets import Target
 from palm.sim.draws import Distribution
-from palm.sim.network import Ends
+from palm.sim.network import Action as LinkAction
+from palm.sim.network import Ends, Network
 from palm.sim.registry.server import Applied
 
 Undos = tuple[Callable[[], None], ...]
@@ -87,6 +89,11 @@ def count_from_now(total: Callable[[], int]) -> Callable[[], int]:
     """Return a function that tells how much `total()` has grown since this call."""
     before = total()
     return lambda: total() - before
+
+
+def apply_link_fault(network: Network, ends: Ends, action: LinkAction, step: str) -> ActionResult:
+    rule = network.add_rule(ends, action, step)
+    return ActionResult(lambda: rule.hits, (partial(network.remove_rule, rule),))
 
 
 # -- inside a process -------------------------------------------------------------------------------------------------

@@ -69,24 +69,21 @@ def test_process_executes_steps_on_itself() -> None:
     """Steps are addressed by name and their effects are counted. A process has its own clock only if a step needs
     one.
     """
-    config = ProcessConfig(
-        peers=["p"], secrets=[], machine="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[]
-    )
+    config = ProcessConfig(peers=["p"], secrets=[], machine="one", etcd=[], folder="", tokens={}, server="clean")
     faults = Faults(config, parsed(), RealClock(7))
     assert faults.process is not None and faults.registry_proxies is None
     faults.execute_command("begin", "jump")
     assert faults.process.clock.wall_offset == 3600 * 10**9 and faults.affected_counts == {"jump": 1}
-    faults.execute_command("add_rule", "apart")
-    assert faults.rules["apart"].active
-    faults.execute_command("remove_rule", "apart")
-    assert not faults.rules["apart"].active
+    faults.execute_command("begin", "apart")
+    rule = faults.network.rule_named("apart")
+    assert rule.active
+    faults.execute_command("end", "apart")
+    assert not rule.active
 
 
 def test_fault_is_undone_only_in_processes_that_had_it() -> None:
     """A process that starts while other clocks run fast has a correct clock, and keeps it."""
-    config = ProcessConfig(
-        peers=["p"], secrets=[], machine="one", etcd=[], folder="", tokens={}, server="clean", upgraded=[]
-    )
+    config = ProcessConfig(peers=["p"], secrets=[], machine="one", etcd=[], folder="", tokens={}, server="clean")
     faults = Faults(config, parsed(), RealClock(7))
     assert faults.process is not None
     seconds = []

@@ -6,14 +6,13 @@ import asyncio
 import time
 from dataclasses import dataclass, field
 
-from palm.core.message import Peer
+from palm.core.message import JobId, Peer
 from palm.real.clock import RealClock
 from palm.real.collector import Collector
 from palm.real.etcd import RealEtcd
 from palm.real.etcd_faults import EtcdFaults
 from palm.scenario.targets import RegistryMembers, SameAs
-from palm.sim.history import EntryKind
-from palm.sim.network import Cut, Ends, Rule
+from palm.sim.history import Entry, EntryKind
 from palm.sim.recorder import Recorder
 from tests.support.aio import in_loop
 
@@ -24,13 +23,12 @@ def test_process_reports_merge_into_one_ledger_and_fault_count() -> None:
     """Each process reports cumulative fault counts. A job gets its scenario name once its client has reported it."""
     recorder = Recorder(RealClock(7))
     collector = Collector(recorder)
-    cut = collector.rules["cut"] = Rule(name="cut", ends=Ends("*", "*"), action=Cut())
     collector.on_report(ONE, "hits", {"cut": 2, "busy": 1})
     collector.on_report(TWO, "hits", {"cut": 1})
     collector.on_report(ONE, "hits", {"cut": 5, "busy": 1})
-    assert cut.hits == 6 and collector.affected_counts == {"busy": 1}
-    collector.on_report(TWO, "jobs", {"edge/1/1": "main"})
-    collector.on_report(ONE, "entries", [[9, EntryKind.HANDLING.value, "edge/1/1", 0, "s", "s[0]", 1, ""]])
+    assert collector.hits("cut") == 6 and collector.hits("busy") == 1
+    collector.on_report(TWO, "jobs", {JobId(Peer("edge"), 1, 1): "main"})
+    collector.on_report(ONE, "entries", [Entry(9, EntryKind.HANDLING, "edge/1/1", 0, "s", "s[0]")])
     assert [(entry.at, entry.job) for entry in recorder.entries] == [(9, "main")]
 
 

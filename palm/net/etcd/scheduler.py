@@ -11,7 +11,9 @@ from typing import Any
 
 
 @dataclass(frozen=True, slots=True)
-class _Task:
+class AsyncioTask:
+    """Implements `palm.ports.host.Task`."""
+
     task: asyncio.Task[None]
 
     def cancel(self) -> None:
@@ -38,11 +40,11 @@ class AsyncioScheduler:
     async def sleep(self, duration: int) -> None:
         await asyncio.sleep(duration / 1e9)
 
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> _Task:
+    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> AsyncioTask:
         task = asyncio.create_task(coroutine, name=name)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        return _Task(task)
+        return AsyncioTask(task)
 
     def event(self) -> asyncio.Event:
         return asyncio.Event()

@@ -71,6 +71,8 @@ ConnectionFault = Reset | LagWatch | DropWatch
 """The actions that affect open connections. The `inject` method of each such action is called in the processes at both
 ends of a connection.
 """
+
+NetworkFault = LinkFault | ConnectionFault
 ProcessOrRegistryAction = Crash | Restart | Freeze | DiskFull
 """The actions whose target can be either a server process or the registry (etcd)."""
 ServiceFault = ServiceDown | ServiceSlow | LoseReplies

@@ -12,7 +12,7 @@ from typing import Callable
 from palm.core.message import Peer
 from palm.runtime.client.engine import ClientEngine
 from palm.scenario.administration import AdminTask, administer
-from palm.scenario.primitives import ActionResult, Undo, count_from_now
+from palm.scenario.primitives import ActionResult, Undo, apply_link_fault, count_from_now
 from palm.scenario.targets import RegistryMembers, SameAs, Target, registry_members_of
 from palm.sim.cluster import Cluster
 from palm.sim.draws import Distribution
@@ -165,9 +165,7 @@ class SimRegistryFaults:
         """
         member = self._member(step, target)
         if member is None:
-            network = self._cluster.world.network
-            rule = network.add_rule(Ends("*", REGISTRY_MACHINE, both=True), Hold(), step)
-            return ActionResult(lambda: rule.hits, (partial(network.remove_rule, rule),))
+            return apply_link_fault(self._cluster.world.network, Ends("*", REGISTRY_MACHINE, both=True), Hold(), step)
         members = self._registry.members
         count_leaderless, was_leader = self._hit_counter("lose-quorum"), members.leader == member
         frozen = members.freeze(member, step)

@@ -6,10 +6,17 @@ from functools import partial
 from typing import Callable, Mapping, Sequence
 
 from palm.fake_etcd.values import EtcdRefused
-from palm.scenario.actions import ClientFault, ConnectionFault, InProcessFault, JournalFault, SimulatorOnlyAction
+from palm.scenario.actions import (
+    ClientFault,
+    ConnectionFault,
+    InProcessFault,
+    JournalFault,
+    NetworkFault,
+    SimulatorOnlyAction,
+)
 from palm.scenario.actions.services import Intercept
 from palm.scenario.administration import revoke
-from palm.scenario.primitives import ActionResult, count_from_now
+from palm.scenario.primitives import ActionResult, apply_link_fault, count_from_now
 from palm.scenario.run.faults import SimProcess, SimRegistryFaults, resolve_leader
 from palm.scenario.run.mark_faults import MarkFaults
 from palm.scenario.run.server_classes import class_of
@@ -17,8 +24,6 @@ from palm.scenario.run.services import Interceptor, fail_service
 from palm.scenario.sources import CodeRef
 from palm.sim.cluster import Cluster, SimInstance
 from palm.sim.history import belongs_to_job
-from palm.sim.network import Action as LinkAction
-from palm.sim.network import Ends, Rule
 from palm.sim.portal import SimWorld
 
 
@@ -46,18 +51,17 @@ class SimTestbed:
         self.suspend = cluster.suspend
         self.drain = cluster.drain
         self.scale = cluster.scale
-        self.remove_rule = cluster.world.network.remove_rule
         mark_faults = MarkFaults()
         self.arm = mark_faults.arm
         self.on_entry = mark_faults.on_entry
 
     # -- links and connections ----------------------------------------------------------------------------------------
 
-    def add_rule(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        return self._cluster.world.network.add_rule(resolve_leader(ends, self._cluster), action, name)
-
-    def inject_into_connections(self, step: str, fault: ConnectionFault) -> ActionResult:
-        return fault.inject(self.registry)
+    def inject_into_network(self, step: str, fault: NetworkFault) -> ActionResult:
+        if isinstance(fault, ConnectionFault):
+            return fault.inject(self.registry)
+        ends = resolve_leader(fault.link, self._cluster)
+        return apply_link_fault(self._cluster.world.network, ends, fault.link_action(), step)
 
     # -- processes ----------------------------------------------------------------------------------------------------
 

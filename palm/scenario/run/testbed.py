@@ -6,13 +6,11 @@ from __future__ import annotations
 
 from typing import Mapping, Protocol, Sequence
 
-from palm.scenario.actions import ConnectionFault, InProcessFault, SimulatorOnlyAction
+from palm.scenario.actions import InProcessFault, NetworkFault, SimulatorOnlyAction
 from palm.scenario.actions.processes import MarkFault
 from palm.scenario.primitives import A, ActionResult, InstanceFaults, RegistryFaults
 from palm.sim.history import Entry
 from palm.sim.kernel import Clock
-from palm.sim.network import Action as LinkAction
-from palm.sim.network import Ends, Rule
 from palm.sim.recorder import Recorder
 
 
@@ -37,22 +35,14 @@ class Testbed(InstanceFaults[A], Protocol[A]):
         """
         ...
 
-    def add_rule(self, ends: Ends, action: LinkAction, name: str) -> Rule:
-        """Apply a network fault to the matching links, and return a rule object with which the fault can be removed."""
-        ...
-
-    def remove_rule(self, rule: Rule) -> None:
-        """Remove a network fault, unless it has already been removed."""
-        ...
-
     def inject_into_processes(self, step: str, fault: InProcessFault, instances: Sequence[A]) -> ActionResult:
         """Inject a fault, such as clock drift, inside the process of each of the given server instances. Instances that
         are not running are skipped.
         """
         ...
 
-    def inject_into_connections(self, step: str, fault: ConnectionFault) -> ActionResult:
-        """Inject a fault, such as a reset, into the open connections of all processes."""
+    def inject_into_network(self, step: str, fault: NetworkFault) -> ActionResult:
+        """Inject a fault, such as a partition or a reset, into the links or open connections of all processes."""
         ...
 
     def inject_simulator_only(self, fault: SimulatorOnlyAction) -> ActionResult:
