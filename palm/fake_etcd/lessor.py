@@ -49,16 +49,15 @@ def first_lease(started_ms: int) -> int:
 class Lessor:
     """All leases of one etcd, with a heap of their expiry times."""
 
-    def __init__(self, *, first: int, min_ttl_s: int = MIN_TTL_S) -> None:
+    def __init__(self, *, first: int) -> None:
         self._next = first
-        self._min_ttl_s = min_ttl_s
         self._leases: dict[int, Lease] = {}
         self._ends: list[tuple[int, int]] = []  # a heap of (ends_at, id); renewals leave stale entries
         self._has_leader = True
 
     def continue_ids_of(self, other: Lessor) -> None:
         """Continue numbering leases from where the lessor `other` stopped, so that no lease ID is reused."""
-        self._next, self._min_ttl_s, self._has_leader = other._next, other._min_ttl_s, other._has_leader
+        self._next, self._has_leader = other._next, other._has_leader
 
     def number_from(self, first: int) -> None:
         """Make the next lease ID at least `first`."""
@@ -75,7 +74,7 @@ class Lessor:
                 self._next += 1
             id = self._next
             self._next += 1
-        ttl_s = max(ttl_s, self._min_ttl_s)
+        ttl_s = max(ttl_s, MIN_TTL_S)
         self._leases[id] = Lease(id, ttl_s, expires_at=0)
         self._start(self._leases[id], now)
         return id, ttl_s

@@ -210,11 +210,9 @@ class LmdbStorage:
         """Close and reopen the LMDB environment. Reopening is needed after the data file has been replaced, and after a
         disk error, which can make LMDB reject every further operation.
         """
-        try:
+        with suppress(lmdb.Error, OSError):  # the next write reports it
             self._env.close()
             self._env = self._open()
-        except (lmdb.Error, OSError):
-            pass  # the next write reports it
 
 
 _REMEDY = "give --db a writable directory on a local disk with free space"

@@ -31,15 +31,12 @@ class Quantiles:
     def quantile(self, fraction: float) -> int:
         """Return the estimated quantile for the fraction `fraction` (0.5 is the median), or 0 if there are no
         values."""
-        wanted = fraction * self.count
         seen = 0
-        last = 0
         for bucket in sorted(self._buckets):
             seen += self._buckets[bucket]
-            last = bucket
-            if seen >= wanted:
-                break
-        return _upper_bound(last) if self.count else 0
+            if seen >= fraction * self.count:
+                return _upper_bound(bucket)
+        return 0
 
 
 def _bucket(value: int) -> int:

@@ -7,7 +7,6 @@ the monotonic clock that all processes on a machine share. Payloads are never re
 
 from __future__ import annotations
 
-from array import array
 from dataclasses import dataclass, field
 from typing import Iterable, Iterator, Mapping, NamedTuple, Sequence
 
@@ -105,8 +104,6 @@ class ProcessRecord:
     received: list[FrameEvent] | Rows[FrameEvent] = field(default_factory=list)
     handled: list[CallEvent] | Rows[CallEvent] = field(default_factory=list)
     usage: list[UsageSample] = field(default_factory=list)
-    source_reads: list[SourceRead] = field(default_factory=list)
-    deliveries: list[Delivered] = field(default_factory=list)
 
 
 _PEER_FIELDS = (FrameEvent._fields.index("src"), FrameEvent._fields.index("dst"))
@@ -154,11 +151,9 @@ def _append_rows(process: ProcessRecord, lines: RecordLine, location: str) -> No
         process.sent.extend(lines.sent)
         process.received.extend(lines.came)
         process.handled.extend(lines.handled)
-        process.deliveries += [entry._replace(sequences=array("q", entry.sequences)) for entry in lines.given]
     except OverflowError as error:
         raise BadRecord(f"{location}: a number is out of range (delete that line)") from error
     process.usage += lines.used
-    process.source_reads += lines.taken
 
 
 def _parse_line(name: str, number: int, line: bytes) -> RecordLine:
@@ -191,12 +186,16 @@ def _new_process(name: str, number: int, entry: RecordLine) -> ProcessRecord:
     if entry.palm != VERSION:
         hint = ": record it again with this version" if entry.palm.startswith("record/") else ""
         raise BadRecord(f"{name}:{number}: palm: expected {VERSION}, found {entry.palm!r:.80}{hint}")
-    process = ProcessRecord(
-        name=entry.process, server=entry.server, host=entry.host, machine=entry.machine, cores=entry.cores
+    return ProcessRecord(
+        name=entry.process,
+        server=entry.server,
+        host=entry.host,
+        machine=entry.machine,
+        cores=entry.cores,
+        sent=Rows(FrameEvent, _PEER_FIELDS),
+        received=Rows(FrameEvent, _PEER_FIELDS),
+        handled=Rows(CallEvent, _FUNCTION_FIELD),
     )
-    process.sent, process.received = Rows(FrameEvent, _PEER_FIELDS), Rows(FrameEvent, _PEER_FIELDS)
-    process.handled = Rows(CallEvent, _FUNCTION_FIELD)
-    return process
 
 
 def delays(processes: Iterable[ProcessRecord]) -> Iterator[tuple[bool, int]]:

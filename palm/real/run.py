@@ -44,8 +44,8 @@ class RealResult:
     verdict: Verdict
     checks: tuple[CheckResult, ...]
     unsupported: tuple[str, ...] = ()
-    skipped: tuple[str, ...]
-    refused: tuple[str, ...]
+    skipped: tuple[str, ...] = ()
+    refused: tuple[str, ...] = ()
     ledger: Ledger
     history: History
     wall_s: float
@@ -84,8 +84,6 @@ def _unsupported_result(scenario: Scenario, seed: int, unsupported: list[str]) -
         verdict=Verdict.INCONCLUSIVE,
         checks=(),
         unsupported=tuple(unsupported),
-        skipped=(),
-        refused=(),
         ledger=Ledger(),
         history=History(entries=(), end_ns=0, seed=seed),
         wall_s=0.0,

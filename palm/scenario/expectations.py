@@ -1,14 +1,15 @@
 """Defines the syntax of the checks and expected events in a scenario file's `expect` block. The package
 `palm.scenario.checks` evaluates the checks after a run.
 
-To add a check, write a class, list it in `CHECKS`, and add a case to `palm.scenario.checks.evaluate`.
+To add a check, write a class, list it in `CHECKS` and `CHECKS_IN_PHASE`, and add a case to
+`palm.scenario.checks.evaluate`.
 """
 
 from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Annotated, Any, ClassVar, Literal, Mapping
+from typing import Annotated, Any, Literal, Mapping
 
 from palm.errors import did_you_mean
 from palm.scenario.distributions import check_quantiles
@@ -53,7 +54,6 @@ class Conserved:
     still in flight. This check runs for every job, even if the scenario does not list the check.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str | None, FieldKey("job", NAME)] = None
     """The job to check, or None for every job."""
 
@@ -64,7 +64,6 @@ class ExactlyOnce:
     delivered.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
 
 
@@ -77,7 +76,6 @@ def _read_lines(node: Node) -> tuple[bytes, ...]:
 class ExpectedResults:
     """Checks that a job's results are equal to the lines of a given file, in any order."""
 
-    phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
     expected: Annotated[tuple[bytes, ...], FieldKey("file", Parser("a file", _read_lines, TEXT.schema))]
 
@@ -86,7 +84,6 @@ class ExpectedResults:
 class InOrder:
     """Checks that a job's results arrived in the order in which their messages were sent."""
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
 
 
@@ -94,7 +91,6 @@ class InOrder:
 class Bounded:
     """Checks that a job never had more than `limit` messages in flight."""
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always",)
     job: Annotated[str, FieldKey("what", IN_FLIGHT)]
     limit: Annotated[int, FieldKey("limit", integer(1, 10**12))]
 
@@ -107,7 +103,6 @@ class Drained:
     measured from the end of the script step named by the key `after`, or by default from the start of the run.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("eventually", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
     within_ns: Annotated[int | None, FieldKey("within", DURATION)] = None
     after: Annotated[str | None, FieldKey("after", NAME)] = None
@@ -122,7 +117,6 @@ class Registered:
     the run.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
     servers: Annotated[tuple[str, ...], FieldKey("servers", list_of(NAME, min_items=1))]
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     after: Annotated[str | None, FieldKey("after", NAME)] = None
@@ -136,7 +130,6 @@ class Latency:
     during one of the faults listed under the key `outside` are excluded.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
     p50_ns: Annotated[int | None, FieldKey("p50", DURATION)] = None
     p99_ns: Annotated[int | None, FieldKey("p99", DURATION)] = None
@@ -146,8 +139,6 @@ class Latency:
 @dataclass(frozen=True, slots=True, kw_only=True)
 class NoOrphans:
     """Checks that no task, flow-control window, connection or etcd lease is left open at the end of the run."""
-
-    phases: ClassVar[tuple[Phase, ...]] = ("finally",)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -160,7 +151,6 @@ class OneHolder:
     newer leader.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     server: Annotated[str, FieldKey("server", NAME)]
     fenced: Annotated[bool, FieldKey("fenced", FLAG)] = False
 
@@ -175,7 +165,6 @@ class Linearizable:
     one value or none.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     workload: Annotated[str, FieldKey("store", NAME)]
     model: Annotated[str, FieldKey("model", one_of("a model", ["register"]))] = "register"
 
@@ -186,7 +175,6 @@ class AtMostOnce:
     stages).
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
 
 
@@ -196,7 +184,6 @@ class PerKeyOrder:
     sent. A message's key is the first word of its payload.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
 
 
@@ -206,7 +193,6 @@ class DeadlineHonest:
     the grace period (`grace`) after its deadline.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     job: Annotated[str, FieldKey("job", NAME)]
     grace_ns: Annotated[int, FieldKey("grace", DURATION)] = 100_000_000
 
@@ -218,7 +204,6 @@ class Goodput:
     The rate is averaged over the whole job, or over the time when the fault named by the key `during` was active.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     job: Annotated[str, FieldKey("job", NAME)]
     min_rate: Annotated[Rate, FieldKey("least", RATE)]
     during: Annotated[str | None, FieldKey("during", NAME)] = None
@@ -232,7 +217,6 @@ class StaleRoute:
     server.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("always", "finally")
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     server: Annotated[str | None, FieldKey("server", NAME)] = None
 
@@ -246,7 +230,6 @@ class Converged:
     the run.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("eventually",)
     within_ns: Annotated[int, FieldKey("within", DURATION)]
     after: Annotated[str | None, FieldKey("after", NAME)] = None
 
@@ -259,7 +242,6 @@ class Custom:
     errors in order. The function must return None if the check passes, and a description of the problem otherwise.
     """
 
-    phases: ClassVar[tuple[Phase, ...]] = ("finally",)
     run: Annotated[CodeRef, FieldKey("run", FUNCTION)]
 
 
@@ -305,6 +287,39 @@ CHECKS: Mapping[str, type[Check]] = {
     "custom": Custom,
 }
 
+CHECKS_IN_PHASE: Mapping[Phase, set[type[Check]]] = {
+    "always": {
+        Conserved,
+        InOrder,
+        Bounded,
+        OneHolder,
+        Linearizable,
+        AtMostOnce,
+        PerKeyOrder,
+        DeadlineHonest,
+        StaleRoute,
+    },
+    "eventually": {Drained, Registered, Converged},
+    "finally": {
+        Conserved,
+        ExactlyOnce,
+        ExpectedResults,
+        InOrder,
+        Drained,
+        Latency,
+        NoOrphans,
+        OneHolder,
+        Linearizable,
+        AtMostOnce,
+        PerKeyOrder,
+        DeadlineHonest,
+        Goodput,
+        StaleRoute,
+        Custom,
+    },
+}
+"""The checks that each key of an `expect` block accepts."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpectedEvent:
@@ -337,10 +352,9 @@ def _check_parser(phase: Phase) -> Parser[Check]:
             node.reject("a check such as {check: exactly-once, job: main}")
         name = CHECK.read(node.entries["check"])
         check_type = CHECKS[name]
-        if phase not in check_type.phases:
-            node.entries["check"].position.reject(
-                f"{name} belongs under {' or '.join(check_type.phases)}, not under {phase}"
-            )
+        phases = [other for other, allowed in CHECKS_IN_PHASE.items() if check_type in allowed]
+        if phase not in phases:
+            node.entries["check"].position.reject(f"{name} belongs under {' or '.join(phases)}, not under {phase}")
         check = parse_block(node, check_type, description=f"check {name}", extra_keys=keys_of(_CheckKeys))
         if isinstance(check, Latency):
             if check.p50_ns is None and check.p99_ns is None:
@@ -349,7 +363,7 @@ def _check_parser(phase: Phase) -> Parser[Check]:
         return check
 
     def schema() -> Mapping[str, Any]:
-        allowed = {name: check_type for name, check_type in CHECKS.items() if phase in check_type.phases}
+        allowed = {name: check_type for name, check_type in CHECKS.items() if check_type in CHECKS_IN_PHASE[phase]}
         return {"anyOf": variant_schemas("check", allowed, _CheckKeys)}
 
     return Parser("a check", read, schema)

@@ -13,7 +13,6 @@ from dataclasses import MISSING, Field, dataclass, fields
 from functools import cache
 from types import MappingProxyType
 from typing import (
-    Annotated,
     Any,
     Callable,
     ClassVar,
@@ -23,7 +22,6 @@ from typing import (
     Protocol,
     TypeVar,
     get_args,
-    get_origin,
     get_type_hints,
 )
 
@@ -256,14 +254,14 @@ def choice(description: str, known: Mapping[str, Parser[T]], *, bare: str = "") 
 def keys_of(block: Any) -> Mapping[str, tuple[Field[Any], FieldKey]]:  # mypy does not know that dataclass types hash
     """Return the YAML keys of the dataclass `block`, in the order of its fields."""
     hints = get_type_hints(block, include_extras=True)
-    keys: dict[str, tuple[Field[Any], FieldKey]] = {}
-    for block_field in fields(block):
-        hint = hints[block_field.name]
-        metadata = get_args(hint)[1:] if get_origin(hint) is Annotated else ()
-        for item in metadata:
-            if isinstance(item, FieldKey):
-                keys[item.name] = (block_field, item)
-    return MappingProxyType(keys)
+    return MappingProxyType(
+        {
+            key.name: (block_field, key)
+            for block_field in fields(block)
+            for key in get_args(hints[block_field.name])
+            if isinstance(key, FieldKey)
+        }
+    )
 
 
 def required_of(block: type[DataclassType]) -> tuple[str, ...]:

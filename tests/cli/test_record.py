@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import msgspec
+
 from palm.lab.calibrate import calibrate
-from palm.observe.record import delays, read
+from palm.observe.record import RecordLine, delays, read
 from tests.support.cluster import LETTERS, cluster, palm
 
 COUNT = 120
@@ -29,8 +31,10 @@ def test_servers_and_clients_append_to_one_recording(tmp_path: Path) -> None:
         processes = read({recording.name: written})
     assert sorted(one.server for one in processes) == ["", "letters", "letters"]
     [client] = [one for one in processes if not one.server]
-    assert sum(one.size for one in client.source_reads) == COUNT
-    assert sorted(number for one in client.deliveries for number in one.sequences) == list(range(COUNT))
+    lines = msgspec.json.Decoder(RecordLine).decode_lines(recording.read_bytes())
+    own = [line for line in lines if line.process == client.name]
+    assert sum(one.size for line in own for one in line.taken) == COUNT
+    assert sorted(number for line in own for one in line.given for number in one.sequences) == list(range(COUNT))
     assert all(local and took > 0 for local, took in delays(processes)) and list(delays(processes))
     found = calibrate(processes)
     assert len(found.servers["letters"].service.samples) == COUNT

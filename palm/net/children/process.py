@@ -9,6 +9,7 @@ import os
 import signal
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from palm.net.children.connection import ChildConnection, LanguageAdapter, Process
@@ -99,10 +100,8 @@ class ChildProcess:
             self._process.kill()
         self._driver.start()
         code = await self._process.wait()
-        try:
+        with suppress(ProcessLookupError):
             os.killpg(self._process.pid, signal.SIGKILL)  # kill any subprocesses that the child left running
-        except ProcessLookupError:
-            pass
         self._driver.finish()
         return self._exit_reason or describe_exit(code)
 
@@ -144,10 +143,8 @@ class _AdoptedProcess:
 
         def wait() -> None:
             self._process.wait()
-            try:
+            with suppress(RuntimeError):  # the loop is closed, so there is no waiter
                 loop.call_soon_threadsafe(ended.set)
-            except RuntimeError:
-                pass  # the loop is closed, so there is no waiter
 
         threading.Thread(target=wait, name="palm-child", daemon=True).start()
         await ended.wait()

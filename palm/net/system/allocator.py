@@ -8,6 +8,7 @@ third (`python -m bench large`).
 from __future__ import annotations
 
 import ctypes
+from contextlib import suppress
 
 MMAP_THRESHOLD_BYTES = 32 * 1024 * 1024
 """Blocks up to this size are allocated from the heap instead of with mmap. 32 MiB is the largest threshold that glibc
@@ -40,8 +41,5 @@ def share_one_heap() -> None:
 
 
 def _set_option(option: int, value: int) -> None:
-    try:
-        mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError):
-        return
-    mallopt(option, value)
+    with suppress(OSError, AttributeError):
+        ctypes.CDLL(None).mallopt(option, value)

@@ -16,6 +16,7 @@ import sys
 import threading
 from collections.abc import Callable, Coroutine, Iterable
 from concurrent.futures import Future
+from contextlib import suppress
 from queue import SimpleQueue
 from types import FrameType
 from typing import Any, Final, TypeVar
@@ -150,7 +151,5 @@ def _run_exit_handlers() -> None:
 def flush() -> None:
     """Flush stdout and stderr, ignoring errors."""
     for stream in (sys.stdout, sys.stderr):
-        try:
+        with suppress(AttributeError, OSError, ValueError):
             stream.flush()
-        except (AttributeError, OSError, ValueError):
-            pass

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
+from contextlib import suppress
 from itertools import count
 from typing import Callable, Final, Literal
 
@@ -109,10 +110,8 @@ class ZmqLink:
         if endpoint.startswith("tcp://["):
             socket.set(zmq.IPV6, 1)
         if endpoint.startswith("tcp://"):
-            try:
+            with suppress(zmq.ZMQError):  # invalid address: treat it as unreachable, and let frames time out
                 socket.connect(endpoint)
-            except zmq.ZMQError:  # invalid address: treat it as unreachable, and let frames time out
-                pass
         self._read_monitor()
 
     @property
