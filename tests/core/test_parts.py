@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from typing import Sequence
 
 from palm.core.delivery.joins import sink_instance_for
-from palm.core.delivery.parts import divide, path_of
+from palm.core.delivery.parts import concatenate_ids, divide, path_of
 from palm.core.effect import Abandon, Dial, Drained, Invoke, Send, WatchServer
 from palm.core.event import (
     BatchReceived,
@@ -344,3 +345,31 @@ def test_ordered_sink_inside_a_branch_fails_its_messages() -> None:
     sink.receive(0)
     [item] = sink.sent_to(CLIENT)
     assert item.status == Status.FAILED and "is inside a branch" in str(item.payload) and sink.invoked() == []
+
+
+def test_ordered_sink_releases_ranges_of_parts_in_order() -> None:
+    """A range may arrive in pieces, overlap an earlier one, or be mixed with parts that arrived singly."""
+    sink = Sink("order")
+    first, second, retried = divide(0, 0, 9, 20), divide(1, 0, 9, 20), divide(0, 0, 7, 20)
+
+    def receive(parts: Sequence[int]) -> None:
+        payloads: list[Payload] = [b"%d/%d" % (int(part), path_of(part)[0].position) for part in parts]
+        sink.post(BatchReceived(CLIENT, Batch(sink.header.for_item(parts[0]), 0, parts, payloads)))
+
+    for parts in (second[8:], first[10:], second[:12], first[:9]):
+        receive(parts)
+    assert sink.ran() == []
+    sink.receive(first[9])
+    assert sink.ran() == [b"%d/%d" % (sequence, position) for sequence in (0, 1) for position in range(20)]
+    assert [part for invoke in sink.of(Invoke) for part in invoke.batch.sequences] == [*first, *second]
+    sink.forget()
+    receive(concatenate_ids(retried[:3], divide(3, 0, 9, 20)))
+    assert sink.ran() == [b"0/0", b"0/1", b"0/2"]
+
+
+def test_ordered_sink_takes_each_part_of_a_range_from_one_attempt() -> None:
+    """An earlier stage ran twice for two of the parts, and split them further the first time."""
+    sink, parts = Sink("order"), divide(0, 0, 9, 8)
+    sink.receive(*divide(parts[0], 1, 7, 2), *divide(parts[3], 1, 7, 2))
+    sink.post(BatchReceived(CLIENT, Batch(sink.header.for_item(parts[0]), 0, parts, [b"%d" % n for n in range(8)])))
+    assert sink.ran() == [b"0/00", b"0/01", b"1", b"2", b"0/30", b"0/31", b"4", b"5", b"6", b"7"]

@@ -9,9 +9,9 @@ also limits the size of their buffers.
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from itertools import chain, count, groupby, repeat, takewhile
+from itertools import chain, compress, count, groupby, repeat, takewhile
 from operator import itemgetter
-from typing import Any, Iterable, Literal, Sequence
+from typing import Any, Iterable, Iterator, Literal, Sequence
 from zlib import crc32
 
 from palm.core.delivery.dedup import Answer, DedupTable
@@ -19,13 +19,17 @@ from palm.core.delivery.part_collector import PartCollector
 from palm.core.delivery.parts import (
     Part,
     PartGroup,
+    PartRange,
+    PartRanges,
     Path,
     concatenate_ids,
     group_runs,
     item_at,
     items_at,
+    parts_at,
     positions_of,
     sequences_of,
+    sibling_runs,
 )
 from palm.core.delivery.sequence_ranges import as_range, bounds_of
 from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_items, select_messages
@@ -39,8 +43,10 @@ JOINS: tuple[Join, ...] = ("arrival", "order", "zip")
 _Outcome = Payload | Answer
 """The payload of a part that has succeeded, or the payload and status of any other part."""
 
-_Held = tuple[int, Payload, int, int | None]
-"""The id, payload, status and deadline of a message or part that is waiting for its turn."""
+_Held = tuple[Any, Any, int, int | None]
+"""The id, payload, status and deadline of a message or part that is waiting for its turn. Consecutive parts may share
+one entry, with a `PartRange` and a list of payloads.
+"""
 
 
 def sink_instance_for(job: JobId, links: Iterable[Link], function: str) -> Link | None:
@@ -185,8 +191,8 @@ class JoinInOrder:
     def __init__(self) -> None:
         self._next = 0
         """The sequence number of the next message to release. All earlier messages have been released."""
-        self._parts = PartCollector[_Held]()
-        self._held: dict[int, tuple[_Held, ...]] = {}
+        self._parts = PartCollector[_Held | None]()
+        self._held: dict[int, tuple[_Held | None, ...]] = {}
         """The complete messages that are waiting for earlier messages, by sequence number."""
 
     def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
@@ -202,32 +208,35 @@ class JoinInOrder:
             joined.duplicates = [item for item in known if item >= table.floor]
             joined.stale = len(known) - len(joined.duplicates)
             batch = select_messages(batch, new_indices)
-        rows = list(zip(batch.sequences, batch.payloads, batch.statuses or repeat(0), repeat(expires), strict=False))
         released: list[_Held] = []
-        if min(sequences_of(batch.sequences), default=self._next) < self._next:
-            # Another attempt at a message that was already released need not wait.
-            released = [row for row in rows if row[0] < self._next]
-            rows = [row for row in rows if row[0] >= self._next]
-        for group, items, run in group_runs(list(map(itemgetter(0), rows)), rows):
+        for group, sequences, positions, rows in _held_runs(batch, expires, self._parts):
+            if bounds_of(sequences)[0] < self._next:
+                # Another attempt at a message that was already released need not wait.
+                released += filter(None, compress(rows, map(self._next.__gt__, sequences)))
+                is_early = list(map(self._next.__le__, sequences))
+                sequences, positions, rows = (list(compress(one, is_early)) for one in (sequences, positions, rows))
             if group is None:
-                complete = dict(zip(items, zip(run, strict=True), strict=True))
+                complete = dict(zip(sequences, zip(rows, strict=True), strict=True))
             else:
-                sequences, messages = self._parts.add(group, sequences_of(items), positions_of(items), run)
-                complete = dict(zip(sequences, messages, strict=True))
+                complete = dict(zip(*self._parts.add(group, sequences, positions, rows), strict=True)) if rows else {}
             for repeated in complete.keys() & self._held.keys():  # the first complete execution wins
                 del complete[repeated]
             self._held.update(complete)
         due = list(takewhile(self._held.__contains__, count(self._next)))
         self._next += len(due)
-        released += chain.from_iterable(map(self._held.pop, due))
+        released += filter(None, chain.from_iterable(map(self._held.pop, due)))
         # A batch has one deadline, and never mixes parts and whole messages.
         for until, same_deadline in groupby(released, itemgetter(3)):
             ids, payloads, statuses, _ = zip(*same_deadline, strict=True)
             remaining, stop = None if until is None else max(0, until - now), 0
-            for _, same_type in groupby(ids, type):
+            for kind, same_type in groupby(ids, type):
                 start, stop = stop, stop + len(list(same_type))
-                columns = as_range(list(ids[start:stop])), payloads[start:stop], statuses[start:stop]
-                joined.add(header.for_item(ids[start]), *columns, batch.watermark, remaining)
+                if kind is PartRange:
+                    results = list(chain.from_iterable(payloads[start:stop]))
+                    columns = PartRanges(list(ids[start:stop]), len(results)), results, [Status.OK] * len(results)
+                else:
+                    columns = as_range(list(ids[start:stop])), payloads[start:stop], statuses[start:stop]
+                joined.add(header.for_item(columns[0][0]), *columns, batch.watermark, remaining)
         return joined
 
     def forget(self, watermark: int) -> None:
@@ -241,6 +250,25 @@ class JoinInOrder:
         """
         self._held, self._parts = {}, PartCollector()
         return table.running()
+
+
+def _held_runs(
+    batch: Batch, expires: int | None, collected: PartCollector[_Held | None]
+) -> Iterator[tuple[PartGroup | None, Sequence[int], Iterable[int], Sequence[Any]]]:
+    """Yield the group, sequence numbers, positions and `_Held` entries of each run of a batch. A range of parts has one
+    entry for its first position, and None for the others.
+    """
+    if type(batch.sequences) is PartRanges and batch.statuses is None:
+        for siblings, payloads in sibling_runs(batch.sequences, batch.payloads):
+            entries: list[_Held | None] = [(siblings, payloads, Status.OK, expires), *[None] * (len(payloads) - 1)]
+            if collected.has_any(siblings):  # in another attempt, one of these parts was split further
+                ids = parts_at(siblings.sequence, siblings.group, siblings.positions)
+                entries = list(zip(ids, payloads, repeat(Status.OK), repeat(expires)))
+            yield siblings.group, [siblings.sequence] * len(payloads), siblings.positions, entries
+        return
+    rows = list(zip(batch.sequences, batch.payloads, batch.statuses or repeat(0), repeat(expires), strict=False))
+    for group, items, run in group_runs(batch.sequences, rows):
+        yield group, sequences_of(items), items if group is None else positions_of(items), run
 
 
 def make_joiner(join: Join) -> Zip | JoinInOrder:

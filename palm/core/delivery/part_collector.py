@@ -7,7 +7,7 @@ from itertools import chain, compress, repeat
 from operator import itemgetter
 from typing import Any, Generic, Iterable, Sequence, TypeVar
 
-from palm.core.delivery.parts import PartGroup
+from palm.core.delivery.parts import PartGroup, PartRange
 
 Value = TypeVar("Value")
 
@@ -57,6 +57,10 @@ class PartCollector(Generic[Value]):
         stage, fork, position, parts = group.parent[-1]
         parent = PartGroup(group.parent[:-1], stage, fork, parts)
         return self.add(parent, complete, repeat(position), map(list, rows), depth)
+
+    def has_any(self, parts: PartRange) -> bool:
+        """Whether any of these parts of an incomplete split already has a value."""
+        return not self._splits.get(parts.group, {}).get(parts.sequence, {}).keys().isdisjoint(parts.positions)
 
     def incomplete(self) -> list[tuple[PartGroup, int]]:
         """Return the group and sequence number of each split that lacks some of its parts."""
