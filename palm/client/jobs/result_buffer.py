@@ -217,16 +217,18 @@ class ResultBuffer:
     def _start_reading(self, chunk: Chunk) -> None:
         """Make a batch the current one.
 
-        A message that does not have exactly one result is read alone. Reading stops before such a message, or after it
-        if it comes first, and the rest of the batch goes back into the queue.
+        A message that does not have exactly one result is read alone. The batch is cut around all such messages at
+        once, and every piece but the first goes back into the queue.
         """
         sequences, payloads, statuses = chunk
         self._has_only_results = statuses is None
         if statuses is not None and Status.MANY in statuses:
-            split_at = statuses.index(Status.MANY) or 1
-            if len(sequences) > split_at:
-                self._chunks.appendleft(_slice(chunk, split_at, None))
-            chunk, results = _slice(chunk, 0, split_at), payloads[0]
+            if len(sequences) > 1:
+                alone = [index for index, status in enumerate(statuses) if status == Status.MANY]
+                cuts = sorted({0, len(sequences), *alone, *(index + 1 for index in alone)})
+                chunk, *rest = [_slice(chunk, start, stop) for start, stop in pairwise(cuts)]
+                self._chunks.extendleft(reversed(rest))
+            results = payloads[0]
             if statuses[0] == Status.MANY and isinstance(results, tuple):
                 self._sequences = [sequences[0]] * len(results)
                 self._values = self._multi_results = results  # type: ignore[assignment]  # they are always bytes
