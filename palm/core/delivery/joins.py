@@ -164,10 +164,10 @@ class Zip:
             joined.stale += len(items) - len(current)
             joined.duplicates += [ids[index] for index in current if ids[index] in known]
             new = [index for index in current if ids[index] not in known]
-            items, sequences, outcomes = (select_items(column, new) for column in (items, sequences, outcomes))
+            items, outcomes = select_items(items, new), select_items(outcomes, new)
         if group is None or base is None or not items:
             return items, list(zip(outcomes, strict=True))
-        complete, rows = self._parts.add(group, sequences, positions_of(items), outcomes, kept)
+        complete, rows = self._parts.add(group, sequences_of(items), positions_of(items), outcomes, kept)
         return items_at(as_range(complete), base), rows
 
     def forget(self, watermark: int) -> None:
@@ -215,6 +215,7 @@ class JoinInOrder:
                 released += filter(None, compress(rows, map(self._next.__gt__, sequences)))
                 is_early = list(map(self._next.__le__, sequences))
                 sequences, positions, rows = (list(compress(one, is_early)) for one in (sequences, positions, rows))
+            complete: dict[int, tuple[_Held | None, ...]]
             if group is None:
                 complete = dict(zip(sequences, zip(rows, strict=True), strict=True))
             else:
@@ -233,10 +234,12 @@ class JoinInOrder:
                 start, stop = stop, stop + len(list(same_type))
                 if kind is PartRange:
                     results = list(chain.from_iterable(payloads[start:stop]))
-                    columns = PartRanges(list(ids[start:stop]), len(results)), results, [Status.OK] * len(results)
+                    items: Sequence[int] = PartRanges(list(ids[start:stop]), len(results))
+                    ends = [Status.OK] * len(results)
                 else:
-                    columns = as_range(list(ids[start:stop])), payloads[start:stop], statuses[start:stop]
-                joined.add(header.for_item(columns[0][0]), *columns, batch.watermark, remaining)
+                    items = as_range(list(ids[start:stop]))
+                    results, ends = list(payloads[start:stop]), list(statuses[start:stop])
+                joined.add(header.for_item(items[0]), items, results, ends, batch.watermark, remaining)
         return joined
 
     def forget(self, watermark: int) -> None:
