@@ -7,6 +7,8 @@ route, which means that the result has passed the last stage.
 
 from __future__ import annotations
 
+from typing import Any
+
 from google.protobuf.message import DecodeError
 
 from palm.core.delivery.parts import MAX_PARTS
@@ -72,9 +74,11 @@ def decode_joined(payload: bytes) -> Joined:
         message = JoinedMessage.FromString(payload)
     except DecodeError as error:
         raise BadFrame("cannot parse the parts of a message") from error
-    parts: list[bytes | None | PartFailed] = [*message.result[:]]
+    parts: list[Any] = message.result[:]
     if not 1 <= len(parts) <= MAX_PARTS:
         raise BadFrame(f"a message has {len(parts)} parts; 1 to {MAX_PARTS} are allowed")
+    if not message.none and not message.failed:
+        return tuple(parts)
     if len(message.none) + len(message.failed) > len(parts) or any(index >= len(parts) for index in message.none):
         raise BadFrame("the index of a part without a result is out of range")
     for index in message.none:

@@ -166,3 +166,19 @@ def test_assigning_parts_takes_linear_time(monkeypatch: pytest.MonkeyPatch) -> N
 def test_result_goes_to_every_branch_or_to_the_next_stage_by_default() -> None:
     route = parse_route(["one.f", [["two.f", "two.g"], ["three.f"]], "four.f"])
     assert [targets_of(Header(JOB, route, stage)) for stage in range(5)] == [[1, 3], [2], [4], [4], [5]]
+
+
+def test_small_groups_of_waiting_results_are_sent_a_chunk_at_a_time() -> None:
+    server = Server(max_in_flight=4 * CHUNK_RESULTS)
+    server.expect("two")
+    two = server.up("two")
+    server.post(ControlReceived(two, Pong(1, in_flight=4 * CHUNK_RESULTS)))
+    server.receive(*range(4), header=Header(JOB, BOTH, 0))
+    [invoke] = server.of(Invoke)
+    count = CHUNK_RESULTS // 3
+    for sequence in range(4):
+        server.post(Finished(invoke.invoke_id, [sequence], [_empty_results(count)], [Status.MANY]))
+    server.advance(0.1)
+    server.node.handle(ControlReceived(two, Pong(latest_ping(server, two))), server.now)
+    steps = [server.node.handle(Tick(), server.now + NS // 10) for _ in range(2)]
+    assert [sum(len(send.batch) for send in step if isinstance(send, Send)) for step in steps] == [3 * count, count]

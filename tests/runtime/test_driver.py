@@ -196,6 +196,17 @@ def test_full_frame_is_sent_before_the_step_ends() -> None:
     assert [item.sequence for item in scene.rows()] == list(range(12 * size))
 
 
+def test_merging_leaves_no_small_frame_behind() -> None:
+    scene, size = Scene(), MAX_ITEMS * 2 // 5
+    counters = scene.host.transport.counters
+    batches = [scene.send(*range(start, start + size)) for start in range(0, 6 * size, size)]
+    scene.node.respond = lambda event: list(batches)
+    before = counters.frames_sent
+    scene.driver.post(SourceEnded(1))
+    scene.run(0.1)
+    assert counters.frames_sent - before == 3 and [item.sequence for item in scene.rows()] == list(range(6 * size))
+
+
 def test_heartbeats_continue_during_large_sends() -> None:
     """256 MiB of results are sent over many loop iterations, and nothing overtakes them on their link. Closing the
     driver flushes the rest.

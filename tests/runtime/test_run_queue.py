@@ -28,3 +28,15 @@ def settled_group_size(run_ns: int, switch_ns: int) -> int:
 )
 def test_slow_thread_switches_do_not_make_a_fast_function_look_slow(run_ns, switch_ns, size) -> None:
     assert settled_group_size(run_ns, switch_ns) == pytest.approx(size, rel=0.02)
+
+
+@pytest.mark.parametrize(("per_quantum", "finished_before_refill"), [(100, 50), (2, 1)])
+def test_short_messages_are_refilled_half_a_quantum_at_a_time(per_quantum, finished_before_refill) -> None:
+    queue = RunQueue(Capacity(calls=1, batch=0, rate=0, is_plain=True), in_order=False)
+    accepted = AcceptedBatch(Invoke(0, batch_of(0), None), "f", queue, CostEstimate(), 0, 1 << 30)
+    accepted.cost.per_message_ns = QUANTUM_NS / per_quantum
+    queue.start(accepted, per_quantum, per_quantum, 0)
+    for _ in range(finished_before_refill):
+        assert queue.is_full
+        queue.finish(accepted, 1, 0, 0, 0, is_only_job=True)
+    assert not queue.is_full

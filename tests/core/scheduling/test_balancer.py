@@ -121,10 +121,18 @@ def test_nothing_is_recalled_over_a_congested_link_or_from_an_older_release() ->
 
 
 def test_excess_is_recalled_when_a_function_becomes_slow() -> None:
-    sender = Sender("a")
+    sender = Sender("ab")
     sender.send()
     now = keep_full(sender["a"], MS, 500 * MS)
     assert sender.balancer.review(now + TARGET_NS) == [("a", Recall(HEADER.flow, keep=2))]
+
+
+def test_excess_is_recalled_from_the_only_instance_if_it_stays_slow() -> None:
+    sender = Sender("a")
+    sender.send()
+    now = keep_full(sender["a"], MS, 500 * MS)
+    assert sender.balancer.review(now + TARGET_NS) == []
+    assert sender.balancer.review(now + STUCK_NS) == [("a", Recall(HEADER.flow, keep=2))]
 
 
 def test_reviews_slow_down_while_nothing_happens_and_stop_when_nothing_is_out() -> None:
