@@ -28,9 +28,10 @@ from palm.core.peers.address import without_key
 from palm.ports.host import Timer
 from palm.ports.transport import Address, Frame, Peer
 from palm.sim.draws import DrawKey
-from palm.sim.endpoint import Process, TransportSettings
+from palm.sim.endpoint import TransportSettings
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Network, Pipe
+from palm.sim.process import Process
 from palm.wire.fragments import PART_BYTES, Fragmenter
 
 RETRY_NS = 100_000_000
@@ -248,14 +249,11 @@ class Connection:
         self.held, old.held = old.held, self.held
         if self.held and self._expiry is None:
             self._expiry = self.dialer.process.call_at(self.held[0][0], self._expire)
-        old.drop()
+        old.close()
 
     @property
     def is_up(self) -> bool:
         return self.state == "up"
-
-    def close(self) -> None:
-        self.drop()
 
     def release(self) -> list[tuple[int, Frame]]:
         """Remove and return the queued frames, so that another connection can send them.
@@ -266,7 +264,7 @@ class Connection:
         held, self.held = self.held, []
         return held
 
-    def drop(self) -> None:
+    def close(self) -> None:
         """Close the connection and discard its queued frames. The peer notices that the connection has closed after one
         network delay.
         """
@@ -329,13 +327,15 @@ class Connection:
             self._check_refused()
             return
         self.state = "connecting"
-        source, target = self.dialer.process.machine, listener.process.machine
-        network, kernel = self._fabric.network, self._fabric.kernel
         self._incarnation += 1
+        self._attempt = self._after_round_trip(listener.process.machine, partial(self._on_handshake, listener))
+
+    def _after_round_trip(self, target: str, callback: Callable[[], None]) -> Timer:
+        source, network, kernel = self.dialer.process.machine, self._fabric.network, self._fabric.kernel
         outbound_draw, return_draw, _, _ = self._key.four(self._incarnation)
-        handshake = network.path(source, target).link.delay.sample(outbound_draw)
-        handshake += network.path(target, source).link.delay.sample(return_draw)
-        self._attempt = kernel.call_at(kernel.now + handshake, partial(self._on_handshake, listener))
+        round_trip_ns = network.path(source, target).link.delay.sample(outbound_draw)
+        round_trip_ns += network.path(target, source).link.delay.sample(return_draw)
+        return kernel.call_at(kernel.now + round_trip_ns, callback)
 
     def _on_handshake(self, listener: Endpoint) -> None:
         self._attempt = None
@@ -377,11 +377,7 @@ class Connection:
             return
         self._is_refusal_pending = True
         target = without_key(self.address)[0].removeprefix("sim://").partition(":")[0]
-        network, kernel = self._fabric.network, self._fabric.kernel
-        outbound_draw, return_draw, _, _ = self._key.four(self._incarnation)
-        round_trip_ns = network.path(source, target).link.delay.sample(outbound_draw)
-        round_trip_ns += network.path(target, source).link.delay.sample(return_draw)
-        kernel.call_at(kernel.now + round_trip_ns, self._on_refused)
+        self._after_round_trip(target, self._on_refused)
 
     def _on_refused(self) -> None:
         self._is_refusal_pending = False
@@ -476,8 +472,8 @@ class Connection:
     def _on_disconnect(self, incarnation: int) -> None:
         if self.state != "up" or incarnation != self._incarnation:
             return
+        self.drop_silently()
         self.state = "down"
-        self._break_pipes()
         if self._silence is not None:
             self._silence.cancel()
             self._silence = None
@@ -488,8 +484,3 @@ class Connection:
     def _notify_listener(self, listener: Endpoint, out: Pipe[Frame]) -> None:
         out.closed = True
         listener.forget(self.dialer.peer, self)
-
-    def _break_pipes(self) -> None:
-        for pipe in (self.out, self.back):
-            if pipe is not None:
-                pipe.closed = True

@@ -133,23 +133,23 @@ class SimSignal:
     process waits, only that code's greenlet is suspended.
     """
 
-    __slots__ = ("_host", "_open", "_wake")
+    __slots__ = ("_host", "_open", "_waiting")
 
     def __init__(self, host: Host) -> None:
         self._host = host
         self._open = False
-        self._wake: Callable[[], None] | None = None
+        self._waiting: list[Callable[[], None]] = []
 
     def set(self) -> None:
         self._open = True
-        if self._wake is not None:
-            self._wake()
+        for wake in self._waiting:
+            wake()
 
     def wait(self, timeout_s: float | None) -> bool:
         host, kernel = self._host, self._host.kernel
         if not self._open:
             if host.stacks.is_in_thread:
-                self._park(timeout_s)
+                host.wait_in(self._waiting, None if timeout_s is None else _ns(timeout_s))
             elif kernel.running:
                 raise HarnessError(
                     f"{host.name}: a blocking call in an async handler or a callback would block the whole simulation; "
@@ -159,20 +159,6 @@ class SimSignal:
                 self._run_world(timeout_s)
         opened, self._open = self._open, False
         return opened
-
-    def _park(self, timeout_s: float | None) -> None:
-        host = self._host
-        timer = None
-        wake = host.make_waker()
-        self._wake = wake
-        if timeout_s is not None:
-            timer = host.call_at(host.now() + _ns(timeout_s), wake)
-        try:
-            host.park()
-        finally:
-            self._wake = None
-            if timer is not None:
-                timer.cancel()
 
     def _run_world(self, timeout_s: float | None) -> None:
         host, kernel = self._host, self._host.kernel
@@ -323,8 +309,7 @@ class Host:
         finally:
             timer.cancel()
 
-    def submit(self, callback: Callable[[], None]) -> None:
-        self.call_soon(callback)
+    submit = call_soon
 
     def create_signal(self) -> SimSignal:
         return SimSignal(self)
@@ -540,10 +525,6 @@ class Host:
 
         During the wait, the list `waiting` holds a function that other code can call to wake the greenlet.
         """
-        if not self.stacks.is_in_thread:
-            raise HarnessError(
-                f"{self.name}: waiting for a lock in an async handler would block the whole process; use asyncio.Lock"
-            )
         wake = self.make_waker()
         waiting.append(wake)
         timer = None if limit is None else self.call_at(self.now() + limit, wake)

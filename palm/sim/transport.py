@@ -27,11 +27,11 @@ from palm.ports.transport import (
 )
 from palm.runtime.link_handover import OLD_LINK_LINGER_S, LinkHandover
 from palm.sim.connections import Connection, Fabric
-from palm.sim.endpoint import Process
 from palm.sim.endpoint import TransportSettings as TransportSettings
-from palm.sim.kernel import NANOSECONDS, Future
+from palm.sim.kernel import NANOSECONDS
 from palm.sim.listening import Listening
 from palm.sim.network import Pipe
+from palm.sim.process import Process
 from palm.sim.processor import Processor
 from palm.wire.codec import messages_in
 
@@ -75,7 +75,7 @@ class SimTransport:
     ) -> None:
         self.process = process
         self.settings = settings
-        self.label = process.name if process.incarnation == 0 else f"{process.name}#{process.incarnation}"
+        self.label = process.label
         self.peer = Peer(fabric.peer_id(process.rng("peer").getrandbits(128)))
         self.counters = TransportCounters()
         self._fabric = fabric
@@ -142,7 +142,7 @@ class SimTransport:
         self._moving.give_up(peer)
         connection = self._dialed.pop(peer, None)
         if connection is not None:
-            connection.drop()
+            connection.close()
 
     def link_state(self, peer: Peer) -> LinkState:
         if peer in self._moving:
@@ -154,7 +154,7 @@ class SimTransport:
         if self._closed:
             return
         for peer in [peer for peer, link in self._watched.items() if peers.get(peer) != link.address]:
-            self._watched.pop(peer).drop()
+            self._watched.pop(peer).close()
         for peer, address in peers.items():
             if peer not in self._watched:
                 self._watches += 1
@@ -207,10 +207,9 @@ class SimTransport:
         pipe.send(frame, frame)
 
     async def aclose(self, linger_s: float = 0.0) -> None:
-        if self._closed:
-            return
-        if linger_s > 0 and any(connection.held for connection in self._dialed.values()):
-            await self._wait_for_held_frames(linger_s)
+        deadline = self.process.now() + round(linger_s * NANOSECONDS)
+        while self.process.now() < deadline and any(connection.held for connection in self._dialed.values()):
+            await self.process.sleep(POLL_INTERVAL_NS)
         self._close()
 
     def crash(self) -> None:
@@ -242,27 +241,14 @@ class SimTransport:
         for connection in dialed.values():
             if connection.held:
                 self.return_undeliverable(connection.peer, [frame for _, frame in connection.held], "closed")
-            connection.drop()
+            connection.close()
         for connection in self._watched.values():
-            connection.drop()
+            connection.close()
         self._watched.clear()
         for connection in list(self._served):
             connection.listener_closed()
         self._served.clear()
         self._incoming.clear()
-
-    async def _wait_for_held_frames(self, linger_s: float) -> None:
-        flushed: Future[None] = Future()
-        deadline = self.process.now() + round(linger_s * NANOSECONDS)
-
-        def poll() -> None:
-            if self.process.now() >= deadline or not any(c.held for c in self._dialed.values()):
-                flushed.set(None)
-            else:
-                self.process.call_at(self.process.now() + POLL_INTERVAL_NS, poll)
-
-        poll()
-        await flushed
 
     # -- from connections ----------------------------------------------------------------------------------------
 

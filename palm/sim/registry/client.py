@@ -8,7 +8,8 @@ from palm.runtime.etcd.client import EtcdClient
 from palm.runtime.etcd.connection import ClientSettings
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import Future
-from palm.sim.registry.connection import Process, SimConnection
+from palm.sim.process import Process
+from palm.sim.registry.connection import SimConnection
 from palm.sim.registry.server import RegistryServer
 
 

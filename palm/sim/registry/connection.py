@@ -5,29 +5,16 @@ instead of a gRPC channel.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
-from palm.ports.host import Task, Timer
 from palm.runtime.etcd.failures import CONNECTION_LOST, CONNECTION_REFUSED, TIMED_OUT, Failure
 from palm.sim.kernel import Future
+from palm.sim.process import Process
 from palm.sim.registry.server import RegistryServer
 from palm.sim.registry.session import RegistryRequest, RegistryResponse, RegistrySession
 from palm.wire import etcd as wire
-
-
-class Process(Protocol):
-    """The methods and attributes of a simulated process that its etcd client uses."""
-
-    machine: str
-    label: str
-
-    def now(self) -> int: ...
-    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
-    def perform(self, callback: Callable[[], None]) -> None: ...
-    def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> Task: ...
-    async def sleep(self, duration: int) -> None: ...
 
 
 class SimConnection:

@@ -45,7 +45,7 @@ class SimChild:
         self._executor = host.executor("child")
         parent_host.attach(host)
         host.on_crash(lambda dead: parent_host.call_soon(lambda: parent.on_died(self._exit_reason)))
-        host.call_at(host.now() + START_TIME_NS, self._start)
+        host.call_at(host.now() + START_TIME_NS, partial(host.stacks.start, self._begin))  # a constructor may block
 
     def submit(self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None) -> None:
         items = iter([item for group in messages for item in self._server.items(group, lambda: self._is_cancelled)])
@@ -78,9 +78,6 @@ class SimChild:
 
     def end(self) -> None:
         self._call(self._lifecycle.on_stop, lambda raised: self._exit("has ended"))
-
-    def _start(self) -> None:
-        self._host.stacks.start(self._begin)  # a constructor may wait for a database
 
     def _begin(self) -> None:
         try:

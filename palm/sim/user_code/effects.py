@@ -13,43 +13,16 @@ Code that performs an effect reports it with `effect`, or with `begin` and `end`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Literal, Protocol, cast
+from typing import Literal, cast
 
-from palm.ports.host import Timer
 from palm.sim.draws import DrawKey
-from palm.sim.kernel import NANOSECONDS, Kernel
+from palm.sim.kernel import NANOSECONDS
+from palm.sim.process import Process as Process
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.origin import Message, SourceLine, current_message, current_origin, is_importing
-from palm.sim.user_code.process_state import ProcessState
-from palm.sim.user_code.stacks import Stacks
-
-
-class Process(Protocol):
-    """The parts of a simulated process (`palm.sim.host.Host`) that this module uses."""
-
-    kernel: Kernel
-    stacks: Stacks
-    state: ProcessState
-    name: str
-    label: str
-    machine: str
-    alive: bool
-    frozen: bool
-    observers: Sequence[Observer]
-
-    def now(self) -> int: ...
-    def call_soon(self, callback: Callable[[], None]) -> None: ...
-    def call_at(self, when: int, callback: Callable[[], None]) -> Timer: ...
-    def make_waker(self) -> Callable[[], None]: ...
-    def park(self) -> None: ...
-    def block(self, duration: int) -> None: ...
-    def at_end(self, release: Callable[[], None]) -> None: ...
-    def crash(self) -> None: ...
-    def freeze(self) -> None: ...
-    def thaw(self) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)

@@ -50,7 +50,7 @@ class Stacks:
         self._is_closing = False
         self._exits_left = MAX_EXITS
 
-    def start(self, body: Callable[[], None], *, is_loop: bool = False) -> greenlet:
+    def start(self, body: Callable[[], None], *, is_loop: bool = False) -> None:
         """Run `body` in its own greenlet until it is suspended or ends.
 
         An exception from `body` propagates to the caller of `start` or, if the greenlet has been suspended, to the
@@ -60,7 +60,6 @@ class Stacks:
         stack.gr_context = None  # context variables of the previous body must not leak
         self._busy[stack] = is_loop
         self._switch(stack, body)
-        return stack
 
     @property
     def is_in_thread(self) -> bool:
