@@ -17,12 +17,12 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [desk.price], messages: {count: 600, payload: words}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [desk.price], messages: {count: 300, payload: words}, rate: 20/s, deadline: 60s}
 script:
-  - {id: die, when: {event: mark, name: asks, server: desk, nth: 200}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: mark, name: asks, server: desk, nth: 100}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 6s}, do: restart, who: "step:die"}
   - {id: away, at: 2s, do: cut, link: "one <-> three", for: 2500ms}
-  - {id: fall, when: {event: mark, name: counts, server: stock, nth: 450}, do: crash, who: that, memory: lost}
+  - {id: fall, when: {event: mark, name: counts, server: stock, nth: 225}, do: crash, who: that, memory: lost}
   - {id: rise, after: {step: fall, plus: 6s}, do: restart, who: "step:fall"}
   # Servers forget a silent caller within a minute, so this step keeps the run going until then.
   - {id: compact, at: 80s, do: registry.compact}

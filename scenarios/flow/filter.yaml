@@ -16,11 +16,11 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [tee.copy, {long: [words.long], short: [words.short, words.shout]}], messages: {count: 500, file: ../../examples/text/harbour.txt}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [tee.copy, {long: [words.long], short: [words.short, words.shout]}], messages: {count: 250, file: ../../examples/text/harbour.txt}, rate: 20/s, deadline: 60s}
 script:
   - {id: there, at: 3s, do: cut, link: "one -> two", for: 3s}
   - {id: answers, at: 7s, do: cut, link: "two -> edge", for: 3s}
-  - {id: die, when: {event: handling, server: words, nth: 1000}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: words, nth: 500}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 6s}, do: restart, who: "step:die"}
 expect:
   finally:

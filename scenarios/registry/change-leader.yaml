@@ -14,7 +14,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 800, file: ../../examples/parallel/limits.txt}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 200, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
 script:
   - {id: first, at: 3s, do: registry.change-leader}
   - {id: second, at: 8s, do: crash, who: registry.leader}

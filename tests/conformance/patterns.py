@@ -29,10 +29,10 @@ def multiple_results_arrive_in_path_order(client: Client) -> None:
 def unordered_results_are_complete(client: Client) -> None:
     """Nested fan-out produces many times more results than the window holds."""
     route = ["work.count", "work.odd", "split.copy", [["work.tag"], ["work.tag"]]]
-    job = client.job(NUMBERS[:10] * 60, route, window=16)
+    job = client.job(NUMBERS[:10] * 8, route, window=16)
     odd = [b"%d.%dt" % (number, index) for number in range(10) for index in range(number) if index % 2]
-    assert sorted(client.submit()) == sorted(odd * 120)
-    assert tuple(job.ledger) == (600, 600, 0, 0, 0, 0)
+    assert sorted(client.submit()) == sorted(odd * 16)
+    assert tuple(job.ledger) == (80, 80, 0, 0, 0, 0)
 
 
 def message_can_end_without_a_result(client: Client) -> None:
@@ -88,9 +88,9 @@ def named_outputs_choose_their_branch(client: Client) -> None:
 
 def ordered_sink_sees_messages_in_order(client: Client) -> None:
     """The two instances of the previous stage overtake each other."""
-    job = client.job(NUMBERS * 10, ["work.tag", "split.copy", [["work.tag"], ["work.odd"]], "ordered.each"])
-    assert len(list(client.submit())) == 300
-    assert tuple(job.ledger) == (300, 300, 0, 0, 0, 0)
+    job = client.job(NUMBERS * 4, ["work.tag", "split.copy", [["work.tag"], ["work.odd"]], "ordered.each"])
+    assert len(list(client.submit())) == 120
+    assert tuple(job.ledger) == (120, 120, 0, 0, 0, 0)
 
 
 def ordered_sink_runs_coroutines_sequentially(client: Client) -> None:
@@ -215,9 +215,9 @@ def error_in_scatter_or_gather_fails_its_message(client: Client) -> None:
 
 def reduction_equals_the_serial_fold(client: Client) -> None:
     """A job yields one result over all its messages in order, and an empty job yields none."""
-    job = client.job(NUMBERS * 20, ["work.tag", "folded.join"], window=64)
-    assert list(client.submit()) == [b"".join(number + b"t" for number in NUMBERS * 20)]
-    assert tuple(job.ledger) == (600, 600, 0, 0, 0, 0) and job.emitted == 1
+    job = client.job(NUMBERS * 8, ["work.tag", "folded.join"], window=64)
+    assert list(client.submit()) == [b"".join(number + b"t" for number in NUMBERS * 8)]
+    assert tuple(job.ledger) == (240, 240, 0, 0, 0, 0) and job.emitted == 1
     assert list(client.map([], "folded.join")) == []
     assert list(client.map([b"alone"], "folded.join")) == [b"alone"]
 

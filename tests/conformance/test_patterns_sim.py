@@ -2,22 +2,25 @@
 
 from __future__ import annotations
 
+import inspect
+
 import pytest
 
-from palm.testing.simulate import simulate
+from palm.testing.simulate import Simulation
 from tests.conformance.patterns import CHECKS, Check
 from tests.support import patterns
+
+INSTANCES = {"split": 2, "butterfly": 3, "parts": 3, "folded": 2}
+INSTANCES |= dict.fromkeys(["skipping", "showing", "hanging", "zipped", "ended", "ordered", "tens"], 1)
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_patterns_in_the_simulator(check: Check) -> None:
-    """Each check passes and leaks nothing."""
-    with simulate(patterns.Work, name="work", instances=2, seed=5, service_s=0.001) as sim:
-        sim.serve(patterns.Split, name="split", instances=2)
-        sim.serve(patterns.Butterfly, name="butterfly", instances=3)
-        sim.serve(patterns.Parts, name="parts", instances=3)
-        sim.serve(patterns.Folded, name="folded", instances=2)
-        for name in ("Skipping", "Showing", "Hanging", "Zipped", "Ended", "Ordered", "Tens"):
-            sim.serve(getattr(patterns, name), name=name.lower())
+    """Only the servers that the check mentions are started, because idle ones cost as much as most checks."""
+    with Simulation(seed=5) as sim:
+        sim.serve(patterns.Work, name="work", instances=2, service_s=0.001)
+        for name, instances in INSTANCES.items():
+            if f'"{name}' in inspect.getsource(check):
+                sim.serve(getattr(patterns, name.title()), name=name, instances=instances)
         check(sim.client(timeout=60))

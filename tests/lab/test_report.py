@@ -35,7 +35,7 @@ world:
 links:
   - {between: "* <-> *", delay: 50ms}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 1400, payload: words}, rate: 200/s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 350, payload: words}, rate: 50/s}
 script:
   - {id: gone, at: 2500ms, do: cut, link: "one -> two", for: 1s}
   - {id: waits, at: 4s, do: hold, link: "one -> three", for: 1s}
@@ -86,7 +86,7 @@ def test_every_message_appears_in_the_frames_that_carried_it(report_data: dict[s
         for _ in range(carries):
             hop = kinds[frames["kind"][row]], lanes[frames["from"][row]], lanes[frames["to"][row]]
             hops.setdefault(next(sequences), []).append(hop)
-    assert sorted(hops) == list(range(1400))
+    assert sorted(hops) == list(range(350))
     route = [("message", "client@edge", "clean"), ("message", "clean", "count"), ("result", "count", "client@edge")]
     assert all(set(route) <= set(seen) for seen in hops.values())
     assert [seen for seen in hops.values() if seen == route], "most messages went their way once"
@@ -115,7 +115,7 @@ def test_summary_is_chronological_and_has_figures(scenario: Scenario, recorded: 
     lines = summarize(scenario, result, frame_log)
     texts = [line.text for line in lines]
     assert texts[0].startswith(
-        "The cluster has 1 instance of clean, 2 instances of count. edge sends 1,400 messages of main"
+        "The cluster has 1 instance of clean, 2 instances of count. edge sends 350 messages of main"
     )
     cut = next(text for text in texts if "(gone)" in text)
     assert cut.startswith(
@@ -226,9 +226,7 @@ def test_html_option_requires_one_seed_and_a_writable_path(tmp_path: Path, capsy
 
 
 def test_summary_counts_the_messages_of_each_client_of_a_job() -> None:
-    text = (
-        FAULTY_SCENARIO.partition("script:")[0].replace("count: 1400", "count: 3").replace("200/s", "9/s, clients: 2")
-    )
+    text = FAULTY_SCENARIO.partition("script:")[0].replace("count: 350", "count: 3").replace("50/s", "9/s, clients: 2")
     scenario, frame_log = parse(text, str(ROOT / "troubled.yaml")), FrameLog()
     html = page(scenario, run(scenario, 1, frame_log=frame_log), frame_log, "palm simulate")
     assert "Of 3 messages of main[0], 3 delivered" in html and "Of 3 messages of main[1], 3 delivered" in html

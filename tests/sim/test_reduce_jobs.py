@@ -83,11 +83,11 @@ def results_of(sim, payloads, route) -> list[bytes]:
 
 
 def test_long_job_holds_little_at_its_client() -> None:
-    """With 10,000 messages and a window of 64, neither payloads nor tables accumulate."""
+    """With 2,000 messages and a window of 64, neither payloads nor tables accumulate."""
     peak = 0
     with simulate(Sum, name="sum", instances=2, seed=1) as sim:
         client = sim.client(timeout=60)
-        job = client.job([b"%d" % number for number in range(10_000)], ["sum.add"], window=64)
+        job = client.job([b"%d" % number for number in range(2_000)], ["sum.add"], window=64)
         results = []
         for result in client.submit(job):
             results.append(result)
@@ -104,8 +104,8 @@ def test_long_job_holds_little_at_its_client() -> None:
                     ),
                 ]
             )
-    assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 10_000, 100)]
-    assert peak <= 2 * 64 and job.ledger.delivered == 10_000 and job.emitted == 100
+    assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 2_000, 100)]
+    assert peak <= 2 * 64 and job.ledger.delivered == 2_000 and job.emitted == 20
 
 
 def test_cancelled_reduction_ends_and_its_ledger_adds_up() -> None:

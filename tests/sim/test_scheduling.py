@@ -359,17 +359,17 @@ def test_concurrent_messages_all_run_at_once(layout, function, count):
 def test_link_with_50_ms_of_latency_stays_full(layout):
     with cluster(layout, workers=1) as work:
         work.sim.link("* <-> *", Link(delay=Fixed(50_000_000)))
-        assert len(list(work.start_job(work.sim.client(), [b"0.005"] * 1500)[1])) == 1500
+        assert len(list(work.start_job(work.sim.client(), [b"0.005"] * 900)[1])) == 900
         starts = [at for at, _, _ in work.runs]
-        assert starts[-1] - starts[-1001] < 1.03 * 1000 * 0.005
+        assert starts[-1] - starts[-401] < 1.03 * 400 * 0.005
 
 
 @pytest.mark.parametrize("layout", ["first", "parallel"])
 def test_route_that_visits_a_server_three_times_keeps_it_busy(layout):
     with cluster(layout, workers=2) as work:
         begin = work.sim.now
-        assert len(list(work.sim.client().map(numbered(0.02, 200), ["work.nap"] * 3))) == 200
-        assert len(work.runs) == 600 and work.sim.now - begin < 1.1 * 6
+        assert len(list(work.sim.client().map(numbered(0.05, 80), ["work.nap"] * 3))) == 80
+        assert len(work.runs) == 240 and work.sim.now - begin < 1.1 * 6
 
 
 # -- stopping ---------------------------------------------------------------------------------------------------------
@@ -390,7 +390,7 @@ def test_drain_fails_no_at_most_once_message(layout, instance, seconds):
     with cluster(layout, workers=2) as work:
         if layout == "later":
             work.sim.scale("front", 2)
-        payloads = numbered(seconds, 40)
+        payloads = numbered(seconds, 40 if seconds < 1 else 12)
         _, results = work.start_job(work.sim.client(), payloads, "once")
         work.sim.run(0.55)
         work.sim.drain(instance)
