@@ -10,12 +10,13 @@ from bisect import bisect_left, bisect_right
 from collections import Counter
 from dataclasses import dataclass
 from functools import partial
-from itertools import accumulate
+from itertools import accumulate, chain, repeat
 from typing import Any, Sequence
 
 from palm.client.durable.connector import Connector, Output
 from palm.client.durable.jobs import JobInfo
 from palm.client.durable.outbox import output_id, write_isolating_rejections
+from palm.client.durable.progress import Ending, Progress
 from palm.client.durable.records import (
     BYTES,
     Chunk,
@@ -27,7 +28,6 @@ from palm.client.durable.records import (
     select_ids,
 )
 from palm.client.durable.rejections import MessageResults, save_rejections, take_queued_results
-from palm.client.durable.sender_context import Ending, Progress
 from palm.client.durable.shared_state import OpenChunk, SharedState, UnsavedInputs
 from palm.client.durable.source_records import select_records
 from palm.errors import JobTakenOver, JournalError, PalmError, ResultRejected, UnreadableRecord
@@ -96,6 +96,8 @@ class Commit:
         for progress in self._progress:
             self._endings.update(zip(progress.sequences, progress.endings, strict=True))
         self._emitted = [pair for progress in self._progress for pair in progress.emitted]
+        self._has_single_results = set(map(type, self._endings.values())) <= {bytes} and not self._emitted
+        """Whether every finished message has exactly one result, and there are no other results."""
         self._form = next((progress.form for progress in self._progress if _has_results(progress)), claim.form)
         self._retried = sorted(shared.retrying.keys() & self._endings.keys()) if shared.retrying else []
         self._by_chunk = self._group_by_chunk()
@@ -106,8 +108,9 @@ class Commit:
         self._can_replay = not (shared.pending_opens or shared.is_draining)
         if (claim.journal_sinks or claim.external_sinks) and shared.types.has_untyped_results():
             endings: list[Any] = [*self._endings.values(), *(ending for _, ending in self._emitted)]
-            is_flat = set(map(type, endings)) <= {bytes}
-            shared.types.add_results(endings if is_flat else [one for ending in endings for one in results_of(ending)])
+            shared.types.add_results(
+                endings if self._has_single_results else [one for ending in endings for one in results_of(ending)]
+            )
         self._types = shared.types.dump()
         self._fatal_outputs: dict[str, ResultRejected] = {}
         """The errors of the outputs that have ended an earlier attempt at this transaction, by output id."""
@@ -123,7 +126,7 @@ class Commit:
         self._shared.types.save(tx, self._id, self._types)
         counts = Counter[str]()
         self._write_inputs(tx, counts)
-        self._write_outcomes(tx, self._endings | self._write_sinks(tx), counts)
+        self._write_outcomes(tx, self._write_sinks(tx), counts)
         claim, unsaved = self._claim, self._unsaved
         tx.execute(
             "UPDATE palm_jobs SET sent = sent + ?, delivered = delivered + ?, failed = failed + ?, "
@@ -232,10 +235,10 @@ class Commit:
             groups[start], index = sequences[index:stop], stop
         return groups
 
-    def _write_outcomes(self, tx: Transaction, endings: dict[int, Ending], counts: Counter[str]) -> None:
-        shared, errors = self._shared, {}
-        if not set(map(type, endings.values())) <= {bytes, tuple}:
-            errors = {sequence: ending for sequence, ending in endings.items() if isinstance(ending, PalmError)}
+    def _write_outcomes(self, tx: Transaction, rejected: dict[int, PalmError], counts: Counter[str]) -> None:
+        shared, endings = self._shared, self._endings
+        failed = () if self._has_single_results else endings.items()
+        errors = {sequence: ending for sequence, ending in failed if isinstance(ending, PalmError)} | rejected
         groups = dict(self._by_chunk)
         for start, sequences in self._by_chunk.items():
             if len(sequences) == shared.open_chunks[start].remaining:
@@ -272,7 +275,7 @@ class Commit:
 
     # -- sinks --------------------------------------------------------------------------------------------------------
 
-    def _write_sinks(self, tx: Transaction) -> dict[int, Ending]:
+    def _write_sinks(self, tx: Transaction) -> dict[int, PalmError]:
         """Write results directly to each sink that is in the journal's database. For every other sink, queue the
         results in the outbox table.
 
@@ -285,7 +288,7 @@ class Commit:
             replays, self._replayed_at = take_queued_results(tx, self._id), self._retries
         messages = [message for sink, message in replays if sink is None] + messages
         self._has_output = bool(messages or replays)
-        rejected: dict[int, Ending] = {}
+        rejected: dict[int, PalmError] = {}
         already_queued = {sequence for sequence in self._retried if retrying[sequence].had_results}
         if claim.journal_sinks and (
             new_messages := [message for message in messages if message.sequence not in already_queued]
@@ -350,15 +353,11 @@ class Commit:
         }
         data = b""
         for index in self._claim.external_sinks:
-            if sink_messages := [message for sink, message in replays if sink == index] + [
-                message
-                for message in messages
-                if message.sequence not in already_queued or (message.sequence, index) in rejections
-            ]:
+            skipped = {sequence for sequence in already_queued if (sequence, index) not in rejections}
+            wanted = [message for message in messages if message.sequence not in skipped] if skipped else messages
+            if sink_messages := [message for sink, message in replays if sink == index] + wanted:
                 data = data if data and not (already_queued or replays) else pack(sink_messages)
-                lowest = min(
-                    [message.sequence for message in sink_messages if message.sequence is not None], default=None
-                )
+                lowest = min([one.sequence for one in sink_messages if one.sequence is not None], default=None)
                 row = [self._id, index, self._number, lowest, self._form.value, data]
                 tx.execute("INSERT INTO palm_outbox VALUES (?, ?, ?, ?, ?, ?)", row)
                 self._outbox_bytes[index] = len(data)
@@ -369,13 +368,10 @@ class Commit:
         for start, group in self._by_chunk.items():
             sequences += group
             ids += select_ids(shared.open_chunks[start].ids, start, group)
-        messages: list[Any] = list(map(MessageResults, sequences, ids, map(self._endings.__getitem__, sequences)))
-        messages += [MessageResults(None, id, ending) for id, ending in self._emitted]  # type: ignore[arg-type]  # removed below
-        return [
-            message
-            for message in messages
-            if type(message.results) is bytes or (message.results != () and not isinstance(message.results, PalmError))
-        ]
+        ids += [id for id, _ in self._emitted]
+        results: list[Any] = [*map(self._endings.__getitem__, sequences), *(ending for _, ending in self._emitted)]
+        messages = list(map(MessageResults, chain(sequences, repeat(None)), ids, results))
+        return messages if self._has_single_results else [one for one in messages if results_of(one.results)]
 
 
 def ackable_position(shared: SharedState, claim: Claim) -> tuple[int, Any]:

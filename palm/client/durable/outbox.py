@@ -10,9 +10,9 @@ import msgspec
 from palm.client.durable.connector import Connector, JobContext, Output, Sink
 from palm.client.durable.iterable_sources import description_of
 from palm.client.durable.jobs import JobInfo
+from palm.client.durable.progress import Progress
 from palm.client.durable.records import pack_error
 from palm.client.durable.rejections import MessageResults, Rejection, save_rejections
-from palm.client.durable.sender_context import Progress
 from palm.client.durable.shared_state import SharedState
 from palm.errors import ResultRejected
 from palm.ports.journal import Row, Transaction

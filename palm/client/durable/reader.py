@@ -12,8 +12,8 @@ from typing import Any, Iterator, Sequence
 from palm.client.durable.connector import Batch, Connector, JobContext, RecordBatch, Source
 from palm.client.durable.iterable_sources import IterableSource
 from palm.client.durable.jobs import JobInfo
+from palm.client.durable.progress import CaughtUp, Inputs
 from palm.client.durable.records import Chunk, encode_payloads, load_chunk, load_results, unpack
-from palm.client.durable.sender_context import CaughtUp, Inputs
 from palm.client.durable.shared_state import Retry, SharedState, UnsavedInputs
 from palm.client.durable.source_records import records_of
 from palm.core.backoff import Backoff

@@ -12,7 +12,7 @@ from typing import Any, Iterator, NamedTuple, Sequence, overload
 import msgspec
 
 from palm import errors
-from palm.client.durable.sender_context import Ending, Inputs
+from palm.client.durable.progress import Ending, Inputs
 from palm.client.durable.source_records import Records, select_records
 from palm.client.durable.unreadable import Unreadable
 from palm.client.payloads import encoded_payload

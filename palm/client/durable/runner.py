@@ -5,10 +5,10 @@ from __future__ import annotations
 import json
 import os
 import time
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Callable, Iterator, Mapping, Sequence
+from typing import Any, Sequence
 
 from palm.client.client_core import ClientCore
 from palm.client.durable.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
@@ -17,19 +17,18 @@ from palm.client.durable.iterable_sources import IterableSource, description_of
 from palm.client.durable.job_types import JobTypes, fetch_columns
 from palm.client.durable.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
 from palm.client.durable.outbox import OutboxWriter
+from palm.client.durable.progress import JobStopped
 from palm.client.durable.reader import Reader
 from palm.client.durable.records import escape_for_storage
-from palm.client.durable.sender import SendOptions, reduce_all, send, send_all
-from palm.client.durable.sender_context import CaughtUp, Ending, Inputs, JobStopped, Value
+from palm.client.durable.sender import SendOptions, reduce_all, send_all
+from palm.client.durable.sender_context import SenderContext
 from palm.client.durable.shared_state import OpenChunk, SharedState
 from palm.client.durable.streams.sender import StreamSender
 from palm.client.steps import client_closed_error, run_steps
 from palm.core.kinds import kind_named
-from palm.core.message import Instance
 from palm.core.route import Route, RouteText, parse_route
-from palm.errors import BadRequest, JobChanged, JobTakenOver, JournalError, format_exception_line
+from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
 from palm.ports.journal import Transaction
-from palm.wire.declared import StringForm
 
 STREAM_KEEP_S = 7 * 86_400.0
 """How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
@@ -190,8 +189,7 @@ class NamedJobRunner:
                 shared.spawn("outbox", partial(OutboxWriter(shared, job, index, sinks[index]).run, sink_context))
             reader = Reader(shared, job, self._spec.source, claim.position, claim.is_read)
             shared.spawn("reader", partial(reader.run, context))
-            sender = JobSender(shared, job, self._route, self._spec.options)
-            shared.spawn("sender", partial(sender.run_sender, sinks))
+            shared.spawn("sender", partial(_run_sender, shared, job, self._route, self._spec))
             self._commit_until_drained(shared, claim, reader)
             for sink in claim.journal_sinks:
                 sink.finish()
@@ -252,92 +250,28 @@ class NamedJobRunner:
             shared.changed.wait_for(lambda: not shared.threads.total(), STOP_WAIT_S)
 
 
-class JobSender:
-    """Implements `palm.client.durable.sender_context.SenderContext`, and sends the job's inputs. Depending on the
-    route, the inputs are processed as a stateful stream, as a reduction, or as independent messages.
+def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) -> None:
+    """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
+    independent messages.
     """
-
-    def __init__(self, shared: SharedState, job: JobInfo, route: Route, options: SendOptions) -> None:
-        self.id, self.prefix = job.id, job.prefix
-        self.route = route
-        self.journal = shared.core.journal
-        self.next_inputs, self.record, self.flush = shared.next_inputs, shared.record, shared.flush
-        self._shared = shared
-        self._options = options
-        self._instances: list[Instance] = []
-
-    def run_sender(self, sinks: Sequence[Sink]) -> None:
-        shared, route, options = self._shared, self.route, self._options
-        self._instances = self._find_instances()
-        kinds = [kind_named(instance.kind) for instance in self._instances]
-        shared.is_reducing = any(kind.reduces for kind in kinds)
-        shared.is_stateful = any(kind.stateful for kind in kinds)
-        stream = StreamSender(self) if shared.is_stateful else None
-        if any(isinstance(sink, Connector) for sink in sinks):
-            shared.types.fetch_result()
-        shared.mark_opened()
-        if stream is not None:
-            stream.run()
-        elif shared.is_reducing:
-            reduce_all(shared, options, route, self.prefix)
-        else:
-            # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
-            # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
-            can_rotate = options.window is None and not any(kind.is_sink for kind in kinds)
-            send_all(
-                shared, options, route, can_rotate, keeps_digits=bool(sinks) and shared.types.has_untyped_results()
-            )
-
-    @property
-    def types(self) -> JobTypes:
-        return self._shared.types
-
-    def instances(self) -> list[Instance]:
-        return self._instances
-
-    @contextmanager
-    def concurrently(self, work: Callable[[], None]) -> Iterator[None]:
-        self._shared.spawn("helper", work)
-        yield
-        self._shared.wait(lambda: not self._shared.threads["helper"])
-
-    def read(self, query: Callable[[Transaction], Value]) -> Value:
-        return self._shared.transact(query, read_only=True)
-
-    def source_wait_s(self) -> float:
-        total_s, since = self._shared.source_wait
-        return total_s if since is None else total_s + time.monotonic() - since
-
-    def has_backlog(self) -> bool:
-        with self._shared.changed:
-            return self._shared.backlog > 0
-
-    def partitions(self) -> Mapping[int, CaughtUp | None]:
-        return self._shared.partitions
-
-    def retries(self) -> int:
-        return self._shared.retries
-
-    def send(self, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
-        return send(self._shared, self._options, route, inputs)
-
-    def _find_instances(self) -> list[Instance]:
-        """Wait for the route's servers and check the route, by running a job without messages."""
-        core = self._shared.core
-        signal = core.world.create_signal()
-        engine = run_steps(core.connect(signal.set), signal)
-        while True:
-            self.send(self.route, Inputs((), (), ()))
-            links = run_steps(core.call_on_io_thread(signal.set, engine.node.instances), signal)
-            by_server = {link.instance.server: link.instance for link in links}
-            if all(stage.server in by_server for stage in self.route):  # a server may have stopped since the check
-                break
-        for stage in self.route:
-            if stage.function in by_server[stage.server].once:
-                raise BadRequest(
-                    f"{stage} is at_most_once, but a named job sends unfinished messages again after a crash"
-                )
-        return [by_server[stage.server] for stage in self.route]
+    context = SenderContext(shared, job.id, route, spec.options)
+    kinds = [kind_named(instance.kind) for instance in context.find_instances()]
+    shared.is_reducing = any(kind.reduces for kind in kinds)
+    shared.is_stateful = any(kind.stateful for kind in kinds)
+    stream = StreamSender(context, kinds) if shared.is_stateful else None
+    if any(isinstance(sink, Connector) for sink in spec.sinks):
+        shared.types.fetch_result()
+    shared.mark_opened()
+    if stream is not None:
+        stream.run()
+    elif shared.is_reducing:
+        reduce_all(shared, spec.options, route)
+    else:
+        # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
+        # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
+        can_rotate = spec.options.window is None and not any(kind.is_sink for kind in kinds)
+        keeps_digits = bool(spec.sinks) and shared.types.has_untyped_results()
+        send_all(shared, spec.options, route, can_rotate, keeps_digits)
 
 
 def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:

@@ -11,8 +11,8 @@ from typing import Any, Callable, Literal, Sequence, TypeVar
 
 from palm.client.client_core import ClientCore
 from palm.client.durable.job_types import JobTypes
+from palm.client.durable.progress import CaughtUp, Inputs, JobStopped, Progress
 from palm.client.durable.records import results_of
-from palm.client.durable.sender_context import CaughtUp, Inputs, JobStopped, Progress
 from palm.core.backoff import Backoff
 from palm.errors import JournalError, PalmError
 from palm.ports.journal import Transaction, journal_timeout
@@ -116,7 +116,9 @@ class SharedState:
         current wait began.
         """
         self.partitions: dict[int, CaughtUp | None] = {}
-        """See `SenderContext.partitions`. The reader replaces the dict, and never changes it."""
+        """The source's partitions, with None for each one that has unread records. It is empty if the source has none,
+        and until this run has read the source. The reader replaces the dict, and never changes it.
+        """
         self.open_chunks: dict[int, OpenChunk] = {}
         """The input chunks that have unfinished messages, keyed and ordered by their first sequence number."""
         self.retrying: dict[int, Retry] = {}
@@ -234,7 +236,9 @@ class SharedState:
         self.backlog_bytes += sign * sum(map(len, payloads))
 
     def next_inputs(self, timeout_s: float | None = None) -> Inputs | None:
-        """Return the next committed inputs to send, as described in `SenderContext.next_inputs`."""
+        """Wait for the next committed inputs to send. Returns an empty batch if `timeout_s` passes first, and None once
+        the source has no more inputs.
+        """
         with self.changed:
             if not self.wait(lambda: self.ready or self.has_all_inputs, timeout_s):
                 return Inputs((), (), ())
@@ -248,7 +252,7 @@ class SharedState:
         return inputs
 
     def record(self, progress: Progress) -> None:
-        """Queue outcomes for the next commit, as described in `SenderContext.record`."""
+        """Queue outcomes for the next commit. This blocks only if many are already waiting."""
         endings: Any = [*progress.endings, *(payload for _, payload in progress.emitted)]
         if set(map(type, endings)) <= {bytes}:
             size = sum(map(len, endings))
@@ -264,7 +268,7 @@ class SharedState:
                 self.changed.notify_all()
 
     def flush(self) -> None:
-        """Wait until all queued outcomes are committed, as described in `SenderContext.flush`."""
+        """Wait until all queued outcomes are committed."""
         with self.changed:
             recorded = self.flushed = self.recorded
             self.changed.notify_all()

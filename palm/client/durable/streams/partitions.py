@@ -14,7 +14,7 @@ from typing import Callable, Literal, Sequence
 
 import msgspec
 
-from palm.client.durable.sender_context import Ending
+from palm.client.durable.progress import Ending
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.wire.declared import StringForm

@@ -13,13 +13,14 @@ from functools import partial
 from itertools import repeat
 from typing import Any, Sequence
 
+from palm.client.durable.progress import Ending, Inputs, Progress
 from palm.client.durable.records import escape_for_storage, pack_error, unpack_error
 from palm.client.durable.rejections import forget_rejected_messages, load_rejected_messages
-from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
+from palm.client.durable.sender_context import SenderContext
 from palm.client.durable.source_records import relative_records_of
 from palm.client.durable.streams.partitions import Event
 from palm.client.durable.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
-from palm.core.kinds import kind_named
+from palm.core.kinds import Kind
 from palm.core.route import Branching, branches_after, slice_route
 from palm.errors import BadRequest, LateEvent, MessageFailed, PalmError
 from palm.ports.journal import Row, Transaction
@@ -61,9 +62,9 @@ class BatchSize:
 class StreamSender:
     """Passes a job's inputs through its route. `run` returns when the source is finished and every window is closed."""
 
-    def __init__(self, job: SenderContext) -> None:
+    def __init__(self, job: SenderContext, kinds: Sequence[Kind]) -> None:
         self._job = job
-        self._stages = _stages_of(job)
+        self._stages = _stages_of(job, kinds)
         self._windows = {stage: BatchSize() for stage in self._stages if isinstance(stage, WindowedStage)}
         self._size = BatchSize()
         self._waiting: list[Event] = []
@@ -79,7 +80,7 @@ class StreamSender:
             if not self._waiting:
                 self._take_inputs(self._idle_timeout_s())
             batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
-            if self._retries != (retries := self._job.retries()):  # an operator has asked for something
+            if self._retries != (retries := self._job.shared.retries):  # an operator has asked for something
                 self._retries = retries
                 for stage in self._windows:
                     stage.apply_reset()
@@ -108,7 +109,7 @@ class StreamSender:
         """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until they fill a batch."""
         size_bytes = _size_of(self._waiting)
         while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
-            inputs = self._job.next_inputs(timeout_s)
+            inputs = self._job.shared.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
                 break
@@ -161,7 +162,7 @@ class StreamSender:
         wanted, numbers = set(retried), []
         sources = {event.sequence: event for event in batch}
         from_start: set[int] = set()
-        self._job.flush()
+        self._job.shared.flush()
         rows = [row for row in self._job.read(partial(self._read_failures, retried)) if row[1] in wanted]
         rejected = self._job.read(partial(load_rejected_messages, self._job.id, retried))
         for sequence in (*rejected, *(row[1] for row in rows)):
@@ -261,8 +262,8 @@ class StreamSender:
                 write_change(tx)
             self._write_failures(failures, tx)
 
-        self._job.flush()  # the stages rely on there being at most one uncommitted batch
-        self._job.record(Progress(sequences, list(endings.values()), emitted, self._stages[-1].gives, write))
+        self._job.shared.flush()  # the stages rely on there being at most one uncommitted batch
+        self._job.shared.record(Progress(sequences, list(endings.values()), emitted, self._stages[-1].gives, write))
 
     # -- the journal --------------------------------------------------------------------------------------------------
 
@@ -307,13 +308,12 @@ def _size_of(events: list[Event]) -> int:
     return sum([len(event.payload) for event in events])
 
 
-def _stages_of(job: SenderContext) -> list[Stage]:
+def _stages_of(job: SenderContext, kinds: Sequence[Kind]) -> list[Stage]:
     """Split the route at its stateful stages. Raises BadRequest if the route contains a reduction, or if a stateful
     stage is inside a branch of the route.
     """
     route, stages, start = job.route, list[Stage](), 0
-    for index, instance in enumerate(job.instances()):
-        kind = kind_named(instance.kind)
+    for index, kind in enumerate(kinds):
         if kind.reduces:
             raise BadRequest(f"{route[index]} reduces a whole job, but the route is a stream: use a WindowedServer")
         if not kind.stateful:
@@ -336,7 +336,7 @@ def _stages_of(job: SenderContext) -> list[Stage]:
 
 def _fetch_description(job: SenderContext, index: int) -> Description:
     request = encode_request(Request("describe"))
-    [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.prefix}describe"], [request]))
+    [ending], _ = job.send((job.route[index],), Inputs([0], [f"{job.shared.prefix}describe"], [request]))
     if isinstance(ending, PalmError):
         raise ending
     assert isinstance(ending, bytes), "a stateful function gives one result"

@@ -16,9 +16,10 @@ from typing import Callable, Sequence, TypeVar
 
 import msgspec
 
+from palm.client.durable.progress import Ending, Inputs, Progress
 from palm.client.durable.records import pack, results_of, unpack
 from palm.client.durable.row_values import has_long_number, restore_numbers
-from palm.client.durable.sender_context import Ending, Inputs, Progress, SenderContext
+from palm.client.durable.sender_context import SenderContext
 from palm.client.durable.streams.partitions import Event, PartitionedSender, State
 from palm.client.durable.streams.tables import StateKey, StateTable
 from palm.client.durable.streams.watermarks import NO_WATERMARK, Watermarks
@@ -186,12 +187,12 @@ class WindowedStage:
 
     @property
     def awaits_unread_records(self) -> bool:
-        partitions = self._job.partitions()
+        partitions = self._job.shared.partitions
         return None in partitions.values() if partitions else self._watermarks.has_partitions
 
     def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
         """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
-        partitions = self._job.partitions() if self._reads_source else {}
+        partitions = self._job.shared.partitions if self._reads_source else {}
         # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
         processed = next_sequence if has_backlog() else inf
         self._advance_to(self._watermarks.reachable(partitions, processed, time.monotonic()))
@@ -212,7 +213,7 @@ class WindowedStage:
             self._reopened_until = max(self._reopened_until, self._watermarks.combined)
             self._watermarks.reset(reset_to)
             self.has_open_windows = True
-            self._job.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
+            self._job.shared.record(Progress(write=partial(self._finish_reset, reset_to, self._save_watermarks())))
 
     def closed_results(self, limit: int, changes: Changes) -> list[Event]:
         """Return up to `limit` results of closed windows, ordered by window and key, and archive their states."""
@@ -229,7 +230,7 @@ class WindowedStage:
         if watermark_us > before:
             self.has_closed_windows |= (watermark_us - size) // step > (before - size) // step
             self._watermarks.combined = watermark_us
-            self._job.record(Progress(write=self._save_watermarks()))
+            self._job.shared.record(Progress(write=self._save_watermarks()))
 
     def _load_watermarks(self, tx: Transaction) -> None:
         query = "SELECT watermark, partitions, reopened_until FROM palm_stream_stages WHERE job = ? AND stage = ?"
@@ -261,7 +262,7 @@ class WindowedStage:
         start_us, encoding = end_us - self.window.size_us, self._value_encoding
         embedded = msgspec.Raw(value) if encoding == "json" else value.decode() if encoding == "text" else value
         result = WindowResult(msgspec.Raw(key), start_us / US_PER_S, end_us / US_PER_S, embedded)
-        id = f"{self._job.prefix}window.{self.index}.{start_us}.{key.decode()}"
+        id = f"{self._job.shared.prefix}window.{self.index}.{start_us}.{key.decode()}"
         if end_us <= self._reopened_until:  # sinks would take a corrected result with the same id for a duplicate
             id += f".{zlib.crc32(value):08x}"
         return Event(None, id, msgspec.json.encode(result))
@@ -318,7 +319,7 @@ class _StatefulServer:
             self._load(new, reopened_until)
         before = [state.value for state in states]
         self._sender.apply(events)
-        if self._has_json_windows and self._job.types.is_untyped_stage(self._index, is_windowed=True):
+        if self._has_json_windows and self._job.shared.types.is_untyped_stage(self._index, is_windowed=True):
             _restore_window_digits(events, states, before)
         changed = [
             (state.window_end, state.key, state.value)
@@ -330,7 +331,7 @@ class _StatefulServer:
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
-        self._job.flush()
+        self._job.shared.flush()
         return self._job.read(query)
 
     def check_shape(self, shape: str, tx: Transaction) -> None:
@@ -369,10 +370,10 @@ def _restore_window_digits(events: list[Event], states: list[State], before: lis
 
 def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None:
     """Undo the rounding of numbers that the function at `index` has passed from its events to its results as floats."""
-    if not job.types.is_untyped_stage(index, is_windowed=False):
+    if not job.shared.types.is_untyped_stage(index, is_windowed=False):
         return
-    for event in events if job.types.may_lose_digits(b" ".join([event.payload for event in events])) else ():
-        if event.payload.startswith(b"{") and job.types.may_lose_digits(event.payload):
+    for event in events if job.shared.types.may_lose_digits(b" ".join([event.payload for event in events])) else ():
+        if event.payload.startswith(b"{") and job.shared.types.may_lose_digits(event.payload):
             event.results = tuple(restore_numbers(result, event.payload) for result in event.results)
 
 

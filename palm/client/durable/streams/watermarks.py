@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Mapping
 
-from palm.client.durable.sender_context import CaughtUp
+from palm.client.durable.progress import CaughtUp
 
 NO_WATERMARK = -(2**63)
 
@@ -47,7 +47,7 @@ class Watermarks:
     def reachable(self, partitions: Mapping[int, CaughtUp | None], processed: float, now: float) -> int:
         """Return the value to which `combined` can advance.
 
-        `partitions` is as in `SenderContext.partitions`, and `processed` is the number of messages that the stage has
+        `partitions` is as in `SharedState.partitions`, and `processed` is the number of messages that the stage has
         seen.
         """
         if not partitions:  # the source has none, or this run has not read the source yet
