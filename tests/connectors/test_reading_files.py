@@ -393,3 +393,16 @@ def test_json_file_with_one_document_is_one_message(tmp_path: Path, document: st
 def test_json_lines_are_detected_after_a_long_first_line(tmp_path: Path) -> None:
     long_text = "x" * 2 * text.SAMPLE_BYTES
     assert records(tmp_path / "a.json", f'\ufeff"{long_text}"\r\n2\r\n') == [long_text, 2]
+
+
+@pytest.mark.parametrize("position", [0, 17, 254, 255, 256, 299])
+def test_unusual_row_does_not_affect_the_rest_of_its_block(tmp_path: Path, position: int) -> None:
+    lines = [f"{n},row {n}\n" for n in range(300)]
+    expected: list[Any] = [{"id": n, "text": f"row {n}"} for n in range(300)]
+    lines.insert(position, '-1,"two\nlines"\n\nx,y\n,\n,empty\n')
+    expected[position:position] = [
+        {"id": -1, "text": "two\nlines"},
+        f"in.csv, line {position + 5}: 'x' in column 'id' is not a valid int",
+        {"id": None, "text": "empty"},
+    ]
+    assert records(tmp_path / "in.csv", "id,text\n" + "".join(lines), types={"id": int}) == expected

@@ -13,6 +13,7 @@ import pytest
 
 import palm
 from palm import DeadLettered, HandlerFailed, KeyedServer, MessageFailed, ReduceServer, RegisteredServer, SourceServer
+from palm.client.durable.streams.sender import MIN_BATCH
 from palm.errors import BadRequest
 from palm.testing import simulate
 
@@ -64,6 +65,27 @@ def test_update_gives_no_result_one_or_many_and_can_delete_its_state() -> None:
         assert list(run.stream.states(returns=list[str])) == [("b", ["b1", "b2"])]
         assert run.stream.state("b") == b'["b1","b2"]' and run.stream.state("a") is None
         assert run.ledger.delivered == 7
+
+
+def test_keys_of_the_next_batch_are_fetched_ahead_and_only_once() -> None:
+    calls = []
+
+    class Logged(KeyedServer):
+        def key(self, word: str) -> str:
+            calls.append(("key", word))
+            return word[0]
+
+        def update(self, count: int | None, word: str) -> tuple[int, int]:
+            calls.append(("update", word))
+            time.sleep(0.001)
+            return (count or 0) + 1, (count or 0) + 1
+
+    words = [f"a{n}" for n in range(60)]
+    with simulate(Logged, name="logged") as sim:
+        run = sim.client().run("words", [*words[:20], "", *words[20:]], "logged.update", returns=int)
+        assert results(run) == [[n] for n in range(1, 21)] + [[]] + [[n] for n in range(21, 61)]
+    assert [call for call in calls if call[1] in words and calls.count(call) > 1] == []
+    assert calls.index(("key", words[MIN_BATCH])) < calls.index(("update", words[MIN_BATCH - 1]))
 
 
 def test_failing_event_fails_alone_and_leaves_the_state_unchanged() -> None:

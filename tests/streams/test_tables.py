@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -38,3 +39,11 @@ def test_states_are_saved_paged_and_deleted_with_their_job(kind: str, tmp_path: 
         assert other.load(tx, states) == {first: b"other"}
         tx.execute("DELETE FROM palm_jobs")
         assert table.last_window_end(tx) is None
+
+
+def test_batches_of_any_size_share_a_few_statements() -> None:
+    """Drivers keep each compiled statement, so a new one for every batch would make memory grow."""
+    tx, rows = mock.Mock(), [(0, b"%d" % n, b"") for n in range(3 * ROWS_PER_STATEMENT)]
+    for count in range(0, len(rows), 97):
+        StateTable(1, 0).save(tx, rows[:count])
+    assert len({call.args[0] for call in tx.execute.call_args_list}) == ROWS_PER_STATEMENT.bit_length()
