@@ -122,7 +122,9 @@ class DeterminismChecker:
             with DeterminismChecker() as processes:
                 processes._request_run("close", path, seed, first, _calls_in_progress(lines[0], first))
                 difference = _explain_difference(
-                    first, [line[first : first + 1] for line in lines], processes._read_replies()
+                    first,
+                    [json.loads(log[first]) if first < len(log) else {} for log in lines],
+                    processes._read_replies(),
                 )
         elif "failed" in replies[0]:
             raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
@@ -202,8 +204,8 @@ def _calls_in_progress(lines: Sequence[str], event: int) -> list[int]:
     return list(running)
 
 
-def _explain_difference(event: int, lines: list[list[str]], details: list[dict[str, Any]]) -> Difference:
-    descriptions = [_describe(first) for first in lines]
+def _explain_difference(event: int, records: list[dict[str, Any]], details: list[dict[str, Any]]) -> Difference:
+    descriptions = [_describe(record) for record in records]
     for first, second in zip(details[0]["steps"], details[1]["steps"], strict=False):
         if first != second:
             return Difference(
@@ -214,9 +216,9 @@ def _explain_difference(event: int, lines: list[list[str]], details: list[dict[s
                 step=_describe_step(first, second),
                 advice=_ADVICE,
             )
-    stacks = [details[0]["stack"], details[1]["stack"]]
-    location = _event_location(lines[0] or lines[1])
-    where = location or "\n".join(reversed((stacks[0] or stacks[1])[-6:]))
+    stack = details[0]["stack"] or details[1]["stack"]
+    # Only the events of a user's function have a location.
+    where = (records[0] or records[1]).get("where") or "\n".join(reversed(stack[-6:]))
     return Difference(event=event, one=descriptions[0], other=descriptions[1], where=where, step="", advice=_ADVICE)
 
 
@@ -242,10 +244,9 @@ def _describe_step(first: list[Any], second: list[Any]) -> str:
     return ""
 
 
-def _describe(line: list[str]) -> str:
-    if not line:
+def _describe(record: dict[str, Any]) -> str:
+    if not record:
         return "the run has ended"
-    record = json.loads(line[0])
     if "call" in record:
         return f"{record['instance']}: {record['function']} {record['what']} {record['value']}"
     if "end" in record:
@@ -253,9 +254,3 @@ def _describe(line: list[str]) -> str:
     if "failed" in record:
         return f"the run failed: {record['failed']}"
     return f"at {record['at']} ns, {record['from']} -> {record['to']}: {record['fate']}, {record['bytes']} bytes"
-
-
-def _event_location(line: list[str]) -> str:
-    """Return the file and line of the user's function that produced this event, or "" for a network event."""
-    record = json.loads(line[0]) if line else {}
-    return str(record.get("where", ""))

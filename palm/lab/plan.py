@@ -7,7 +7,8 @@ is sent until the last one is delivered.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from itertools import islice
+from functools import partial
+from itertools import islice, product
 from statistics import median
 from typing import Iterator, Sequence
 
@@ -36,19 +37,6 @@ class Vary:
     key: str
     owner: str
     values: tuple[int, ...]
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Trial:
-    """One simulated run for capacity planning: one value of the varied parameter, with one seed."""
-
-    path: str
-    key: str
-    owner: str
-    value: int
-    seed: int
-    job: str
-    """The ID of the job to measure, or an empty string to measure all jobs."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -178,22 +166,18 @@ def plan(path: str, vary: Vary, seeds: Sequence[int], *, job: str = "", jobs: in
     """Simulate the scenario with each value of the varied parameter, in ascending order, and yield the results for each
     value. Raises HarnessError or ScenarioError.
     """
-    trials = [
-        Trial(path=path, key=vary.key, owner=vary.owner, value=value, seed=seed, job=job)
-        for value in vary.values
-        for seed in seeds
-    ]
-    points = parallel_map(run_trial, trials, jobs)
+    points = parallel_map(partial(_run_trial, path, vary, job), product(vary.values, seeds), jobs)
     while same_value := list(islice(points, len(seeds))):
         yield _median_point(same_value)
 
 
-def run_trial(trial: Trial) -> PlanPoint:
-    """Simulate the scenario with one parameter value and one seed, in this process."""
-    scenario = with_value(load(trial.path), trial.key, trial.owner, trial.value)
-    result = run(scenario, trial.seed)
-    expected = sum(job.messages.count * job.clients for job in scenario.load if trial.job in ("", job.id))
-    return measure_run(result.history, trial.value, trial.job, result.verdict, expected)
+def _run_trial(path: str, vary: Vary, job: str, trial: tuple[int, int]) -> PlanPoint:
+    """Simulate the scenario with one parameter value and one seed, and measure `job`, or all jobs if it is empty."""
+    value, seed = trial
+    scenario = with_value(load(path), vary.key, vary.owner, value)
+    result = run(scenario, seed)
+    expected = sum(block.messages.count * block.clients for block in scenario.load if job in ("", block.id))
+    return measure_run(result.history, value, job, result.verdict, expected)
 
 
 _COMPLETIONS = (EntryKind.DELIVERED, EntryKind.ABSORBED)
@@ -224,9 +208,6 @@ def measure_run(history: History, value: int, job: str, verdict: Verdict, expect
     )
 
 
-_SEVERITY = (Verdict.HOLDS, Verdict.INCONCLUSIVE, Verdict.BROKEN)
-
-
 def _median_point(points: Sequence[PlanPoint]) -> PlanPoint:
     return PlanPoint(
         value=points[0].value,
@@ -235,5 +216,5 @@ def _median_point(points: Sequence[PlanPoint]) -> PlanPoint:
         p99=round(median(point.p99 for point in points)),
         delivered=min(point.delivered for point in points),
         expected=points[0].expected,
-        verdict=max((point.verdict for point in points), key=_SEVERITY.index),
+        verdict=max((point.verdict for point in points), key=lambda verdict: verdict.severity),
     )

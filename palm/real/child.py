@@ -24,7 +24,6 @@ from palm.real.mark_faults import MarkFaults
 from palm.runtime.user_code.loading.packages import enter_package
 from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
 from palm.scenario.actions.processes import MarkFault
-from palm.sim.draws import Distribution, DrawKey
 from palm.sim.history import Entry, EntryKind
 from palm.sim.user_code.server_files import as_script
 
@@ -36,10 +35,7 @@ class Settings(NamedTuple):
     class_name: str
     server: str
     registry: EtcdSettings
-    service: Distribution
-    cpu_time: Distribution
-    seed: int
-    label: str
+    make_padding: Callable[[], CallPadding]
     mark_faults: tuple[tuple[int, MarkFault], ...]
     """The faults to inject when user code calls `self.mark`. Each fault is paired with the file descriptor of a
     semaphore that limits how many times the fault is injected.
@@ -79,7 +75,6 @@ def class_of(file: str, class_name: str) -> Callable[[], object]:
 def _main() -> int:
     child = ChildMain(ChildPipes(*map(int, sys.argv[1:])))
     settings: Settings = child.settings
-    service = CallPadding(settings.service, settings.cpu_time, DrawKey(settings.seed, settings.label))
 
     mark_faults = MarkFaults(
         settings.mark_faults, submit=lambda die: die(), die=lambda: os.kill(os.getpid(), signal.SIGKILL)
@@ -98,7 +93,7 @@ def _main() -> int:
         bind(server, context)
         return server
 
-    return child.serve(make, after=service.pad)
+    return child.serve(make, after=settings.make_padding().pad)
 
 
 if __name__ == "__main__":

@@ -91,7 +91,7 @@ class ClientProcess:
         match command:
             case "cancel":
                 count = sum(load.cancel() for load in self._loads if load.job.id == argument)
-                channel.send(cancelled={argument: count})
+                self._agent.faults.add_hits(f"cancel {argument}", count)
             case "open":
                 channel.send(open=[job for engine in self._engines for job in open_jobs(engine)])
             case "held":

@@ -24,8 +24,6 @@ class Collector:
         """The names of the jobs that have finished. If several clients share a job, each client's share has its own
         name.
         """
-        self.cancelled: dict[str, int] = {}
-        """For each cancelled job, the number of messages that were still incomplete."""
         self.calling_servers: set[str] = set()
         """The names of the servers whose functions call other servers. Injected network faults do not apply to calls
         made from inside a function.
@@ -70,8 +68,6 @@ class Collector:
                 self._job_names = {format_job_id(job_id): part for job_id, part in self._jobs.items()}
             case "ended":
                 self.ended.update(body)
-            case "cancelled":
-                self.cancelled |= body
             case "nested":
                 self.calling_servers.add(body)
             case "ledgers":

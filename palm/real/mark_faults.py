@@ -38,12 +38,9 @@ class MarkFaults:
         if entry.kind is EntryKind.MARK:
             for fd, fault in self._faults:
                 if fault.matches(entry.detail, entry.server) and take_token(fd):
-                    fault.inject(entry.server, self)
+                    fault.inject(entry.server, self._crash, lambda duration_ns: time.sleep(duration_ns / 1e9))
 
-    def pause(self, duration: int) -> None:
-        time.sleep(duration / 1e9)
-
-    def crash(self) -> NoReturn:
+    def _crash(self) -> NoReturn:
         if threading.current_thread() is self._loop_thread:
             self._die()
         else:

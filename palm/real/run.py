@@ -20,11 +20,12 @@ from palm.real.testbed import COMMAND, RealTestbed
 from palm.scenario.checks.checkers import CheckResult, Verdict
 from palm.scenario.checks.evaluate import evaluate_checks, last_check_deadline, worst_verdict
 from palm.scenario.expectations import Expect
-from palm.scenario.run.simulation import GRACE_PERIOD_NS, NS, SETTLE_NS, recovery_deadline
+from palm.scenario.run.simulation import GRACE_PERIOD_NS, SETTLE_NS, recovery_deadline
 from palm.scenario.run.steps import Script
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
 from palm.sim.history import History, results_of
+from palm.sim.kernel import NANOSECONDS
 
 POLL_INTERVAL_S = 0.02
 CHECK_INTERVAL_S = 0.5
@@ -141,7 +142,7 @@ async def _run_phases(scenario: Scenario, testbed: RealTestbed, script: Script[I
     script.heal()
     while not is_finished() and real_clock.now < clock.limit_ns:
         await asyncio.sleep(POLL_INTERVAL_S)
-    await asyncio.sleep(max(0, min(GRACE_PERIOD_NS, clock.limit_ns - real_clock.now)) / NS)
+    await asyncio.sleep(max(0, min(GRACE_PERIOD_NS, clock.limit_ns - real_clock.now)) / NANOSECONDS)
     # Allow time for the scenario's `eventually` checks to pass, but stop waiting as soon as they do.
     active = script.intervals()
     until = min(

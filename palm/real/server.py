@@ -113,14 +113,13 @@ class ServerProcess:
     def _child_starter(self, context: ProcessContext) -> StartChild:
         agent, config, block = self._agent, self._agent.config, self._block
         file, class_name = self._file
-        label = f"{config.name}/{config.incarnation}/children"
-        service, cpu_time, seed = block.service, block.cpu.handling, agent.clock.seed
+        key = DrawKey(agent.clock.seed, f"{config.name}/{config.incarnation}/children")
+        make_padding = partial(CallPadding, block.service, block.cpu.handling, key)
         if self._program is not None:
-            return partial(self._program.start, context, CallPadding(service, cpu_time, DrawKey(seed, label)))
-        settings = Settings(
-            file, class_name, config.server, agent.settings, service, cpu_time, seed, label, self._mark_faults()
+            return partial(self._program.start, context, make_padding())
+        return partial(
+            start_child, Settings(file, class_name, config.server, agent.settings, make_padding, self._mark_faults())
         )
-        return partial(start_child, settings)
 
     def _mark_faults(self) -> tuple[tuple[int, MarkFault], ...]:
         steps = ((fd, self._agent.faults.steps.get(step)) for step, fd in self._agent.config.tokens.items())

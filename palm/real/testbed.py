@@ -229,7 +229,7 @@ class RealTestbed:
     def cancel(self, job: str) -> ActionResult:
         client = next(item.client for item in self._scenario.load if item.id == job)
         _broadcast(_running_processes([slot for slot in self._clients if slot.machine == client]), cancel=job)
-        return ActionResult(lambda: self.collector.cancelled.get(job, 0))
+        return ActionResult(lambda: self.collector.hits(f"cancel {job}"))
 
     def revoke(self, step: str, job: str) -> ActionResult:
         return self.registry.administer(step, partial(revoke, members=self.collector.callers(job)))

@@ -143,20 +143,6 @@ class PointReached(RuntimeError):
     """The exception that `self.mark` raises in user code when a scenario's `point` action injects a failure there."""
 
 
-class UserCode(Protocol):
-    """The interface for crashing or pausing a user's function while it runs. The methods of this interface must be
-    called from within the user's function.
-    """
-
-    def crash(self) -> None:
-        """Kill the process in which the user's function is running. This method never returns."""
-        ...
-
-    def pause(self, duration: int) -> None:
-        """Block for `duration` nanoseconds."""
-        ...
-
-
 # -- processes, from outside ------------------------------------------------------------------------------------------
 
 

@@ -8,8 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.scenario.parsers import DURATION, FLAG, NAME, FieldKey, block_of, integer, list_of
-
-S = 1_000_000_000
+from palm.scenario.units import S
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

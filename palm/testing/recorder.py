@@ -25,13 +25,13 @@ from palm.scenario.script import Step
 from palm.scenario.units import format_duration
 from palm.sim.cluster import ServerSpec
 from palm.sim.history import ENDS, EntryKind
-from palm.sim.kernel import FOREVER, Kernel
+from palm.sim.kernel import FOREVER, NANOSECONDS, Kernel
 from palm.sim.network import Link
 from palm.sim.recorder import Recorder
 from palm.sim.timeline.model import Timeline
+from palm.testing.yaml_values import as_tree
 from palm.wire.payloads import encode_value
 
-NS = 1_000_000_000
 MAX_PAYLOADS = 100_000
 """The maximum number of payloads per job that can be written to a scenario."""
 SETTLE_S = 60
@@ -155,7 +155,9 @@ class Recording:
 
     def record_fault(self, action: str, *, seconds: float | None = None, **keys: str) -> RecordedFault:
         now = self._now
-        self.faults.append(RecordedFault(now, action, keys, None if seconds is None else now + round(seconds * NS)))
+        self.faults.append(
+            RecordedFault(now, action, keys, None if seconds is None else now + round(seconds * NANOSECONDS))
+        )
         text = _DESCRIPTIONS["suspend" if "memory" in keys else action].format(*keys.values(), seconds=seconds)
         self.timeline.note(text, instance=keys.get("who", ""), is_fault=True)
         return self.faults[-1]
@@ -279,7 +281,7 @@ def _scenario_tree(
         "name": quote(name),
         "about": quote(about),
         "runs": {"seeds": {"pinned": [str(recording.seed)]}},
-        "clock": {"limit": f"{last // NS + 1 + 2 * SETTLE_S}s", "settle": f"{SETTLE_S}s"},
+        "clock": {"limit": f"{last // NANOSECONDS + 1 + 2 * SETTLE_S}s", "settle": f"{SETTLE_S}s"},
         "world": {
             "hosts": {host: {} for host in hosts} | recording.hosts,
             "servers": {spec.name: _server_tree(spec, folder) for spec in recording.servers},
@@ -323,41 +325,31 @@ def _class_reference(factory: Callable[[], object], name: str, folder: Path) -> 
 
 
 def _link_tree(between: str, link: Link) -> Tree:
-    return {
-        "between": quote(_to_host_names(between)),
-        "delay": format_distribution(link.delay),
-        **({"loss": {"chance": _format_probability(link.loss), "burst": str(link.burst)}} if link.loss else {}),
-        **({"twice": _format_probability(link.twice)} if link.twice else {}),
-        **({"shuffle": _format_probability(link.shuffle)} if link.shuffle else {}),
-        **({"rate": f"{link.rate}B/s"} if link.rate is not None else {}),
-        **({"queue": f"{link.queue}B"} if link.queue is not None else {}),
-    }
-
-
-def _format_probability(probability: float) -> str:
-    return f"{100 * probability:.6f}%"
+    return as_tree(
+        {
+            "between": _to_host_names(between),
+            "delay": link.delay,
+            "loss": {"chance": link.loss, "burst": link.burst} if link.loss else None,
+            "twice": link.twice or None,
+            "shuffle": link.shuffle or None,
+            "rate": link.rate,
+            "queue": None if link.queue is None else f"{link.queue}B",
+        }
+    )
 
 
 def _job_tree(sent: RecordedJob, number: int, messages: str) -> Tree:
-    options = sent.options
-    return {
-        "id": f"job-{number}",
-        "client": "client",
-        "route": _route_tree([sent.route] if isinstance(sent.route, str) else sent.route),
-        "messages": {"count": str(len(sent.payloads)), "payload": quote(f"{messages}:job_{number}")},
-        **({"start": format_duration(sent.at)} if sent.at else {}),
-        **({"window": str(options["window"])} if options.get("window") else {}),
-        **({"deadline": format_duration(round(options["deadline"] * NS))} if options.get("deadline") else {}),
-        **{key: "true" for key in ("ordered", "at_most_once") if options.get(key)},
-    }
-
-
-def _route_tree(route: Any) -> Any:  # nested lists and mappings of stages
-    if isinstance(route, str):
-        return quote(route)
-    if isinstance(route, dict):
-        return {name: _route_tree(branch) for name, branch in route.items()}
-    return [_route_tree(item) for item in route]
+    return as_tree(
+        {
+            "id": f"job-{number}",
+            "client": "client",
+            "route": [sent.route] if isinstance(sent.route, str) else sent.route,
+            "messages": {"count": len(sent.payloads), "payload": f"{messages}:job_{number}"},
+            "start": format_duration(sent.at) if sent.at else None,
+            **{key: sent.options.get(key) or None for key in ("window", "deadline")},
+            **{key: True for key in ("ordered", "at_most_once") if sent.options.get(key)},
+        }
+    )
 
 
 def _step_tree(fault: RecordedFault, number: int, folder: Path) -> Tree:

@@ -17,8 +17,7 @@ from palm.scenario.actions import ClientFault, ServiceFault
 from palm.scenario.actions.services import Intercept
 from palm.scenario.checks.evaluate import run_check
 from palm.scenario.checks.verdict import Verdict
-from palm.scenario.distributions import format_distribution
-from palm.scenario.document import Tree, quote, to_flow_style, unquote
+from palm.scenario.document import Tree, to_flow_style, unquote
 from palm.scenario.expectations import CHECK, CHECKS
 from palm.scenario.jobs import JobBlock, Messages
 from palm.scenario.parsers import D, parse_block
@@ -32,18 +31,14 @@ from palm.scenario.targets import (
     ServerOrHost,
     registry_members_of,
 )
-from palm.scenario.units import format_duration
 from palm.sim.cluster import Cluster
 from palm.sim.history import History
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends
 from palm.sim.services.service import find_service
 from palm.testing.recorder import RecordedJob
+from palm.testing.yaml_values import as_tree
 
-_DURATION_KEYS = {
-    *("at", "by", "for", "plus", "within", "grace", "p50", "p99"),
-    *("ttl", "renew", "token", "progress", "handling", "handover", "frame", "message"),
-}
 _CHECKED_IN_PYTHON = {
     "results": "assert on the results themselves",
     "in-order": "assert on the results themselves",
@@ -52,34 +47,6 @@ _CHECKED_IN_PYTHON = {
     "linearizable": "use palm.testing.linearizable",
     "converged": "assert not sim.cluster.describe_stale_view()",
 }
-
-
-def as_tree(keys: Mapping[str, Any]) -> Tree:
-    """Convert Python keyword arguments to the text values that a scenario file would contain.
-
-    Depending on the name of the keyword argument, a number without a unit is interpreted as seconds, a probability or
-    bytes per second.
-    """
-    return {key: _as_yaml_value(key, value) for key, value in keys.items() if value is not None}
-
-
-def _as_yaml_value(key: str, value: Any) -> Any:
-    match value:
-        case bool():
-            return str(value).lower()
-        case str():
-            return quote(value)
-        case int() | float() if key in _DURATION_KEYS:
-            return "-" * (value < 0) + format_duration(round(abs(value) * NANOSECONDS))
-        case int() | float() if key == "chance":
-            return f"{100 * value:.6f}%"
-        case int() if key == "rate":
-            return f"{value}B/s"
-        case Mapping():
-            return as_tree(value)
-        case list() | tuple():
-            return [_as_yaml_value(key, item) for item in value]
-    return format_distribution(value) if hasattr(value, "sample") else str(value)
 
 
 def read_block(shape: type[D], keys: Mapping[str, Any], description: str) -> D:

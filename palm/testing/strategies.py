@@ -15,10 +15,10 @@ from typing import Any, Callable, Sequence
 from hypothesis import strategies as st
 
 from palm.sim.draws import Fixed
+from palm.sim.kernel import NANOSECONDS
 from palm.testing.faults import Crash, Cut, Fault, Freeze, RegistryDown
 from palm.testing.simulate import CLIENT_HOST, Link, Simulation, simulate
 
-NS = 1_000_000_000
 LONGEST_S = 30
 """The maximum duration of a generated fault, in seconds. The maximum fault duration is longer than a lease expiry, a
 retry and a reconnection combined.
@@ -70,7 +70,7 @@ class Topology:
     def simulate(self, server: Callable[[], object], *, name: str, seed: int) -> Simulation:
         """Create a simulation with this number of instances, processing time and network latency."""
         sim = simulate(server, name=name, instances=self.instances, seed=seed, service_s=self.service_s)
-        sim.link("* <-> *", Link(delay=Fixed(round(self.delay_s * NS))))
+        sim.link("* <-> *", Link(delay=Fixed(round(self.delay_s * NANOSECONDS))))
         return sim
 
     def names(self, name: str) -> list[str]:

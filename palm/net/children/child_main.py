@@ -128,7 +128,7 @@ class ChildMain:
             server = make_server()
             logging.root.setLevel(self._level)
             log_to_parent(_ParentLogHandler(self.channel))
-            on_begin = partial(self.channel.send_event, "begun") if self._config.reports_starts else None
+            on_begin = partial(self.channel.send_event, "started") if self._config.reports_starts else None
             yields = partial(self.channel.send_event, "yielded")
             child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=on_begin)
             lifecycle = lifecycle_of(server)

@@ -88,15 +88,7 @@ class PythonAdapter:
     ) -> None:
         assert isinstance(message, Native), "a Python child makes requests through its own client"
         event, *arguments = pickle.loads(message.data)
-        match event:
-            case "begun":
-                parent.on_started(*arguments)
-            case "yielded":
-                parent.on_yielded(*arguments)
-            case "logged":
-                parent.on_logged(*arguments)
-            case "marked":
-                parent.on_marked(*arguments)
+        getattr(parent, f"on_{event}")(*arguments)
 
 
 def _pipe(reads: ExitStack, writes: ExitStack) -> tuple[int, int]:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
-from typing import Annotated, ClassVar, Sequence
+from typing import Annotated, ClassVar, NoReturn, Sequence
 
 from palm.scenario.actions.report_text import ReportText
 from palm.scenario.distributions import DELAY
@@ -16,7 +17,6 @@ from palm.scenario.primitives import (
     PointReached,
     ProcessFaults,
     RegistryFaults,
-    UserCode,
 )
 from palm.scenario.sources import RUN, CodeRef
 from palm.scenario.targets import (
@@ -282,12 +282,12 @@ class MarkFault:
     def matches(self, mark: str, server: str) -> bool:
         return self.name == mark and self.server in (None, server)
 
-    def inject(self, server: str, code: UserCode) -> None:
+    def inject(self, server: str, crash: Callable[[], NoReturn], pause: Callable[[int], None]) -> None:
         """Raise an exception, crash the process or block, when user code calls `self.mark` with a matching name."""
         match self.effect:
             case "fail":
                 raise PointReached(f"the scenario injected a failure into {server} at {self.name}")
             case "crash":
-                code.crash()
+                crash()
             case _:
-                code.pause(self.by_ns)
+                pause(self.by_ns)

@@ -41,23 +41,22 @@ def conserved(history: History, *, jobs: Sequence[str]) -> CheckResult:
     Each sent message must have at most one outcome, and no outcome may be recorded for a message that was never sent.
     In addition, the clients' own message counts must agree with the recorded events.
     """
-    name = "conserved"
     parts = []
     for job in jobs:
         recorded, problem = _count_outcomes(history, job)
         parts.append(f"{job}: {recorded}")
         if problem:
-            return broken(name, f"{job}: {problem}")
+            return broken(f"{job}: {problem}")
         reported = history.counts.get(job)
         if reported is not None and not reported.adds_up:
-            return broken(name, f"{job}: the client's ledger does not add up: {reported}")
+            return broken(f"{job}: the client's ledger does not add up: {reported}")
         if reported is not None and reported != recorded:
-            return broken(name, f"{job}: the client counted {reported}, but the events add up to {recorded}")
+            return broken(f"{job}: the client counted {reported}, but the events add up to {recorded}")
         if reported is None and recorded.sent:
-            return inconclusive(name, f"{job}: the client's own ledger was not recorded")
+            return inconclusive(f"{job}: the client's own ledger was not recorded")
     if not any(entry.kind is EntryKind.SENT for entry in history.entries):
-        return inconclusive(name, "nothing was sent")
-    return holds(name, "; ".join(parts))
+        return inconclusive("nothing was sent")
+    return holds("; ".join(parts))
 
 
 def _count_outcomes(history: History, job: str) -> tuple[Ledger, str]:
@@ -111,7 +110,6 @@ def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
     If a reduction combined several messages into one result, all those messages count as delivered when that result is
     delivered.
     """
-    name = "exactly-once"
     kinds = [EntryKind.DELIVERED]
     absorbed = sum(1 for _ in job_entries(history, job, EntryKind.ABSORBED))
     settled = Counter[str]()
@@ -122,11 +120,11 @@ def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
     delivered = Counter(entry.sequence for entry in job_entries(history, job, *kinds))
     duplicated = [sequence for sequence, times in delivered.items() if times > 1]
     if duplicated:
-        return broken(name, f"{job}: delivered more than once: {format_examples(duplicated)}")
+        return broken(f"{job}: delivered more than once: {format_examples(duplicated)}")
     sent = {entry.sequence for entry in job_entries(history, job, EntryKind.SENT)}
     never_sent = [sequence for sequence in delivered if sequence not in sent]
     if never_sent:
-        return broken(name, f"{job}: delivered but never sent: {format_examples(never_sent)}")
+        return broken(f"{job}: delivered but never sent: {format_examples(never_sent)}")
     missing = sorted(sent - delivered.keys())
     if missing:
         ends = {entry.sequence: entry.kind.value for entry in job_entries(history, job, *ENDS)}
@@ -135,27 +133,25 @@ def exactly_once(history: History, *, job: str, count: int) -> CheckResult:
         errors = (entry.detail for entry in job_entries(history, job, EntryKind.FAILED) if entry.detail)
         first_error = next((f"; the first failed with {first_error}" for first_error in errors), "")
         return broken(
-            name,
             f"{job}: of {len(sent)} sent, {len(missing)} were not delivered ({summary}): "
-            f"{format_examples(missing)}{first_error}",
+            f"{format_examples(missing)}{first_error}"
         )
     if len(sent) != count:
-        return broken(name, f"{job}: {len(sent)} of its {count} messages were sent when the run ended")
-    return holds(name, f"{job}: {count} sent, each delivered once")
+        return broken(f"{job}: {len(sent)} of its {count} messages were sent when the run ended")
+    return holds(f"{job}: {count} sent, each delivered once")
 
 
 def results(history: History, *, job: str, expected: Sequence[bytes]) -> CheckResult:
     """Check that the caller received the expected results, in any order."""
-    name = "results"
     received = history.results.get(job)
     if received is None:
-        return inconclusive(name, f"{job}: its results were not kept")
+        return inconclusive(f"{job}: its results were not kept")
     missing, unexpected = Counter(expected) - Counter(received), Counter(received) - Counter(expected)
     if missing or unexpected:
         parts = [f"missing {format_examples(list(missing))}"] if missing else []
         parts += [f"unexpected {format_examples(list(unexpected))}"] if unexpected else []
-        return broken(name, f"{job}: {' and '.join(parts)}, of {len(expected)} expected")
-    return holds(name, f"{job}: all {len(expected)} as expected")
+        return broken(f"{job}: {' and '.join(parts)}, of {len(expected)} expected")
+    return holds(f"{job}: all {len(expected)} as expected")
 
 
 def in_order(history: History, *, job: str) -> CheckResult:
@@ -164,21 +160,21 @@ def in_order(history: History, *, job: str) -> CheckResult:
     count = 0
     for entry in job_entries(history, job, EntryKind.DELIVERED):
         if entry.sequence <= highest:
-            return broken("in-order", f"{describe_message(entry)} was delivered after message {highest}")
+            return broken(f"{describe_message(entry)} was delivered after message {highest}")
         highest = entry.sequence
         count += 1
     if count < 2:
-        return inconclusive("in-order", f"{job}: {count} delivered, too few to check the order")
-    return holds("in-order", f"{job}: {count} delivered in the order sent")
+        return inconclusive(f"{job}: {count} delivered, too few to check the order")
+    return holds(f"{job}: {count} delivered in the order sent")
 
 
 def bounded(history: History, *, job: str, limit: int) -> CheckResult:
     """Check that no more than `limit` messages were ever in flight."""
     peak_at, peak = max(_in_flight_levels(history, job), key=lambda level: level[1], default=(0, 0))
     if peak == 0:
-        return inconclusive("bounded", f"{job}: nothing was sent")
+        return inconclusive(f"{job}: nothing was sent")
     explanation = f"{job}: at most {peak} in flight, at {format_seconds(peak_at)}; the limit is {limit}"
-    return broken("bounded", explanation) if peak > limit else holds("bounded", explanation)
+    return broken(explanation) if peak > limit else holds(explanation)
 
 
 def drained(history: History, *, job: str, within_ns: int | None, after: str | None) -> CheckResult:
@@ -188,25 +184,24 @@ def drained(history: History, *, job: str, within_ns: int | None, after: str | N
     be reached at most `within_ns` nanoseconds after the end of the script step named by `after`. The check ignores the
     time before the job sends its first message, even though no messages are in flight then.
     """
-    name = "drained"
     levels = list(_in_flight_levels(history, job))
     if not levels:
-        return inconclusive(name, f"{job}: nothing was sent")
+        return inconclusive(f"{job}: nothing was sent")
     if within_ns is None and after is None:
         remaining = levels[-1][1]
         if remaining:
-            return broken(name, f"{job}: {remaining} still in flight at the end, {format_seconds(history.end_ns)}")
-        return holds(name, f"{job}: nothing in flight since {format_seconds(levels[-1][0])}")
+            return broken(f"{job}: {remaining} still in flight at the end, {format_seconds(history.end_ns)}")
+        return holds(f"{job}: nothing in flight since {format_seconds(levels[-1][0])}")
     window = window_after(history, within_ns, after)
     if window is None:
-        return inconclusive(name, f"{job}: step {after} never ran")
+        return inconclusive(f"{job}: step {after} never ran")
     start = max(window.start, levels[0][0])  # before that, there was nothing to drain
     before = [level for time_ns, level in levels if time_ns <= start]
     samples = [(start, before[-1]), *((time_ns, level) for time_ns, level in levels if time_ns > start)]
     samples = [(time_ns, level) for time_ns, level in samples if time_ns <= window.end]
     if empty := [time_ns for time_ns, level in samples if level == 0]:
-        return holds(name, f"{job}: nothing in flight at {format_seconds(empty[0])}")
-    return missed_deadline(name, f"{job}: always had messages in flight", window, history)
+        return holds(f"{job}: nothing in flight at {format_seconds(empty[0])}")
+    return missed_deadline(f"{job}: always had messages in flight", window, history)
 
 
 def latency(
@@ -217,14 +212,13 @@ def latency(
     Percentiles are computed by the nearest-rank method. The argument `outside` lists faults, and the check ignores
     messages that were in flight during any of those faults.
     """
-    name = "latency"
     faults = [interval for step in outside for interval in history.active.get(step, ())]
     spans = message_spans(history, job, EntryKind.DELIVERED)
     times = durations_outside(spans, faults)
     detail = f"{len(times)} of {len(spans)} messages" + (" outside the faults" if outside else "")
     needed = 100 if p99_ns is not None else 2
     if len(times) < needed:
-        return inconclusive(name, f"{job}: only {detail}; {needed} are needed")
+        return inconclusive(f"{job}: only {detail}; {needed} are needed")
     parts, is_exceeded = [], False
     for label, percent, limit in (("p50", 50, p50_ns), ("p99", 99, p99_ns)):
         if limit is not None:
@@ -232,7 +226,7 @@ def latency(
             parts.append(f"{label} {format_ms(value)} (limit {format_duration(limit)})")
             is_exceeded = is_exceeded or value > limit
     explanation = f"{job}: {', '.join(parts)} over {detail}"
-    return broken(name, explanation) if is_exceeded else holds(name, explanation)
+    return broken(explanation) if is_exceeded else holds(explanation)
 
 
 # -- instances --------------------------------------------------------------------------------------------------------
@@ -244,10 +238,9 @@ def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, af
     The instances must all be registered within `within_ns` nanoseconds of the end of the script step named by `after`.
     A crashed instance does not count as registered, even if its record is still in etcd.
     """
-    name = "registered"
     window = window_after(history, within_ns, after)
     if window is None:
-        return inconclusive(name, f"step {after} never ran")
+        return inconclusive(f"step {after} never ran")
     live: set[tuple[str, str, str]] = set()
     time_ns, index = window.start, 0
     entries = [entry for entry in history.entries if entry.kind in _REGISTRATION_EVENTS]
@@ -259,10 +252,10 @@ def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, af
         missing = {server: size - running[server] for server, size in sizes.items() if running[server] < size}
         if not missing:
             since = f", {format_ms(time_ns - window.start)} after {after or 'the start'}"
-            return holds(name, f"all of {', '.join(sizes)} at {format_seconds(time_ns)}{since}")
+            return holds(f"all of {', '.join(sizes)} at {format_seconds(time_ns)}{since}")
         if index == len(entries) or entries[index].at > window.end:
             summary = ", ".join(f"{count} of {sizes[server]} of {server}" for server, count in missing.items())
-            return missed_deadline(name, f"not registered: {summary}", window, history)
+            return missed_deadline(f"not registered: {summary}", window, history)
         time_ns = entries[index].at
 
 
@@ -288,10 +281,10 @@ def _update_live_instances(entry: Entry, live: set[tuple[str, str, str]]) -> Non
 def no_orphans(history: History) -> CheckResult:
     """Check that no resources are left open at the end of the run."""
     if history.left_open is None:
-        return inconclusive("no-orphans", "open resources were not recorded")
+        return inconclusive("open resources were not recorded")
     if history.left_open:
-        return broken("no-orphans", f"{len(history.left_open)} left open: {format_examples(history.left_open)}")
-    return holds("no-orphans", "nothing was left open")
+        return broken(f"{len(history.left_open)} left open: {format_examples(history.left_open)}")
+    return holds("nothing was left open")
 
 
 def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckResult:
@@ -301,7 +294,6 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
     If `fenced` is true, also check that no worker accepts work from an old leader after that worker has accepted work
     from a newer leader.
     """
-    name = "one-holder"
     latest, leaders, actions = 0, dict[int, str](), 0
     accepted_terms: dict[str, int] = {}
     for entry in history.entries:
@@ -309,23 +301,23 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
             term, previous_term = int(entry.detail), accepted_terms.get(entry.instance, 0)
             if term < previous_term:
                 accepted = f"accepted work from a leader of term {term} at {format_seconds(entry.at)}"
-                return broken(name, f"{server}: {entry.instance} {accepted}, after one of term {previous_term}")
+                return broken(f"{server}: {entry.instance} {accepted}, after one of term {previous_term}")
             accepted_terms[entry.instance] = term
         if entry.server != server or entry.kind not in (EntryKind.ELECTED, EntryKind.LED):
             continue
         term = int(entry.detail)
         leader = f"{entry.instance} of term {term}"
         if leaders.setdefault(term, entry.instance) != entry.instance:
-            return broken(name, f"{server}: {leader} at {format_seconds(entry.at)}; that term is {leaders[term]}'s")
+            return broken(f"{server}: {leader} at {format_seconds(entry.at)}; that term is {leaders[term]}'s")
         if term < latest:
             action = "acted" if entry.kind is EntryKind.LED else "was elected"
             successor = f"{leaders[latest]} had been elected in term {latest}"
-            return broken(name, f"{server}: {leader} {action} at {format_seconds(entry.at)}, after {successor}")
+            return broken(f"{server}: {leader} {action} at {format_seconds(entry.at)}, after {successor}")
         latest = term
         actions += entry.kind is EntryKind.LED
     if not actions:
-        return inconclusive(name, f"{server}: no instance acted as its leader")
-    return holds(name, f"{server}: {actions} actions by {len(leaders)} leaders, each within its own term")
+        return inconclusive(f"{server}: no instance acted as its leader")
+    return holds(f"{server}: {actions} actions by {len(leaders)} leaders, each within its own term")
 
 
 # -- stores -----------------------------------------------------------------------------------------------------------
@@ -333,19 +325,18 @@ def one_holder(history: History, *, server: str, fenced: bool = False) -> CheckR
 
 def store_linearizable(history: History, *, use: str) -> CheckResult:
     """Check that the operations observed by the store's clients are linearizable."""
-    name = "linearizable"
     operations = history.operations.get(use, ())
     ended = sum(operation.returned is not None for operation in operations)
     summary = f"{use}: {ended} operations, and {len(operations) - ended} with an unknown outcome"
     if ended < 10 or not any(operation.kind == "get" and operation.returned is not None for operation in operations):
-        return inconclusive(name, f"{summary}: too few to decide")
+        return inconclusive(f"{summary}: too few to decide")
     finding = linearizable(operations, clock_error=5_000_000)  # the store counts a ttl in whole milliseconds
     if finding.holds:
-        return holds(name, summary)
+        return holds(summary)
     detail = f"key {finding.key!r}" + (f", at or after {_describe_operation(finding.last)}" if finding.last else "")
     if finding.holds is None:
-        return inconclusive(name, f"{summary}: the search gave up at {detail}")
-    return broken(name, f"{summary}: no order of operations explains the results for {detail}")
+        return inconclusive(f"{summary}: the search gave up at {detail}")
+    return broken(f"{summary}: no order of operations explains the results for {detail}")
 
 
 def _describe_operation(operation: Operation) -> str:
@@ -366,17 +357,17 @@ def sometimes(expected_event: ExpectedEvent, history: History) -> CheckResult:
     name = f"sometimes {_describe_event(expected_event)}"
     seen = _occurrences(expected_event, history)
     if not seen:
-        return inconclusive(name, "the event never occurred")
-    return holds(name, _describe_occurrences(seen))
+        return inconclusive("the event never occurred", check=name)
+    return holds(_describe_occurrences(seen), check=name)
 
 
 def never(expected_event: ExpectedEvent, history: History) -> CheckResult:
     name = f"never {_describe_event(expected_event)}"
     seen = _occurrences(expected_event, history)
     if not seen:
-        return holds(name, "the event did not occur")
+        return holds("the event did not occur", check=name)
     subject = describe_message(seen[0]) if seen[0].job else seen[0].instance or seen[0].server
-    return broken(name, f"{_describe_occurrences(seen)}: {subject}")
+    return broken(f"{_describe_occurrences(seen)}: {subject}", check=name)
 
 
 def faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
@@ -386,15 +377,17 @@ def faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
         f"{step} had no effect" for step in steps if step in history.active and not history.touched.get(step)
     ]
     if ineffective:
-        return inconclusive("faults must-bite", ", ".join(ineffective))
-    return holds("faults must-bite", ", ".join(f"{step} affected {history.touched[step]}" for step in steps))
+        return inconclusive(", ".join(ineffective), check="faults must-bite")
+    return holds(", ".join(f"{step} affected {history.touched[step]}" for step in steps), check="faults must-bite")
 
 
 def random_faults_had_effect(steps: Sequence[str], history: History) -> CheckResult:
     """Check that at least one random fault affected a frame, process or request."""
     effective = [step for step in steps if history.touched.get(step)]
     explanation = f"{len(effective)} of {len(steps)} random faults had an effect"
-    return holds("chaos must-bite", explanation) if effective else inconclusive("chaos must-bite", explanation)
+    return (
+        holds(explanation, check="chaos must-bite") if effective else inconclusive(explanation, check="chaos must-bite")
+    )
 
 
 def _occurrences(expected_event: ExpectedEvent, history: History) -> list[Entry]:

@@ -36,6 +36,7 @@ from palm.scenario.checks.guarantees import (
 )
 from palm.scenario.checks.verdict import broken, holds, inconclusive
 from palm.scenario.expectations import (
+    CHECKS,
     AtMostOnce,
     Bounded,
     Check,
@@ -102,15 +103,17 @@ def evaluate_checks(scenario: Scenario, history: History) -> list[CheckResult]:
 def _check_program(name: str, end: ProgramEnd) -> CheckResult:
     starts = f"after {end.starts} start{'' if end.starts == 1 else 's'}"
     if end.error:
-        return broken("program", f"{name} raised {end.error}, {starts}")
+        return broken(f"{name} raised {end.error}, {starts}", check="program")
     if not end.has_ended:
-        return broken("program", f"{name} was still running at the end of the run, {starts}")
-    return holds("program", f"{name} returned {starts}")
+        return broken(f"{name} was still running at the end of the run, {starts}", check="program")
+    return holds(f"{name} returned {starts}", check="program")
 
 
 def _unsupported_calls_result(calls: Sequence[str]) -> CheckResult:
     more = f" (and {len(calls) - 1} more)" if len(calls) > 1 else ""
-    return inconclusive("refused", f"user code behaved differently than it would on real processes: {calls[0]}{more}")
+    return inconclusive(
+        f"user code behaved differently than it would on real processes: {calls[0]}{more}", check="refused"
+    )
 
 
 def jobs_with_checked_results(scenario: Scenario) -> frozenset[str]:
@@ -158,15 +161,13 @@ def _for_each_client(check: Check, jobs: Mapping[str, JobBlock]) -> list[Check]:
 
 def _combine_clients(results: list[CheckResult]) -> CheckResult:
     """Combine the per-client results of one check by returning the worst of them."""
-    verdict = worst_verdict(results)
-    worst = next(result for result in results if result.verdict is verdict)
+    worst = max(results, key=lambda result: result.verdict.severity)
     return worst if len(results) == 1 else replace(worst, why=f"{worst.why} (of {len(results)} clients)")
 
 
 def worst_verdict(results: Iterable[CheckResult]) -> Verdict:
     """Return the worst verdict among the check results. A failed check is worse than an inconclusive one."""
-    verdicts = [result.verdict for result in results]
-    return max(verdicts, key=[Verdict.HOLDS, Verdict.INCONCLUSIVE, Verdict.BROKEN].index, default=Verdict.HOLDS)
+    return max((result.verdict for result in results), key=lambda verdict: verdict.severity, default=Verdict.HOLDS)
 
 
 def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock]) -> CheckResult:
@@ -175,6 +176,13 @@ def run_check(check: Check, history: History, sizes: Mapping[str, int], jobs: Ma
     The argument `sizes` maps each server to its number of instances. If a job is run by several clients, the check must
     refer to just one of them, as in `main[0]`.
     """
+    name = next(name for name, check_type in CHECKS.items() if isinstance(check, check_type))
+    return replace(_call_checker(check, history, sizes, jobs), check=name)
+
+
+def _call_checker(
+    check: Check, history: History, sizes: Mapping[str, int], jobs: Mapping[str, JobBlock]
+) -> CheckResult:
     match check:
         case Conserved(job=None):
             return conserved(
@@ -241,5 +249,4 @@ def _run_custom_check(function: CodeRef, history: History) -> CheckResult:
         problem = describe_error(error, function.file)
     except Exception as error:  # a custom check may raise anything
         raise HarnessError(f"check {function.class_name} raised {describe_error(error, function.file)}") from error
-    verdict = Verdict.BROKEN if problem else Verdict.HOLDS
-    return CheckResult(check="custom", verdict=verdict, why=f"{function.class_name}: {problem or 'passed'}")
+    return broken(f"{function.class_name}: {problem}") if problem else holds(f"{function.class_name}: passed")

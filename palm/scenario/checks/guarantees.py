@@ -35,10 +35,10 @@ def at_most_once(history: History, *, job: str, visits: Mapping[str, int]) -> Ch
         f"{sequence} by {server}" for (server, sequence), count in runs.items() if count > visits.get(server, 0)
     ]
     if repeated:
-        return broken("at-most-once", f"{job}: ran more often than its route allows: {format_examples(repeated)}")
+        return broken(f"{job}: ran more often than its route allows: {format_examples(repeated)}")
     if not runs:
-        return inconclusive("at-most-once", f"{job}: nothing was run")
-    return holds("at-most-once", f"{job}: {len(runs)} executions, none repeated")
+        return inconclusive(f"{job}: nothing was run")
+    return holds(f"{job}: {len(runs)} executions, none repeated")
 
 
 def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> CheckResult:
@@ -46,21 +46,19 @@ def per_key_order(history: History, *, job: str, keys: Sequence[bytes]) -> Check
 
     The argument `keys` holds the key of each message, indexed by the message's sequence number.
     """
-    name = "per-key-order"
     highest: dict[bytes, int] = {}
     delivered = 0
     for entry in job_entries(history, job, EntryKind.DELIVERED):
         key = keys[entry.sequence]
         if entry.sequence <= highest.get(key, -1):
             return broken(
-                name,
-                f"{describe_message(entry)} was delivered after message {highest[key]}, with the same key {key!r:.80}",
+                f"{describe_message(entry)} was delivered after message {highest[key]}, with the same key {key!r:.80}"
             )
         highest[key] = entry.sequence
         delivered += 1
     if delivered == len(highest):
-        return inconclusive(name, f"{job}: {delivered} delivered, no two with the same key")
-    return holds(name, f"{job}: {delivered} delivered, of {len(highest)} keys, in order for each key")
+        return inconclusive(f"{job}: {delivered} delivered, no two with the same key")
+    return holds(f"{job}: {delivered} delivered, of {len(highest)} keys, in order for each key")
 
 
 def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: int) -> CheckResult:
@@ -69,7 +67,6 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
 
     A message that an overloaded server rejects before its deadline does not count as having expired early.
     """
-    name = "deadline-honest"
     sent = {entry.sequence: entry.at for entry in job_entries(history, job, EntryKind.SENT)}
     max_elapsed_ns = 0
     for entry in job_entries(history, job, *ENDS):
@@ -77,21 +74,19 @@ def deadline_honest(history: History, *, job: str, deadline_ns: int, grace_ns: i
         max_elapsed_ns = max(max_elapsed_ns, elapsed_ns)
         if elapsed_ns > deadline_ns + grace_ns:
             return broken(
-                name,
                 f"{describe_message(entry)} ended as {entry.kind.value} after {format_ms(elapsed_ns)}: "
-                f"{_describe_deadline(deadline_ns)}",
+                f"{_describe_deadline(deadline_ns)}"
             )
         if entry.kind is EntryKind.EXPIRED and elapsed_ns < deadline_ns and entry.detail != OVERLOADED:
             return broken(
-                name,
                 f"{describe_message(entry)} expired after {format_ms(elapsed_ns)}, which is too early: "
-                f"{_describe_deadline(deadline_ns)}",
+                f"{_describe_deadline(deadline_ns)}"
             )
     unfinished = [sequence for sequence, at in sent.items() if history.end_ns - at > deadline_ns + grace_ns]
     if unfinished:
-        return broken(name, f"{job}: never ended, though their deadline has passed: {format_examples(unfinished)}")
+        return broken(f"{job}: never ended, though their deadline has passed: {format_examples(unfinished)}")
     return holds(
-        name, f"{job}: the slowest message ended after {format_ms(max_elapsed_ns)}; {_describe_deadline(deadline_ns)}"
+        f"{job}: the slowest message ended after {format_ms(max_elapsed_ns)}; {_describe_deadline(deadline_ns)}"
     )
 
 
@@ -104,7 +99,6 @@ def goodput(history: History, *, job: str, min_rate: Rate, during: str | None) -
 
     The rate is averaged over the whole job, or over the time when the fault named by `during` was active.
     """
-    name = "goodput"
     times = [entry.at for entry in job_entries(history, job, EntryKind.DELIVERED)]
     if during is not None:
         spans = [(span.start, span.end) for span in history.active.get(during, ()) if span.end > span.start]
@@ -112,25 +106,20 @@ def goodput(history: History, *, job: str, min_rate: Rate, during: str | None) -
         sent = [entry.at for entry in job_entries(history, job, EntryKind.SENT)]
         spans = [(sent[0], times[-1])] if sent and times and times[-1] > sent[0] else []
     if not spans:
-        return inconclusive(
-            name, f"{job}: " + ("nothing was delivered" if during is None else f"{during} was never active")
-        )
+        return inconclusive(f"{job}: " + ("nothing was delivered" if during is None else f"{during} was never active"))
     span_ns = sum(end - start for start, end in spans)
     count = sum(start <= at <= end for at in times for start, end in spans)
     period = f"in {format_seconds(span_ns)}" + (f" of {during}" if during else "")
     explanation = (
         f"{job}: {count} delivered {period}; the minimum is {min_rate.count} in {format_duration(min_rate.per_ns)}"
     )
-    return (
-        holds(name, explanation) if count * min_rate.per_ns >= min_rate.count * span_ns else broken(name, explanation)
-    )
+    return holds(explanation) if count * min_rate.per_ns >= min_rate.count * span_ns else broken(explanation)
 
 
 def stale_route(history: History, *, server: str | None, within_ns: int) -> CheckResult:
     """Check that no server instance processes a message more than `within_ns` nanoseconds after the instance was
     removed from the registry.
     """
-    name = "stale-route"
     removed_at: dict[tuple[str, str], int] = {}
     removals = 0
     for entry in history.entries:
@@ -144,12 +133,10 @@ def stale_route(history: History, *, server: str | None, within_ns: int) -> Chec
             removed_at.pop(incarnation, None)
         elif entry.kind is EntryKind.HANDLING and entry.at > removed_at.get(incarnation, entry.at) + within_ns:
             since = format_ms(entry.at - removed_at[incarnation])
-            return broken(
-                name, f"{describe_message(entry)} ran at {entry.instance}, {since} after it left the registry"
-            )
+            return broken(f"{describe_message(entry)} ran at {entry.instance}, {since} after it left the registry")
     if not removals:
-        return inconclusive(name, "no instance left the registry")
-    return holds(name, f"{removals} left the registry, and ran no message more than {format_duration(within_ns)} later")
+        return inconclusive("no instance left the registry")
+    return holds(f"{removals} left the registry, and ran no message more than {format_duration(within_ns)} later")
 
 
 def converged(history: History, *, within_ns: int, after: str | None) -> CheckResult:
@@ -157,22 +144,20 @@ def converged(history: History, *, within_ns: int, after: str | None) -> CheckRe
 
     The caches must all be up to date within `within_ns` nanoseconds of the end of the script step named by `after`.
     """
-    name = "converged"
     span = window_after(history, within_ns, after)
     if span is None:
-        return inconclusive(name, f"step {after} never ran")
+        return inconclusive(f"step {after} never ran")
     comparisons = [entry for entry in history.entries if entry.kind in (EntryKind.CONVERGED, EntryKind.DIVERGED)]
     if not comparisons:
-        return inconclusive(name, "registry views were not recorded")
+        return inconclusive("registry views were not recorded")
     before = [entry for entry in comparisons if entry.at <= span.start]
     stale: Entry | None = None
     for entry in [*before[-1:], *(entry for entry in comparisons if span.start < entry.at <= span.end)]:
         if entry.kind is EntryKind.CONVERGED:
             at = max(entry.at, span.start)
             return holds(
-                name,
-                f"all views agreed at {format_seconds(at)}, {format_ms(at - span.start)} after {after or 'the start'}",
+                f"all views agreed at {format_seconds(at)}, {format_ms(at - span.start)} after {after or 'the start'}"
             )
         stale = entry
     detail = stale.detail if stale is not None else "no views were recorded"
-    return missed_deadline(name, f"views differ: {detail}", span, history)
+    return missed_deadline(f"views differ: {detail}", span, history)

@@ -23,6 +23,10 @@ class Verdict(Enum):
     def exit_code(self) -> int:
         return {"holds": 0, "broken": 1, "inconclusive": 2}[self.value]
 
+    @property
+    def severity(self) -> int:
+        return ("holds", "inconclusive", "broken").index(self.value)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class CheckResult:
@@ -31,6 +35,7 @@ class CheckResult:
     """
 
     check: str
+    """The name of the check. `run_check` fills it in for the checks that a scenario can list."""
     verdict: Verdict
     why: str
     subject: str = ""
@@ -87,7 +92,7 @@ def window_after(history: History, within_ns: int | None, after: str | None) -> 
     return Interval(start, history.end_ns if within_ns is None else start + within_ns)
 
 
-def missed_deadline(name: str, problem: str, window: Interval, history: History) -> CheckResult:
+def missed_deadline(problem: str, window: Interval, history: History) -> CheckResult:
     """Return the result of a check whose expected event did not occur within the time interval `window`.
 
     The result is normally a failure. However, the result is inconclusive if the run ended before the end of the
@@ -95,8 +100,8 @@ def missed_deadline(name: str, problem: str, window: Interval, history: History)
     """
     span = f"from {format_seconds(window.start)} to {format_seconds(window.end)}"
     if history.end_ns < window.end:
-        return inconclusive(name, f"{problem}, {span}; the run ended at {format_seconds(history.end_ns)}")
-    return broken(name, f"{problem}, {span}")
+        return inconclusive(f"{problem}, {span}; the run ended at {format_seconds(history.end_ns)}")
+    return broken(f"{problem}, {span}")
 
 
 def describe_message(entry: Entry) -> str:
@@ -111,13 +116,13 @@ def format_ms(ns: int) -> str:
     return f"{ns / 1_000_000:.3f}ms"
 
 
-def holds(check: str, explanation: str) -> CheckResult:
+def holds(explanation: str, *, check: str = "") -> CheckResult:
     return CheckResult(check=check, verdict=Verdict.HOLDS, why=explanation)
 
 
-def broken(check: str, explanation: str) -> CheckResult:
+def broken(explanation: str, *, check: str = "") -> CheckResult:
     return CheckResult(check=check, verdict=Verdict.BROKEN, why=explanation)
 
 
-def inconclusive(check: str, explanation: str) -> CheckResult:
+def inconclusive(explanation: str, *, check: str = "") -> CheckResult:
     return CheckResult(check=check, verdict=Verdict.INCONCLUSIVE, why=explanation)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from functools import partial
 from typing import NoReturn
 
 from palm.scenario.actions.processes import MarkFault
@@ -10,20 +11,6 @@ from palm.scenario.primitives import ActionResult, Undo
 from palm.sim.history import Entry
 from palm.sim.host import Host
 from palm.sim.user_code.sandbox import running_process
-
-
-class SimUserCode:
-    """Crashes or pauses a user's function in the simulator, by implementing `palm.scenario.primitives.UserCode`."""
-
-    def __init__(self, host: Host) -> None:
-        self._host = host
-
-    def crash(self) -> NoReturn:
-        self._host.crash()
-        self._host.stacks.abandon()
-
-    def pause(self, duration: int) -> None:
-        self._host.pause(duration)
 
 
 class MarkFaults:
@@ -47,4 +34,9 @@ class MarkFaults:
                 self._hits[step] += 1
                 host = running_process()  # an instance's process or one of its children
                 assert isinstance(host, Host), "marks are only reached by user code in a simulated process"
-                fault.inject(entry.server, SimUserCode(host))
+                fault.inject(entry.server, partial(_crash, host), host.pause)
+
+
+def _crash(host: Host) -> NoReturn:
+    host.crash()
+    host.stacks.abandon()
