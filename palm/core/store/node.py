@@ -97,6 +97,7 @@ class StoreNode:
         key: str,
         inner_watches_siblings: bool = False,
         inner_publishes_role: bool = False,
+        denial_reason: Callable[[Header], str] | None = None,
     ) -> None:
         self.inner = inner
         self.replica = replica
@@ -135,7 +136,7 @@ class StoreNode:
         """The peers to which the wrapped server state machine (`inner`) has opened a connection. The store shares those
         connections with the server, and must not close them.
         """
-        self.denial_reason: Callable[[Header], str] = lambda header: ""
+        self.denial_reason = denial_reason or (lambda header: "")
         """A function that takes a message header and returns the reason why the sender may not use the store, or "" if
         access is allowed.
         """

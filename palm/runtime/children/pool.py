@@ -70,6 +70,8 @@ class ChildPool:
         on_begin: Callable[[Header, int, int], None] | None,
         create_stream: Callable[[Header, int], ResultStream],
         on_start_result: Callable[[str], None],
+        occupied: Callable[[str, int], None],
+        marks: MarkCallback | None,
     ) -> None:
         """Create an empty pool.
 
@@ -90,13 +92,13 @@ class ChildPool:
         self.log_buffer = log_buffer
         self.on_begin = on_begin
         self.create_stream = create_stream
-        self.occupied: Callable[[str, int], None] = lambda function, since: None
+        self.occupied = occupied
         """Called periodically while a call has been running for longer than `LONG_CALL_NS`. The arguments are the user
         function and the start time of its call.
         """
         self._on_start_result = on_start_result
         self._has_long_call = self._is_watching = False
-        self.marks: MarkCallback = lambda name, header, sequence: None
+        self.marks: MarkCallback = marks or (lambda name, header, sequence: None)
         """Called when user code calls `self.mark(name)`, which labels a point for fault injection."""
         self._members: dict[_PooledChild, None] = {}
         """The child processes that are running or starting."""
