@@ -27,9 +27,10 @@ MAX_SIMULATED_S = 5
 class Served(NamedTuple):
     script: str
     """`file.py`, which calls `run_server`, or `file.py:Class`, which is served under the class's name."""
-    options: tuple[str, ...] = ()
-    """Options for `palm run`."""
     instances: int = 2
+    """The number of instances in the simulator."""
+    processes: int = 1
+    """The number of real ones."""
 
 
 class Example(NamedTuple):
@@ -190,7 +191,6 @@ def errors(client: Client) -> None:
     ]
 
 
-WORKERS = ("--workers", "2")
 NUMBERS, WORK = Served("source/parity.py"), Served("source/work.py")
 NEXMARK = [Served(f"nexmark/queries.py:{name}") for name in ("Bids", "Auctions", "Highest", "Hottest")]
 FLOW = [Served(f"flow/words.py:{name}") for name in ("Lines", "Tee", "Words")]
@@ -200,18 +200,20 @@ RUNS: dict[str, list[Example]] = {
     "text": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     "chain": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     # fragile.py is tested by scenarios/butterfly/poison.yaml.
-    "parallel": [Example([Served("parallel/primes.py", WORKERS, 3)], parallel)],
-    "risk": [Example([Served("risk/futures.py", WORKERS, 3)], risk, (8,))],
-    "reduce": [Example([Served("reduce/words.py:Words"), Served("reduce/words.py:Count", WORKERS, 3)], reduce)],
+    "parallel": [Example([Served("parallel/primes.py", instances=3, processes=3)], parallel)],
+    "risk": [Example([Served("risk/futures.py", instances=3, processes=3)], risk, (8,))],
+    "reduce": [
+        Example([Served("reduce/words.py:Words"), Served("reduce/words.py:Count", instances=3, processes=3)], reduce)
+    ],
     # The Stuck server is tested by scenarios/scatter/silent-shard.yaml.
     "scatter": [
-        Example([Served("scatter/search.py", WORKERS, 3)], search),
-        Example([Served("scatter/words.py", WORKERS, 3)], words),
+        Example([Served("scatter/search.py", instances=3, processes=3)], search),
+        Example([Served("scatter/words.py", instances=3, processes=3)], words),
     ],
     "source": [Example([NUMBERS, WORK], source)],
     "sink": [Example([NUMBERS, WORK, Served("sink/pairs.py"), Served("sink/pairs.py:Book")], sink)],
     "flow": [Example(FLOW, flow)],
-    "store": [Example([Served("store/guests.py", WORKERS)], store)],
+    "store": [Example([Served("store/guests.py", processes=2)], store)],
     "sessions": [Example([Served("sessions/basket.py")], sessions)],
     "async": [Example([Served("async/desk.py"), Served("async/stock.py")], asks)],
     "upgrade": [Example([Served("upgrade/greet.py")], upgrade)],
@@ -259,11 +261,14 @@ def test_the_example_in_the_simulator(name: str) -> None:
 
 @pytest.mark.parametrize("name", ALL)
 def test_the_example_with_processes(name: str) -> None:
-    """The servers are started with `palm run`, as in examples/README.md."""
+    """The servers are started with `palm run`, as in examples/README.md, but one at a time and not with `--workers`,
+    whose new interpreters would take most of the time.
+    """
     servers, use, _ = ALL[name]
     with cluster() as deployment:
         for served in servers:
-            deployment.serve(*served.options, script=str(EXAMPLES / served.script))
+            for _ in range(served.processes):
+                deployment.serve(script=str(EXAMPLES / served.script))
         with Client(deployment.endpoint, timeout=60) as client:
             use(client)
 

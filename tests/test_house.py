@@ -14,6 +14,8 @@ from pathlib import Path
 import grimp
 import pytest
 
+from tests.support.type_check import run_mypy
+
 ROOT = Path(__file__).resolve().parents[1]
 SANS_IO_PACKAGES = ("core", "ports", "runtime")
 # Local paths and package registry hosts both tie a file to one machine.
@@ -113,8 +115,7 @@ def test_ruff_is_clean() -> None:
 
 def test_types_are_strict() -> None:
     """`mypy --strict` passes, and no name is used that macOS lacks."""
-    # Use a cache per platform, because each run would invalidate a shared one.
-    checked = run("mypy", "--platform=darwin", "--cache-dir=.mypy_cache/darwin")
+    checked = run_mypy()
     assert checked.returncode == 0, checked.stdout
     # That run skips Linux-only code. It is in only a few files, which can be checked without their imports.
     linux = [str(path) for path in python_files("palm") if "sys.platform" in path.read_text()]

@@ -38,7 +38,7 @@ def test_servers_and_clients_append_to_one_recording(tmp_path: Path) -> None:
     assert all(local and took > 0 for local, took in delays(processes)) and list(delays(processes))
     found = calibrate(processes)
     assert len(found.servers["letters"].service.samples) == COUNT
-    assert found.servers["letters"].service.measured_quantile(0.5) >= 2_000_000  # the function sleeps for 2 ms
+    assert found.servers["letters"].service.measured_quantile(0.5) >= 10_000_000  # the function sleeps for 10 ms
 
 
 def test_unwritable_recording_fails_at_startup(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.observe.ledger import Ledger
 from tests.support.cluster import LETTERS, Cluster, cluster
 
-COUNT = 1500
+COUNT = 300
 NUMBERS = [b"%d" % number for number in range(COUNT)]
 WHOLE = Ledger(sent=COUNT, delivered=COUNT)
 

@@ -28,6 +28,8 @@ ROOT = Path(__file__).resolve().parents[2]
 DEPLOY = ROOT / "deploy"
 START_S = 120.0
 """Containers start in any order, and restart if their registry is not up yet."""
+POLL_INTERVAL_S = 1.0
+"""For conditions that start a process each time."""
 
 
 def shout(url: str, token: str) -> bytes:
@@ -71,7 +73,7 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
         compose("up", "--detach", "--no-build")
         names = compose("ps", "-q").split()
         wait_until(lambda: shout(f"http://127.0.0.1:{port}", "secret") == b"HELLO!", START_S, lambda: compose("logs"))
-        wait_until(are_well, START_S, lambda: f"{states()}")
+        wait_until(are_well, START_S, lambda: f"{states()}", every_s=POLL_INTERVAL_S)
         compose("stop")
         assert {name: state["ExitCode"] for name, state in states().items()} == dict.fromkeys(
             ("registry", "server", "gateway"), 0
@@ -169,7 +171,7 @@ def test_kubernetes_manifests_start_a_working_cluster(image: str, tmp_path: Path
         assert not gateway.passes("readinessProbe") and not server.passes("readinessProbe")
         etcd = stack.enter_context(pod(network, workloads["etcd"], etcd_image(), {}))
         for one in (etcd, gateway, server):
-            wait_until(lambda one=one: one.passes("readinessProbe"), START_S, one.logs)
+            wait_until(lambda one=one: one.passes("readinessProbe"), START_S, one.logs, every_s=POLL_INTERVAL_S)
         assert server.passes("startupProbe") and server.passes("livenessProbe") and server.waits_for_nothing()
         assert shout(gateway.url(8080), "secret") == b"HELLO!"
         assert (server.stop(), gateway.stop()) == (0, 0)

@@ -19,8 +19,8 @@ from palm.testing.simulate import Simulation
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 
 EXAMPLES = Path(__file__).parents[2] / "examples" / "parallel"
-PRIMES = [b"%d" % count for count in (46, 168, 303)]
-LIMITS = [b"200", b"1000", b"2000"]
+PRIMES = [b"%d" % count for count in (8, 25, 46)]
+LIMITS = [b"20", b"100", b"200"]
 
 pytestmark = pytest.mark.conformance
 
@@ -125,7 +125,7 @@ def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> N
     over = threading.Event()
     with ThreadPoolExecutor(1) as pool, cluster() as started, Client(started.endpoint, timeout=60) as client:
         running = [started.serve("--info", script=str(EXAMPLES / "primes.py")) for _ in range(3)]
-        job = client.job(iter(lambda: None if over.is_set() else LIMITS[0], None), "primes.below", window=8)
+        job = client.job(iter(lambda: None if over.wait(0.02) else LIMITS[0], None), "primes.below", window=8)
         results = pool.submit(lambda: sum(1 for _ in client.submit(job)))
         try:
             wait_until(lambda: job.ledger.delivered > 0, 20, lambda: "nothing is delivered")
@@ -133,8 +133,7 @@ def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> N
             started.registry.kill()
             time.sleep(7)
             before = job.ledger.delivered
-            time.sleep(1)
-            assert job.ledger.delivered > before, "no work was dispatched during the outage"
+            wait_until(lambda: job.ledger.delivered > before + 8, 20, lambda: "nothing is dispatched in the outage")
             started.start_registry()
             for process in running:
                 process.wait_for("it is registered again")

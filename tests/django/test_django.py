@@ -11,6 +11,8 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from tests.support.users_project import PYTEST
+
 pytest.importorskip("pytest_django")
 
 PROJECT = Path(__file__).with_name("project")
@@ -20,7 +22,7 @@ EXAMPLE = Path(__file__).parents[2] / "examples/django_shop"
 def run_pytest(folder: Path, *options: str, **variables: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "PALM_"))}
     environment |= variables | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-m", "pytest", "-q", "-p", "pytest_django.plugin", "-p", "no:cacheprovider", *options]
+    command = [sys.executable, "-c", PYTEST, "-q", "-p", "pytest_django.plugin", "-p", "no:cacheprovider", *options]
     ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
 

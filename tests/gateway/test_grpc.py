@@ -114,13 +114,14 @@ async def test_job_returns_an_outcome_for_each_message(served: Served) -> None:
 
 @in_loop
 async def test_unread_results_stop_the_source(served: Served) -> None:
-    """The source stops well before its 200 MB are sent. All results arrive once the client reads on."""
-    read = 0
+    """The source stops well before its 200 MB are sent. It continues when the client reads on."""
+    read, count = 0, 2_000
 
     async def messages() -> AsyncIterator[pb.Message]:
         nonlocal read
-        for read in range(2_000):
-            yield message(b"x" * 100_000, *(["letters.echo"] if not read else []))
+        while read < count:
+            read += 1
+            yield message(b"x" * 100_000, *(["letters.echo"] if read == 1 else []))
 
     async with stub(served) as client:
         results = aiter(client.job(messages()))
@@ -130,8 +131,9 @@ async def test_unread_results_stop_the_source(served: Served) -> None:
             before = read
             await asyncio.sleep(1)
         assert read < 1_500
+        count = read + 100
         rest = [len(result.result) async for result in results]
-        assert rest == [100_000] * 1_999
+        assert rest == [100_000] * (count - 1)
 
 
 @in_loop

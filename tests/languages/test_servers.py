@@ -13,6 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
 
@@ -28,6 +29,7 @@ from palm.net.children.python import PythonAdapter
 from palm.ports.child import ChildConfig, ChildMessages
 from palm.wire import worker
 from palm.wire.worker_messages import FunctionRequest, OutcomesReady, WorkerReady
+from tests.conformance.test_child_processes_real import state_of
 from tests.conformance.test_stores_real import replica_set
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
@@ -255,8 +257,10 @@ def test_cpu_bound_function_does_not_block_other_messages(client: Client) -> Non
     """Messages handed to the same process move to another one."""
     quick = [b"0"] * 300
     assert list(client.map(quick, "odd.busy")) == quick
-    results = list(client.map([*quick[:40], b"3000", *quick], "odd.busy"))
-    assert len(results) == 341 and results[-1] == b"3000"
+    job = client.job([*quick[:40], b"3600000", *quick], "odd.busy", deadline=3600)
+    assert list(islice(client.submit(job), 340)) == [b"0"] * 340
+    job.cancel()
+    wait_until(lambda: state_of(client, "odd") == "idle", 60, lambda: "the cancelled call was not stopped")
 
 
 def test_results_are_exact_while_processes_are_killed(served: Served, client: Client, language: Language) -> None:

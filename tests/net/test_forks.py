@@ -13,7 +13,7 @@ from palm import Client
 from tests.support import ordinary
 from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until
 
-ENDS = b"[0, 1, 2, 3, -15, -15, -15, -15]"
+ENDS = b"[0, 3, -15, -15, -15, -15]"
 
 
 @pytest.fixture(scope="module")

@@ -182,12 +182,14 @@ def cluster(registry: Literal["embedded"] | Flavour = "embedded") -> Iterator[Cl
         yield new_cluster
 
 
-def wait_until(condition: Callable[[], bool], within_s: float, describe_failure: Callable[[], str]) -> None:
+def wait_until(
+    condition: Callable[[], bool], within_s: float, describe_failure: Callable[[], str], every_s: float = 0.02
+) -> None:
     """Poll until `condition` holds, and fail with `describe_failure()` after `within_s`."""
     end = time.monotonic() + within_s
     while not condition():
         assert time.monotonic() < end, describe_failure()
-        time.sleep(0.02)
+        time.sleep(every_s)
 
 
 def is_alive(pid: int) -> bool:

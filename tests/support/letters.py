@@ -34,8 +34,8 @@ class Letters(RegisteredServer):
         return message
 
     def step(self, message: bytes) -> bytes:
-        """Take 2 ms."""
-        time.sleep(0.002)
+        """Take 10 ms, so that a job of few messages lasts long enough for a fault."""
+        time.sleep(0.01)
         return message
 
     def attend(self, message: bytes) -> None:

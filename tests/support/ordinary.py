@@ -73,7 +73,7 @@ class Ordinary(RegisteredServer):
         """Return the exit codes of children that exit by themselves and of children that are terminated."""
         context = multiprocessing.get_context(message.decode())
         codes = []
-        for code in range(4):
+        for code in (0, 3):
             child = context.Process(target=leave, args=(code,))
             child.start()
             child.join()

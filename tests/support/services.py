@@ -1,7 +1,7 @@
 """Fixtures for real PostgreSQL, PgBouncer, Redis and Kafka servers on free loopback ports.
 
-PostgreSQL and Kafka are slow to start, so all test processes of a run share one of each. The first test that needs a
-server starts it, and it stops when pytest exits. A test is skipped if its server is not installed, except in CI.
+PostgreSQL is slow to start, so all test processes of a run share one server. The first test that needs it starts it,
+and it stops when pytest exits. A test is skipped if its server is not installed, except in CI.
 """
 
 from __future__ import annotations
@@ -94,10 +94,37 @@ def redis_url(tmp_path: Path) -> Iterator[str]:
         yield f"redis://127.0.0.1:{port}"
 
 
-@pytest.fixture(scope="session")
-def kafka_servers() -> str:
-    """The address of the shared Kafka broker. Tests must use topics and consumer groups of their own."""
-    return f"127.0.0.1:{_shared('kafka', _start_kafka)}"
+@pytest.fixture(scope="module")
+def kafka_servers() -> Iterator[str]:
+    """The address of a Kafka broker. It stops after the module's tests, because it uses CPU time even while idle."""
+    program = shutil.which("java") if any(KAFKA_JARS.glob("kafka_*.jar")) else None
+    java = [_installed(program, "Kafka is not installed (it needs Java, Maven and `bash tools/fetch_kafka.sh`)")]
+    java += ["-Xms256m", "-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+    java += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote", "-cp", f"{KAFKA_JARS}/*"]
+    port, controller = free_ports(2)
+    folder = Path(tempfile.mkdtemp(prefix="palm-kafka-"))
+    (folder / "kafka.properties").write_text(
+        f"""
+        process.roles=broker,controller
+        node.id=1
+        controller.quorum.voters=1@127.0.0.1:{controller}
+        controller.listener.names=CONTROLLER
+        listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
+        log.dirs={folder}/data
+        auto.create.topics.enable=false
+        offsets.topic.replication.factor=1
+        offsets.topic.num.partitions=1
+        group.initial.rebalance.delay.ms=0
+        log.cleaner.dedupe.buffer.size=4194304
+        """
+    )
+    _run([*java, "kafka.tools.StorageTool", "format", "-t", "cGFsbS10ZXN0LWJyb2tlcg", "-c", "kafka.properties"], folder)
+    from confluent_kafka.admin import AdminClient
+
+    settings = {"bootstrap.servers": f"127.0.0.1:{port}", "enable.metrics.push": False, "log_level": 0}
+    with _running([*java, "kafka.Kafka", "kafka.properties"], folder, ready_line=""):
+        AdminClient(settings | {"reconnect.backoff.max.ms": 200}).list_topics(timeout=START_S)
+        yield f"127.0.0.1:{port}"
 
 
 def _start_postgres(folder: Path) -> int:
@@ -145,35 +172,6 @@ def _running(command: list[str], folder: Path, ready_line: str) -> Iterator[None
         os.killpg(watchdog.pid, 9)  # PostgreSQL's other processes exit when they notice
         watchdog.wait()
         shutil.rmtree(folder, ignore_errors=True)
-
-
-def _start_kafka(folder: Path) -> int:
-    program = shutil.which("java") if any(KAFKA_JARS.glob("kafka_*.jar")) else None
-    java = [_installed(program, "Kafka is not installed (it needs Java, Maven and `bash tools/fetch_kafka.sh`)")]
-    java += ["-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xshare:auto", "-cp", f"{KAFKA_JARS}/*"]
-    port, controller = free_ports(2)
-    (folder / "kafka.properties").write_text(
-        f"""
-        process.roles=broker,controller
-        node.id=1
-        controller.quorum.voters=1@127.0.0.1:{controller}
-        controller.listener.names=CONTROLLER
-        listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
-        log.dirs={folder}/data
-        auto.create.topics.enable=false
-        offsets.topic.replication.factor=1
-        offsets.topic.num.partitions=1
-        group.initial.rebalance.delay.ms=0
-        log.cleaner.dedupe.buffer.size=4194304
-        """
-    )
-    _run([*java, "kafka.tools.StorageTool", "format", "-t", "cGFsbS10ZXN0LWJyb2tlcg", "-c", "kafka.properties"], folder)
-    _spawn([*java, "kafka.Kafka", "kafka.properties"], folder, "KILL")
-    from confluent_kafka.admin import AdminClient
-
-    settings = {"bootstrap.servers": f"127.0.0.1:{port}", "enable.metrics.push": False, "log_level": 0}
-    AdminClient(settings | {"reconnect.backoff.max.ms": 200}).list_topics(timeout=START_S)
-    return port
 
 
 def _shared(name: str, start: Callable[[Path], int]) -> int:

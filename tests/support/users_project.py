@@ -14,12 +14,15 @@ ROOT = Path(__file__).parents[2]
 # An installed PALM loads its plugin through the entry point, but one that is only on the path does not.
 PLUGIN = [] if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else ["-p", "palm.testing.plugin"]
 
+PYTEST = "import gc; gc.set_threshold(50_000); import pytest; code = pytest.main(); gc.freeze(); raise SystemExit(code)"
+"""A program that does what `-m pytest` does, without the garbage collections that take a quarter of a short run."""
+
 
 def command(folder: Path, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
     program, *arguments = shlex.split(line)
-    module = ["pytest", *PLUGIN, "-p", "no:cacheprovider"] if program == "pytest" else [program]
+    start = ["-c", PYTEST, *PLUGIN, "-p", "no:cacheprovider"] if program == "pytest" else ["-m", program]
     return subprocess.run(
-        [sys.executable, "-m", *module, *arguments],
+        [sys.executable, *start, *arguments],
         cwd=folder,
         env={**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "COLUMNS": "200"},
         input=stdin,

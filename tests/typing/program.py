@@ -1,5 +1,7 @@
 """A user's program for strict type checkers. They must report exactly the lines that end in the marker comment."""
 
+# mypy: warn-unreachable
+
 from __future__ import annotations
 
 import dataclasses
