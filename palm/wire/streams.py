@@ -48,6 +48,8 @@ class Request(msgspec.Struct, gc=False):
     `sequences`, so that consecutive lines of a file have the same record.
     """
     sequences: list[int] = []
+    accepts_bare_results: bool = False
+    """Whether the reply may have an event's only result without a tuple, which release 0.3.0 cannot decode."""
 
 
 class Description(msgspec.Struct):
@@ -79,7 +81,7 @@ class Reply(msgspec.Struct, gc=False):
     answered: int = 0
     keys: list[bytes] = []
     times_us: list[int] = []
-    results: list[tuple[bytes, ...]] = []
+    results: list[bytes | tuple[bytes, ...]] = []
     states: list[bytes | None] = []
     next_raises: bool = False
 

@@ -180,14 +180,14 @@ class _KeyedStage:
                 f"returned a {type(returned).__name__}; it must return a pair, as in `return state, result`"
             )
         state, result = returned
+        results: bytes | tuple[bytes, ...] = ()
         if isinstance(result, list) or hasattr(result, "__next__"):
             results = tuple(_as_bytes(self._encode_result(value), "result") for value in result if value is not None)
             call.results_bytes += sum(map(len, results))
-        elif result is None:
-            results = ()
-        else:
-            results = (_as_bytes(self._encode_result(result), "result"),)
-            call.results_bytes += len(results[0])
+        elif result is not None:
+            only = _as_bytes(self._encode_result(result), "result")
+            results = only if call.request.accepts_bare_results else (only,)
+            call.results_bytes += len(only)
         encoded = None if state is None else _as_bytes(self._encode_state(state), "state")
         call.reply.states[call.request.slots[index]] = encoded
         call.reply.results.append(results)

@@ -72,7 +72,7 @@ class Event(msgspec.Struct, gc=False):
     key: bytes = b""
     time_us: int = 0
     states: Sequence[State] = ()
-    results: Sequence[bytes] = ()
+    results: bytes | tuple[bytes, ...] = ()
     error: PalmError | None = None
 
 
@@ -177,7 +177,7 @@ class _Partition:
         records, ids = [event.record for event in sent], [event.id for event in sent]
         records = records[:1] if records.count(records[0]) == len(records) else records
         sequences = [event.sequence or 0 for event in sent]
-        return Request(self._operation, ids, payloads, counts, indexes, states, records, sequences)
+        return Request(self._operation, ids, payloads, counts, indexes, states, records, sequences, True)
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):

@@ -70,8 +70,7 @@ class StatelessStages:
         inputs = Inputs(range(len(events)), ids, payloads, _forms_of(events), records)
         endings, self.gives = self._job.send(self._route, inputs)
         for event, ending in zip(events, endings, strict=True):
-            event.error = ending if isinstance(ending, PalmError) else None
-            event.results = results_of(ending)
+            event.error, event.results = (ending, ()) if isinstance(ending, PalmError) else (None, ending)
         _restore_digits(self._job, self.index + len(self._route) - 1, events)
         return _results_of(events)
 
@@ -374,7 +373,7 @@ def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None
         return
     for event in events if job.shared.types.may_lose_digits(b" ".join([event.payload for event in events])) else ():
         if event.payload.startswith(b"{") and job.shared.types.may_lose_digits(event.payload):
-            event.results = tuple(restore_numbers(result, event.payload) for result in event.results)
+            event.results = tuple(restore_numbers(result, event.payload) for result in results_of(event.results))
 
 
 def _forms_of(events: list[Event]) -> str:
@@ -390,11 +389,12 @@ def _results_of(events: list[Event]) -> list[Event]:
     """
     next_events = []
     for event in events:
-        if len(event.results) == 1:
-            next_events.append(Event(event.sequence, event.id, event.results[0], event.record))
+        if isinstance(results := event.results, bytes):
+            next_events.append(Event(event.sequence, event.id, results, event.record))
         else:
             next_events += [
-                Event(event.sequence, f"{event.id}#{n}", result, event.record) for n, result in enumerate(event.results)
+                Event(event.sequence, event.id if len(results) == 1 else f"{event.id}#{n}", result, event.record)
+                for n, result in enumerate(results)
             ]
     return next_events
 
