@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from palm import HandlerFailed, ReduceServer, RegisteredServer
@@ -82,3 +84,16 @@ def test_large_table_waits_for_the_next_messages(fault: str, monkeypatch: pytest
     ]
     assert tuple(job.ledger) == (60, 59, 1, 0, 0, 0)
     assert fault or spans == [range(1), range(1, 13), range(14, 60)]
+
+
+class Uneven(RegisteredServer):
+    def echo(self, message):
+        time.sleep(0.03 if int(message) % 50 == 49 else 0.0005)
+        return message
+
+
+def test_slow_message_does_not_reorder_the_messages_behind_it() -> None:
+    """They go back to the queue so that other jobs can run. Each one out of order would cost a reducer a table."""
+    messages = [b"%d" % n for n in range(200)]
+    with simulate(Uneven, name="uneven", seed=1) as sim:
+        assert list(sim.client().map(messages, "uneven.echo")) == messages
