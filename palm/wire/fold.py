@@ -7,11 +7,12 @@ results can be joined into one payload without being decoded.
 from __future__ import annotations
 
 from itertools import chain, repeat
-from typing import Any, Iterator, Sequence
+from typing import Any, Iterable, Iterator, Sequence
 
 from google.protobuf.message import DecodeError
 
-from palm.core.reduction.folding import MAX_KEYS, FoldEntry, Table, TableCodec
+from palm.core.reduction.folding import MAX_KEYS, FoldEntry, PartialResult, Table, TableCodec
+from palm.core.reduction.keys import encoding_and_identity
 from palm.errors import BadFrame
 from palm.wire.failure import encode_failure
 from palm.wire.palm_pb2 import Fold, KeyIdentities
@@ -27,16 +28,27 @@ def encode_table(table: Table) -> bytes:
         failed_key=[entry.key for entry in failed],
         failure=[entry.value for entry in failed],
         failed_first=[entry.first for entry in failed],
-        identities=_encode_identities(succeeded),
-        failed_identities=_encode_identities(failed),
+        identities=_encode_identities([entry.identity for entry in succeeded]),
+        failed_identities=_encode_identities([entry.identity for entry in failed]),
     ).SerializeToString()
 
 
-def _encode_identities(table: Table) -> list[KeyIdentities]:
-    identities: list[Any] = [entry.identity for entry in table]
-    if not table or identities[0] is None:
+def encode_partial(partial: PartialResult) -> bytes:
+    """Encode a partial result as a table, without creating its entries."""
+    keys: Iterable[Any] = partial.values
+    identities: Sequence[str] = [""] * len(partial.values)
+    if set(map(type, keys)) - {bytes}:
+        keys, identities = zip(*map(encoding_and_identity, keys), strict=True)
+    fold = Fold(
+        key=keys, value=partial.values.values(), first=partial.firsts, identities=_encode_identities(identities)
+    )
+    return fold.SerializeToString()
+
+
+def _encode_identities(identities: Sequence[Any]) -> list[KeyIdentities]:
+    if not identities or identities[0] is None:
         return []
-    return [KeyIdentities(count=len(table), identity=identities if any(identities) else ())]
+    return [KeyIdentities(count=len(identities), identity=identities if any(identities) else ())]
 
 
 def decode_tables(raw: bytes) -> list[FoldEntry]:

@@ -24,7 +24,7 @@ from palm.core.reduction.folding import (
     fold_tables,
 )
 from palm.core.route import parse_route
-from palm.wire.fold import decode_parts, decode_tables, encode_parts, encode_table
+from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_parts, encode_table
 
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 1)
 
@@ -39,6 +39,10 @@ def folding(every: int = 0, limit_bytes: int = 1 << 20) -> Folding:
     return Folding(joined, lambda payload: payload[:1], every=every, limit_bytes=limit_bytes)
 
 
+def table_of(partial) -> list[FoldEntry]:
+    return decode_tables(encode_partial(partial))
+
+
 def spans(of: Folding) -> list[tuple[int, int]]:
     return [(run.first, run.count) for run in of.partials]
 
@@ -49,7 +53,7 @@ def test_consecutive_messages_form_one_partial_result() -> None:
     for sequence in (3, 4, 5, 7):
         made.add([(sequence, [b"a%d" % sequence])])
     assert spans(made) == [(3, 3), (7, 1)]
-    assert made.partials[0].table() == [FoldEntry(b"a", b"a3a4a5", 3)]
+    assert table_of(made.partials[0]) == [FoldEntry(b"a", b"a3a4a5", 3)]
 
 
 def test_group_boundary_or_a_full_table_ends_a_partial_result() -> None:
@@ -87,7 +91,7 @@ def test_message_that_fails_to_fold_contributes_nothing() -> None:
     assert caught.value.key == b"a" and isinstance(caught.value.__cause__, ValueError)
     made.add([(2, [b"b2"])])
     assert spans(made) == [(0, 1), (2, 1)]
-    assert made.partials[0].table() == [FoldEntry(b"a", b"a0", 0)] and made.partials[1].table() == [
+    assert table_of(made.partials[0]) == [FoldEntry(b"a", b"a0", 0)] and table_of(made.partials[1]) == [
         FoldEntry(b"b", b"b2", 2)
     ]
 
@@ -113,10 +117,10 @@ def test_any_split_into_partial_results_equals_the_serial_fold(
     made = folding()
     for sequence, parts in enumerate(numbered):
         if sequence in cuts:
-            tables += [encode_table(run.table()) for run in made.partials]
+            tables += [encode_partial(run) for run in made.partials]
             made = folding()
         made.add([(sequence, parts)])
-    tables += [encode_table(run.table()) for run in made.partials]
+    tables += [encode_partial(run) for run in made.partials]
     while len(tables) > 1:
         at = data.draw(st.integers(0, len(tables) - 2))
         tables[at : at + 2] = [encode_table(fold_tables(decode_tables(tables[at] + tables[at + 1]), joined, failed))]
@@ -205,8 +209,8 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
     while rows := rounds.rows():
         failed += [sequence for sequence, _ in rounds.record_results(called(rows))]
     assert sorted(failed) == blamed
-    assert [(run.span, run.count, run.table()) for run in rounds.partials] == [
-        (run.span, run.count, run.table()) for run in serial.partials
+    assert [(run.span, run.count, table_of(run)) for run in rounds.partials] == [
+        (run.span, run.count, table_of(run)) for run in serial.partials
     ]
 
 

@@ -19,7 +19,7 @@ from palm.core.message import Frame, Payload, PayloadForm, Peer, Status
 from palm.core.reduction.folding import Folding, Span, fold_tables
 from palm.core.server.node import ServerNode
 from palm.observe.ledger import Ledger
-from palm.wire.fold import TABLE_CODEC, decode_tables, encode_parts, encode_table
+from palm.wire.fold import TABLE_CODEC, decode_tables, encode_partial, encode_parts, encode_table
 from tests.core.nodes import CLIENT, instance_of
 from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Process, System
 from tests.support.examples import scaled
@@ -120,7 +120,7 @@ class Reductions(System):
                 folding.add([(sequence, [payload])])
         for run in folding.partials:
             outcomes.update((sequence, (sequence, b"", Status.ABSORBED)) for sequence in run.span.sequences)
-            outcomes[run.first] = (run.span, encode_table(run.table()), Status.FOLDED)
+            outcomes[run.first] = (run.span, encode_partial(run), Status.FOLDED)
         return outcomes
 
     def deliver(self, sequences: list[int], payloads: list[Payload], statuses: list[int]) -> None:

@@ -11,8 +11,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from itertools import repeat
-from typing import Callable, Iterable, NamedTuple, Sequence, cast
+from typing import Callable, Iterable, NamedTuple, Sequence
 
 import msgspec
 
@@ -21,7 +20,7 @@ from palm.core.delivery.joins import JoinResult, Zip
 from palm.core.delivery.parts import PartGroup, sequences_of
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.core.message import Batch, Failure, Header, Payload, PayloadForm, Status
-from palm.core.reduction.keys import Key, encoding_and_identity
+from palm.core.reduction.keys import Key
 
 MAX_SPAN = 4_096
 """Maximum number of consecutive messages that are combined into one partial result. This maximum equals the number of
@@ -136,12 +135,6 @@ class PartialResult:
         while len(self.values) > key_count:
             self.values.popitem()
         del self.firsts[key_count:]
-
-    def table(self) -> list[FoldEntry]:
-        if set(map(type, self.values)) <= {bytes}:
-            return list(map(FoldEntry, cast(Iterable[bytes], self.values), self.values.values(), self.firsts))
-        keys, identities = zip(*map(encoding_and_identity, self.values), strict=True)
-        return list(map(FoldEntry, keys, self.values.values(), self.firsts, repeat(False), identities))
 
 
 class Folding:

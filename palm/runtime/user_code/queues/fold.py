@@ -31,7 +31,7 @@ from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
-from palm.wire.fold import decode_parts, decode_tables, encode_table
+from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
 
 MIN_KEYS_TO_WAIT = 256
 WAIT_PER_KEY_NS = 8_000
@@ -200,7 +200,7 @@ class RunningFold(Invocation, ABC):
         payloads: list[Payload] = []
         statuses = bytearray()
         for partial in partials:
-            table, first = encode_table(partial.table()), len(sequences)
+            table, first = encode_partial(partial), len(sequences)
             span = partial.span_from(start)
             sequences += span.sequences
             if len(table) > PAYLOAD_CEILING_BYTES:
