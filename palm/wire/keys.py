@@ -7,7 +7,6 @@ from dataclasses import fields, is_dataclass
 from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from enum import Enum
 from typing import Any
-from uuid import UUID
 
 import msgspec
 
@@ -45,9 +44,9 @@ def _identity(value: Any) -> str:
         return f"dict({','.join(sorted(map(_identity, value.items())))})"
     if isinstance(value, bytes | bytearray):
         return repr(bytes(value))
-    if value is None or isinstance(value, UUID):
-        return repr(value)
     kind: Any = type(value)
+    if value is None or kind.__module__ == "uuid":  # the runtime layer may not import that module
+        return repr(value)
     if (standard := time_class(kind)) is not None:
         if standard.__name__ == "datetime" and value.utcoffset() is not None:
             return f"utc({value.replace(tzinfo=None) - standard.min - value.utcoffset()})"

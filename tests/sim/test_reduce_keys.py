@@ -6,6 +6,7 @@ from decimal import Decimal
 from enum import Enum
 from itertools import combinations
 from typing import Any
+from uuid import UUID
 
 import pydantic
 import pytest
@@ -44,6 +45,7 @@ TYPED = [
     *(10**40 + 1, (1, "a"), (1.0, "a"), [1, "a"], ("1", "a"), {"a": 1, "b": 2}, {"b": 2, "a": 1}, {1: 1}, {"1": 1}),
     *(Tags(ids=[0, 8, 16]), Tags(ids=[16, 8, 0]), Tags(ids=[0, 8]), Place("a"), Place("a", "b"), Color.RED, "a"),
     *(NOON, NOON.astimezone(timezone(timedelta(hours=2))), NOON.replace(tzinfo=None), date(2026, 1, 1), "2026-01-01"),
+    *((UUID(int=1), 1), (UUID(int=1), 1.0), (UUID(int=2), 1), str(UUID(int=1)), UUID(int=1)),
 ]
 
 
