@@ -663,3 +663,13 @@ def test_answers_in_order_need_no_entry_for_each_message():
     assert dispatch.on_answered(A, HEADER, range(6, 15)) == [(1, [0, 1, 2, 3]), (2, range(4, 9))]
     assert not dispatch.table._unit_of and dispatch.workers[A].unfinished == 5
     assert list(dispatch.table.unit_of[HEADER]) == list(range(15, 20))
+
+
+def test_idle_worker_is_sent_its_unanswered_messages_again_at_growing_intervals():
+    dispatch = dispatch_with(a=10)
+    dispatch.table.add(1, batch_of(0, 1, 2), None)
+    dispatch.table.add(2, batch_of(7, header=replace(OTHER, at_most_once=True)), None)
+    dispatch.assign(100)
+    dispatch.on_answered(A, HEADER, [1])
+    repeated = {now: assigned_to(dispatch.assignments_to_repeat(A, now - 15, now), A) for now in range(110, 200, 10)}
+    assert {now: again for now, again in repeated.items() if again} == {120: [0, 2], 140: [0, 2], 180: [0, 2]}

@@ -182,4 +182,4 @@ def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
                 ["newsplit.letters", "oldjoin.both"],
                 ["newsplit.letters", "newjoin.both"],
             ):
-                assert list(client.map([b"ab", b"cde"] * 3, route)) == [b"abcde" * 3], route
+                assert list(client.map([b"ab", b"cde" * 9] * 3, route)) == [(b"ab" + b"cde" * 9) * 3], route

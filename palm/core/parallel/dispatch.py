@@ -92,6 +92,18 @@ class Dispatch:
                 assigned.append(Assigned(unit.worker, unit.subset([unit.messages.sequences.index(sequence)])))
         return assigned
 
+    def assignments_to_repeat(self, worker: Peer, cutoff: int, now: int) -> list[Assigned]:
+        """Return the assignments from before `cutoff` to send again to a worker that reports being idle.
+
+        The messages or their results were lost. A client's resend may never get here, because the lost messages can
+        fill the send window of the previous stage. The wait doubles each time, in case the link is only slow.
+        """
+        state = self.workers[worker]
+        old = (unit for unit in state.units if 2 * state.repeated_at - now <= unit.assigned_at < cutoff)
+        units = [unit.subset(self.table.unfinished_indices(unit)) for unit in old if unit.is_wanted]
+        state.repeated_at = now if units else state.repeated_at
+        return [Assigned(worker, unit) for unit in units if not unit.header.at_most_once]
+
     # -- the workers ---------------------------------------------------------------------------------------------------
 
     def set_credit(self, worker: Peer, credit: int) -> Worker:

@@ -38,6 +38,8 @@ class Worker:
     """
     last_assigned_at: int = 0
     """The time at which the worker was last assigned messages."""
+    repeated_at: int = 0
+    """The time at which the worker was last sent its messages again because it was idle."""
     units: dict[WorkUnit, None] = field(default_factory=dict)
 
     @property
