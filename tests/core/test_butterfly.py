@@ -802,3 +802,19 @@ def test_lone_leader_never_reuses_an_invoke_id_across_terms():
         node.post(Deposed())
     first, second = node.of(Invoke)
     assert first.invoke_id != second.invoke_id
+
+
+@pytest.mark.parametrize(("has", "copies"), [(0, 2), (1, 1)])
+def test_leader_resends_an_unanswered_message_if_its_worker_is_idle(has: int, copies: int):
+    """The client's own resend may be stuck behind the lost message at an earlier stage."""
+    node = ButterflyHarness()
+    node.elect(term=5)
+    node.add_worker(credit=2)
+    node.receive(0)
+    for _ in range(25):
+        node.advance(1)
+        node.elect(term=5)
+        node.post(
+            ControlReceived(CLIENT, Ping(1, (JOB.number,), JOB.number + 1)), ControlReceived(WORKER, Pull(5, 2, has))
+        )
+    assert node.leader_worker_batches() == [(WORKER, Direction.TO_WORKER, 5, [0])] * copies
