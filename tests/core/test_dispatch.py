@@ -247,7 +247,7 @@ def test_least_loaded_worker_is_served_first():
 
 
 def test_large_batch_is_split_into_several_units():
-    dispatch = dispatch_with(a=2000)
+    dispatch = dispatch_with(a=2 * MAX_UNIT_MESSAGES)
     dispatch.table.add(1, batch_of(*range(MAX_UNIT_MESSAGES + 9)), None)
     assert [len(unit.messages.sequences) for _, unit in dispatch.assign(0)[0]] == [MAX_UNIT_MESSAGES, 9]
 
@@ -673,3 +673,14 @@ def test_idle_worker_is_sent_its_unanswered_messages_again_at_growing_intervals(
     dispatch.on_answered(A, HEADER, [1])
     repeated = {now: assigned_to(dispatch.assignments_to_repeat(A, now - 15, now), A) for now in range(110, 200, 10)}
     assert {now: again for now, again in repeated.items() if again} == {120: [0, 2], 140: [0, 2], 180: [0, 2]}
+
+
+@pytest.mark.parametrize(("count", "shares"), [(100, [50, 50]), (1_000, [0, 1_000])])
+def test_only_many_fast_messages_go_to_one_worker_together(count, shares):
+    dispatch = Dispatch({HEADER.target.function: 1})
+    for worker in (A, B):
+        window = dispatch.set_credit(worker, 4_096).window(HEADER, 1, is_concurrent=False)
+        window.record_finished(10_000, 0, 0)
+    dispatch.table.add(1, batch_of(*range(count)), None)
+    given, _ = dispatch.assign(0)
+    assert sorted(len(assigned_to(given, worker)) for worker in (A, B)) == shares

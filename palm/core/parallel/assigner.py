@@ -1,7 +1,7 @@
 """Decides which queued messages a parallel server's leader sends to which worker.
 
 `palm.core.scheduling.balancer` chooses the worker. A flow control window limits how many messages of the same route,
-stage, priority and task may be in progress at each worker. Queued messages are divided equally among the workers, so
+stage, priority and task may be in progress at each worker. Queued messages are divided among the workers so
 that the workers finish at about the same time. Messages that may have crashed a worker are scheduled separately, by
 `palm.core.parallel.suspects`.
 """
@@ -17,6 +17,11 @@ from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 from palm.core.parallel.worker_state import Worker
 from palm.core.scheduling.balancer import Balancer
 from palm.core.scheduling.send_window import SendWindow
+
+LARGE_SHARE = 256
+"""A worker's share of at least this many queued messages is rounded up to a quarter of its send window, or about 25 ms
+of work. Dividing less work than that would only make the frames smaller.
+"""
 
 _HOOK_OF_TASK: dict[int, str] = {TaskKind.SCATTER: "scatter", TaskKind.GATHER: "gather"}
 
@@ -91,7 +96,10 @@ class Assigner:
                 full_flows.add(head.flow)
                 continue
             suspects.must_yield = False
-            self._assign_from(queue, head, min(chosen[1], shares[head.flow]), chosen[0].destination.peer, result, now)
+            (window, room), share = chosen, shares[head.flow]
+            if share >= LARGE_SHARE and window.slots:
+                share = max(share, window.limit // 4)
+            self._assign_from(queue, head, min(room, share), window.destination.peer, result, now)
         return result
 
     def _window(self, worker: Worker, header: Header) -> SendWindow:

@@ -12,7 +12,7 @@ from palm.core.message import Batch, Death, Header, Peer, TaskKind, select_messa
 from palm.core.parallel.suspects import Suspects
 from palm.core.parallel.work_queue import CONTINUATIONS, Backlog, WorkUnit
 
-MAX_UNIT_MESSAGES = 1_024
+MAX_UNIT_MESSAGES = 2_048
 """The maximum number of messages in one `WorkUnit`. Splitting a unit copies the remainder, so units are kept small."""
 
 
