@@ -11,7 +11,7 @@ from bisect import bisect_right
 from copy import copy
 from itertools import islice
 from operator import attrgetter
-from typing import Callable, Iterator
+from typing import Callable, Iterator, Protocol
 
 from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.client.jobs.result_buffer import endings_of, totals_of
@@ -53,10 +53,8 @@ _OTHER = StringForm.OTHER
 _EXPIRES, _METADATA, _PAYLOAD = map(attrgetter, ("expires", "metadata", "payload"))
 
 
-class PendingCall:
+class PendingCall(Protocol):
     """One call, as a `CallJob` sees it."""
-
-    __slots__ = ("payload", "form", "metadata", "expires", "wake", "sequence", "answer", "is_answered")
 
     payload: bytes
     form: StringForm
@@ -64,18 +62,11 @@ class PendingCall:
     """The call's encoded headers and trace id."""
     expires: int
     """The call's deadline, on the client's monotonic clock."""
-    wake: Callable[[], None]
-    """Called on the I/O thread when the call has been answered."""
     sequence: int
     """The sequence number of the call's message, or -1 until the call is sent."""
-    answer: bytes | PalmError | None
-    """The result, the error, or None if the call has no result."""
-    is_answered: bool
 
     def set_answer(self, answer: bytes | PalmError | None) -> None:
-        self.answer = answer
-        self.is_answered = True
-        self.wake()
+        """Complete the call with its result, its error, or None if it has no result. Runs on the I/O thread."""
 
 
 class CallJob:

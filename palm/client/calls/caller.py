@@ -8,7 +8,7 @@ from typing import Any
 
 from msgspec import Struct
 
-from palm.client.calls.call_job import CallJob, PendingCall, not_one_result
+from palm.client.calls.call_job import CallJob, not_one_result
 from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.client.missing_servers import WAIT_WARNING_S, MissingServerReporter
 from palm.client.options import CallSpec
@@ -124,15 +124,13 @@ class Caller:
             jobs.pop(key).end()
 
 
-class Call(PendingCall):
-    """One call, as the calling thread sees it.
+class Call:
+    """One call. It is the `PendingCall` that a `CallJob` sends and answers.
 
     To use this object, call `send` and then wait up to `limits.first_wait_s` seconds for the answer. If the wait raises
     an exception, call `cancel`. If the attribute `answer` holds bytes after the wait, call `result` to decode them.
     Otherwise, run `finish` to complete the call.
     """
-
-    __slots__ = ("limits", "_caller", "_route", "_route_text", "_decoder", "_trace", "_priority", "_engine", "_job")
 
     def __init__(self, caller: Caller, route: RouteText, payload: object, spec: CallSpec) -> None:
         self._route = parse_route(route)
@@ -153,7 +151,8 @@ class Call(PendingCall):
         self._trace = spec.trace
         self._priority = spec.priority
         self._job: CallJob | None = None
-        self.sequence, self.answer, self.is_answered = -1, None, False
+        self.answer: bytes | PalmError | None = None
+        self.sequence, self.is_answered = -1, False
 
     def send(self, engine: ClientEngine, wake: Wake, max_unbatched: int) -> None:
         """Pass the call to its route's `CallJob`. `wake` is called when the call has been answered."""

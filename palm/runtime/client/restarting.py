@@ -14,7 +14,6 @@ from palm.errors import BadRequest, RegistryError
 from palm.runtime.client.draining import check_is_operator, choose_instances
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.control import encode_control
-from palm.wire.record import decode_instance, instances_prefix
 
 POLL_INTERVAL_NS = 100_000_000
 
@@ -117,8 +116,6 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
 async def _instances(engine: ClientEngine, server: str) -> dict[Peer, Instance] | None:
     """Return the registered instances of the server, or None if the registry is unavailable."""
     try:
-        listing = await engine.host.registry.get(instances_prefix(engine.cluster, server))
+        return {instance.peer: instance for instance in await engine.instances(server)}
     except RegistryError:
         return None
-    instances = (decode_instance(record.key, record.value) for record in listing.records)
-    return {other.peer: other for other in instances if other is not None}
