@@ -25,9 +25,10 @@ from palm.core.message import Batch, Direction, Header, Split, Status
 from palm.core.route import parse_route
 from palm.core.server import dedup_tables
 from palm.core.server.dedup_tables import DedupTables
+from palm.core.server.node import ServerNode
 from palm.core.server.results import ResultSender
 from palm.wire.codec import Codec
-from tests.core.nodes import CLIENT, JOB, Server, batch_of, peer_of
+from tests.core.nodes import BEGIN, CLIENT, JOB, Server, batch_of, peer_of
 
 ROUTE = parse_route(["one.f", [["two.f"], ["three.f"]], "four.f"])
 SOURCE, SINK = Header(JOB, ROUTE, 0), Header(JOB, ROUTE, 3, parts=True)
@@ -208,3 +209,37 @@ def test_table_treats_ranges_of_parts_like_lists(seed) -> None:
     for part in (part for sequence in range(watermark + 55) for part in divide(sequence, 0, 9, 8)):
         assert ranged.cached_answer(part) == listed.cached_answer(part)
         assert ranged.is_running(part) == listed.is_running(part)
+
+
+def run_at_sink(server, parts):
+    """Deliver parts to a sink, and let it finish. Return the ids that it ran, and the ids that it answered."""
+    server.forget()
+    server.receive(*parts, header=SINK)
+    ran = [item for invoke in server.of(Invoke) for item in invoke.batch.sequences]
+    for invoke in server.of(Invoke):
+        server.post(Finished(invoke.invoke_id, invoke.batch.sequences, [b"done"] * len(invoke.batch), None))
+    return ran, [item for item, _ in sent(server).get(len(ROUTE), [])]
+
+
+def sink(join):
+    server = Server(server="four", linked=False)
+    server.node = ServerNode(peer=server.peer, server="four", functions=("f",), join=join, now=BEGIN)
+    server.greet(CLIENT)
+    return server
+
+
+@pytest.mark.parametrize("early_parts", [1, 2], ids=["incomplete", "complete"])
+@pytest.mark.parametrize("join", ["order", "zip"])
+def test_sink_answers_the_resent_parts_of_a_losing_execution(join, early_parts) -> None:
+    """The winner's results may be lost, and the instance that gets the resent message may have cached the loser."""
+    server, winner, loser = sink(join), divide(1, 0, 1, 2), divide(1, 0, 2, 2)
+    run_at_sink(server, [*winner, *loser[:early_parts]])
+    assert run_at_sink(server, divide(0, 0, 1, 2))[0][-1] == (winner[-1] if join == "order" else 0)
+    assert run_at_sink(server, loser) == ((loser, loser) if join == "order" else ([], [1]))
+
+
+def test_ordered_sink_ignores_resent_parts_that_wait_or_run() -> None:
+    server, first, second = sink("order"), divide(0, 0, 1, 2), divide(1, 0, 1, 2)
+    for parts in (second, second, first, first, second):
+        server.receive(*parts, header=SINK)
+    assert [item for invoke in server.of(Invoke) for item in invoke.batch.sequences] == [*first, *second]

@@ -198,6 +198,11 @@ class JoinInOrder:
     def has_message(self, header: Header, table: DedupTable, item: int) -> bool:
         return table.has_message(item)
 
+    def late_among(self, items: Sequence[int]) -> set[int]:
+        """Return the items whose message has already been released, from this execution or another one."""
+        is_any_late = items and bounds_of(sequences_of(items))[0] < self._next
+        return {item for item in items if item < self._next} if is_any_late else set()
+
     def add_batch(self, header: Header, table: DedupTable, batch: Batch, now: int) -> JoinResult:
         joined = JoinResult()
         expires = None if batch.remaining is None else now + batch.remaining
