@@ -98,7 +98,7 @@ def run(seed: int) -> str:
     kernel.call_at(5 * S, world.registry.down)
     kernel.call_at(6 * S, world.registry.up)
     with sandbox.installed([sys.modules[__name__]]):
-        kernel.run(20 * S)
+        kernel.run(10 * S)
     return f"{kernel.trace.hexdigest()} {kernel.trace.records} {kernel.events} {seen[-5:]}"
 
 

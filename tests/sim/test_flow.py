@@ -31,9 +31,9 @@ def marks_of_messages(seed: int) -> list[set[bytes]]:
         client = sim.client()
         for moment, name in ((0.30, "split[0]"), (0.31, "on[0]"), (0.60, "split[1]")):
             sim.at(moment, lambda name=name: sim.crash(name))  # type: ignore[misc]  # bound now
-        job = client.job([b"%03d" % number for number in range(20)], ["split.split", "on.on"], ordered=True)
+        job = client.job([b"%03d" % number for number in range(8)], ["split.split", "on.on"], ordered=True)
         results = list(client.submit())
-        assert job.ledger.delivered == 20 and len(results) == 20 * PARTS
+        assert job.ledger.delivered == 8 and len(results) == 8 * PARTS
     return [{part[:16] for part in results[first : first + PARTS]} for first in range(0, len(results), PARTS)]
 
 

@@ -55,7 +55,7 @@ def test_end_of_an_outage_does_not_undo_a_crash(members: str, who: str) -> None:
 def test_unused_lost_responses_are_discarded_when_the_script_ends() -> None:
     """Otherwise an instance could not regain its lease in the fault-free tail, and would keep finished jobs."""
     steps = 'do: registry.unsure, writes: 9}\n  - {id: late, at: 3s, do: registry.expire, who: "count[1]"'
-    result = run_with_step(steps, **{"service: 5ms": "service: 30ms"})  # so that both instances have work
+    result = run_with_step(steps, **{"service: 5ms": "service: 60ms"})  # so that both instances have work
     assert result.verdict is Verdict.HOLDS, result.checks
     [lost] = result.history.active["it"]
     assert 0 < result.history.touched["it"] < 9 and 4 * S < lost.end < result.history.end_ns

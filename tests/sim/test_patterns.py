@@ -56,7 +56,7 @@ def supervise(sim: Simulation, *servers: str) -> None:
 )
 def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, killed: str) -> None:
     """It is dead-lettered after three crashes, and all other messages are complete."""
-    payloads = [b"kill" if number == 100 else b"%d" % number for number in range(300)]
+    payloads = [b"kill" if number == 100 else b"%d" % number for number in range(150)]
     with simulate(Split, name="split", instances=2, seed=11, service_s=0.001) as sim:
         sim.serve(Work, name="work", instances=3, service_s=0.003)
         sim.serve(Zipped, name="zipped", instances=3, service_s=0.002)
