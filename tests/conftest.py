@@ -46,6 +46,12 @@ def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterato
 
 
 @pytest.fixture(scope="session", autouse=True)
+def no_extra_certificates_for_node() -> None:
+    """Reading them would triple the CPU time that Node takes to start, and the tests connect only to this machine."""
+    os.environ.pop("NODE_EXTRA_CA_CERTS", None)
+
+
+@pytest.fixture(scope="session", autouse=True)
 def restore_signal_handlers() -> None:
     """Stop ignoring SIGINT and SIGHUP. Background jobs and `nohup` ignore them, and so would all child processes."""
     signal.signal(signal.SIGINT, signal.default_int_handler)

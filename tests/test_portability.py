@@ -28,13 +28,15 @@ QUICK = (
     "tests/cli/test_run.py::test_dead_worker_is_restarted",
 )
 TOOLS = ("numpy", "psutil", "pytest-timeout")
+PLUGINS = ("-p", "pytest_timeout", "-p", "palm.pytest_plugin")
+"""If pytest found its plugins by itself, it would rewrite the assertions in all of PALM, which takes seconds."""
 
 
 def run_quick_tests(python: str, **environment: str) -> None:
     done = subprocess.run(
-        [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *QUICK],
+        [python, "-m", "pytest", "-q", "-p", "no:cacheprovider", *PLUGINS, *QUICK],
         cwd=ROOT,
-        env={**os.environ, **environment},
+        env={**os.environ, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", **environment},
         capture_output=True,
         text=True,
     )

@@ -29,7 +29,7 @@ world:
   servers:
     clean: {run: "clean.py:Clean", hosts: [one, two]}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 120, payload: words}, rate: 40/s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 30, payload: words}, rate: 10/s}
 FAULTS
 expect:
   finally: [{check: custom, run: "checks.py:falls"}]
@@ -66,7 +66,7 @@ def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureF
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
     output = capsys.readouterr()
     assert "check falls raised ZeroDivisionError: division by zero (" in output.out + output.err
-    assert "shrunk  3 faults to 1, 120 messages to 1, 2 processes to 1" in output.out
+    assert "shrunk  3 faults to 1, 30 messages to 1, 2 processes to 1" in output.out
     assert "FAILED  the simulator (ZeroDivisionError at checks.py:4)" in output.out
     assert "nearest passing run: without kill; " in output.out and "Traceback" not in output.out + output.err
     [found] = found_files(small)

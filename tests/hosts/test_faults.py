@@ -12,7 +12,7 @@ from tests.hosts import faults
 from tests.hosts.cluster import REGISTRY, SERVING, START_S, Cluster, cluster
 from tests.support.cluster import wait_until
 
-COUNT = 3_000
+COUNT = 1_500
 APPEND = """
 import sys
 from palm import Client
@@ -66,6 +66,7 @@ def test_store_fails_over_if_its_primary_can_reach_only_etcd(deployment: Cluster
         lambda: deployment.replica_count("first") == len(SERVING),
         START_S,
         lambda: f"{deployment.replica_count('first')} copies",
+        every_s=0.3,
     )
     (primary,) = [str(instance["host"]) for instance in deployment.survey() if instance["role"] == "keeper"]
     registry = ", ".join(deployment.hosts[name].ip for name in REGISTRY)

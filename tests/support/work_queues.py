@@ -1,6 +1,6 @@
 """The order in which worker processes run the tests.
 
-Tests on real processes spend most of their time waiting, so they start first, and one worker uses the spare CPU time
+Tests on real processes spend most of their time waiting, so they start first, and two workers use the spare CPU time
 for tests in the simulator. The run ends with many short simulator tests, which keep all cores busy to the end.
 """
 
@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 import pytest
 
+CPU_BOUND_WORKERS = 2
 CPU_BOUND = (
     *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "observe", "runtime", "scenario")),
     *(f"tests/{name}/" for name in ("scenarios", "sim", "streams", "system", "testing", "wire")),
@@ -35,7 +36,9 @@ SLOWEST = (
     "tests/test_portability.py",
     "tests/test_examples.py",
     "tests/test_tutorial.py",
-    "tests/test_house.py",
+    "tests/test_getting_started.py",
+    *(f"tests/{name}/" for name in ("django", "process", "connectors", "net", "browser", "conformance", "hosts")),
+    *(f"tests/{name}/" for name in ("languages", "real", "released", "bench", "gateway", "cli", "client")),
     "tests/system/test_generated_clusters.py",
     "tests/sim/test_scheduling.py",
     "tests/lab/",

@@ -20,7 +20,7 @@ import pytest
 from palm.net.children.process import describe_exit
 from palm.net.system.forks import flush_and_exit
 from tests.support.unused_grpc import keep_inherited_grpc
-from tests.support.work_queues import WorkQueues
+from tests.support.work_queues import CPU_BOUND_WORKERS, WorkQueues
 
 
 def run_in_workers(session: pytest.Session, count: int) -> None:
@@ -30,7 +30,7 @@ def run_in_workers(session: pytest.Session, count: int) -> None:
     workers: dict[Connection, Worker] = {}
 
     def assign_tests(worker: Worker) -> None:
-        worker.assign([] if session.shouldfail else queues.pop(prefers_cpu_bound=worker.number == 0))
+        worker.assign([] if session.shouldfail else queues.pop(prefers_cpu_bound=worker.number < CPU_BOUND_WORKERS))
 
     def start_worker(number: int) -> None:
         worker = Worker(session, number, list(workers))
