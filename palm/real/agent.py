@@ -10,6 +10,7 @@ from typing import Any, Callable, Coroutine
 from palm.core.effect import Effect
 from palm.core.event import Event
 from palm.core.message import Peer
+from palm.net.background_tasks import BackgroundTasks
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.recording import RecordedSteps, Tape
@@ -128,6 +129,7 @@ class Agent:
         """Tell the scenario runner that this process is ready, and execute the runner's commands until the connection
         closes. The coroutine `begin` is started when the runner sends the start command.
         """
+        tasks = BackgroundTasks(self._report_failure)
         flusher = asyncio.create_task(self._flush())
         if self._tape is not None:
             self._tape.start()
@@ -136,17 +138,12 @@ class Agent:
             for command, argument in message.items():
                 if command == "start":
                     self.clock.start_ns = argument
-                    task = asyncio.create_task(begin)
-                    task.add_done_callback(self._on_task_done)
+                    tasks.add(asyncio.create_task(begin))
                 else:
                     execute_command(command, argument)
         flusher.cancel()
         if self._tape is not None:
             self._tape.close()
-
-    def _on_task_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._report_failure(error)
 
     def _report_failure(self, error: BaseException) -> None:
         """Tell the scenario runner about an internal error in PALM, which invalidates the test run."""

@@ -12,6 +12,7 @@ from typing import Any, Callable, Collection, Mapping, TypeVar
 
 from palm.core.message import Peer
 from palm.errors import HarnessError
+from palm.net.background_tasks import BackgroundTasks
 from palm.net.etcd.registry import EtcdRegistry
 from palm.net.host import NetHost
 from palm.net.zmq.keys import KeyPair
@@ -47,11 +48,10 @@ class EtcdFaults:
         self.members = len(etcd.endpoints)
         self._etcd = etcd
         self._failures = failures
-        self._fail = fail
         self._reply_drops = reply_drops
         self._members: dict[str, int] = {}
         """For each script step that targets one etcd member, the member's index, or -1 while it is being determined."""
-        self._tasks: set[asyncio.Future[Any]] = set()
+        self._tasks = BackgroundTasks(lambda error: fail(f"could not inject a registry fault: {error}"))
         self._thread = ThreadPoolExecutor(1)
         """Runs the blocking operations, in order."""
         self._admin_lock = asyncio.Lock()
@@ -137,9 +137,8 @@ class EtcdFaults:
 
     async def aclose(self) -> None:
         """Cancel all pending operations."""
-        for task in tuple(self._tasks):
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+        self._tasks.cancel()
+        await self._tasks.wait()
         await asyncio.to_thread(self._thread.shutdown)
 
     def _is_member(self, target: Target) -> bool:
@@ -202,15 +201,7 @@ class EtcdFaults:
         return self._spawn(asyncio.wrap_future(self._thread.submit(operation)))
 
     def _spawn(self, work: Awaitable[T]) -> asyncio.Future[T]:
-        task = asyncio.ensure_future(work)
-        self._tasks.add(task)
-        task.add_done_callback(self._on_task_done)
-        return task
-
-    def _on_task_done(self, task: asyncio.Future[Any]) -> None:
-        self._tasks.discard(task)
-        if not task.cancelled() and (error := task.exception()) is not None:
-            self._fail(f"could not inject a registry fault: {error}")
+        return self._tasks.add(asyncio.ensure_future(work))
 
 
 def _has_succeeded(task: asyncio.Future[Any]) -> bool:

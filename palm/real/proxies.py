@@ -13,6 +13,7 @@ from dataclasses import replace
 from typing import Iterable
 
 from palm.core.peers.address import with_key, without_key
+from palm.net.background_tasks import BackgroundTasks
 from palm.net.etcd.settings import EtcdSettings
 from palm.ports.transport import Address, Peer
 from palm.real.proxy import Proxy
@@ -38,7 +39,7 @@ class Proxies:
         self._to_peers: dict[tuple[Peer, Address], tuple[str, Proxy]] = {}
         self._request_proxies: list[Proxy] = []
         self._watch_proxies: list[Proxy] = []
-        self._closing: set[asyncio.Task[None]] = set()
+        self._closing = BackgroundTasks()
         self._lag_s = 0.0
 
     # -- proxy addresses ----------------------------------------------------------------------------------------------
@@ -58,9 +59,7 @@ class Proxies:
     def close_peer(self, peer: Peer, keep: Address = "") -> None:
         """Close the proxies to a peer, except the one for the address `keep`."""
         for key in [key for key in self._to_peers if key[0] == peer and key[1] != keep]:
-            task = asyncio.ensure_future(self._to_peers.pop(key)[1].aclose())
-            self._closing.add(task)
-            task.add_done_callback(self._closing.discard)
+            self._closing.add(asyncio.create_task(self._to_peers.pop(key)[1].aclose()))
 
     def to_registry(self, settings: EtcdSettings) -> tuple[EtcdSettings, EtcdSettings]:
         """Return two copies of the etcd settings that point to proxies, one for requests and one for watches. Separate
@@ -79,7 +78,7 @@ class Proxies:
             self.close_peer(peer)
         for proxy in (*self._request_proxies, *self._watch_proxies):
             await proxy.aclose()
-        await asyncio.gather(*self._closing)
+        await self._closing.wait()
 
     # -- faults -------------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from palm.core.effect import Invoke
 from palm.core.message import Status
 from palm.errors import BadFrame, BadRequest
+from palm.net.background_tasks import BackgroundTasks
 from palm.net.children.connection import ChildConnection, Process
 from palm.net.children.process import describe_exit
 from palm.net.children.shared_memory import CallMemory
@@ -200,12 +201,12 @@ class ExternalAdapter:
         self._config = config
         self._handle_request = answer
         self._db = db
-        self._request_tasks: set[asyncio.Task[None]] = set()
+        self._requests = BackgroundTasks()
         self._outcomes = Outcomes(config, {}, time.monotonic_ns)
 
     def connect(self) -> ChildConnection:
         connection = create_connection(self._started)
-        connection.resources.callback(self._cancel_requests)
+        connection.resources.callback(self._requests.cancel)
         return connection
 
     def init_message(self) -> bytes:
@@ -261,9 +262,7 @@ class ExternalAdapter:
             CURRENT.set(context)
             send(await self._handle_request(message))
 
-        task = asyncio.get_running_loop().create_task(answer())
-        self._request_tasks.add(task)
-        task.add_done_callback(self._request_tasks.discard)
+        self._requests.add(asyncio.create_task(answer()))
 
     def _log_record(self, line: Logged) -> logging.LogRecord:
         """Build the log record that `self.log` would produce in a Python server."""
@@ -272,11 +271,6 @@ class ExternalAdapter:
             record.msg = f"[{line.job}:{line.sequence}{' ' * bool(line.trace)}{line.trace}] {line.text}"
             record.__dict__ |= {"palm_job": line.job, "palm_sequence": line.sequence, "palm_trace": line.trace}
         return record
-
-    def _cancel_requests(self) -> None:
-        """Cancel the pending requests of a worker process that has exited."""
-        for task in self._request_tasks:
-            task.cancel()
 
     def _convert_outcome(self, name: str, message: ChildMessages, outcome: Outcome) -> Any:
         """Convert the outcome that the worker reported for one message into PALM's internal result or failure type."""

@@ -9,6 +9,8 @@ from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
 from typing import Any
 
+from palm.net.background_tasks import BackgroundTasks
+
 
 @dataclass(frozen=True, slots=True)
 class AsyncioTask:
@@ -28,7 +30,7 @@ class AsyncioScheduler:
     """A `palm.runtime.etcd.connection.Scheduler` on whichever event loop is running."""
 
     def __init__(self) -> None:
-        self._tasks: set[asyncio.Task[None]] = set()
+        self._tasks = BackgroundTasks()
         self._random = random.Random()  # user code may have seeded the global generator
 
     def now(self) -> int:
@@ -41,10 +43,7 @@ class AsyncioScheduler:
         await asyncio.sleep(duration / 1e9)
 
     def spawn(self, coroutine: Coroutine[Any, Any, None], name: str) -> AsyncioTask:
-        task = asyncio.create_task(coroutine, name=name)
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
-        return AsyncioTask(task)
+        return AsyncioTask(self._tasks.add(asyncio.create_task(coroutine, name=name)))
 
     def event(self) -> asyncio.Event:
         return asyncio.Event()
@@ -54,7 +53,5 @@ class AsyncioScheduler:
 
     async def aclose(self) -> None:
         """Cancel the remaining tasks and wait for them."""
-        for task in self._tasks:
-            task.cancel()
-        if self._tasks:
-            await asyncio.wait(self._tasks)
+        self._tasks.cancel()
+        await self._tasks.wait()
