@@ -21,7 +21,7 @@ from palm.errors import HarnessError, PalmError
 from palm.scenario.checks.coverage import Combination, combinations_of
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.simulation import Result, run
-from palm.scenario.scenario import Scenario, load
+from palm.scenario.scenario import load
 from palm.sim.history import History
 
 T = TypeVar("T")
@@ -81,9 +81,7 @@ def run_task(task: SweepTask) -> SweepOutcome:
     return SweepOutcome(task=task, result=replace(result, history=slim), combinations=combinations)
 
 
-@lru_cache(maxsize=64)
-def _load_cached(path: str) -> Scenario:
-    return load(path)
+_load_cached = lru_cache(maxsize=64)(load)
 
 
 def exit_with_parent() -> None:

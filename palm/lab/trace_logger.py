@@ -17,6 +17,7 @@ import traceback
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import count
 from types import FrameType
 from typing import IO, Any
 
@@ -225,18 +226,16 @@ def warm_up(path: str, seed: int) -> None:
     """Run the start of a scenario as a warm-up, and ignore the outcome. The warm-up loads libraries and lets them
     accumulate state before the run that is checked for determinism.
     """
-    remaining = WARM_UP_EVENTS
+    events = count(1)
 
-    def count(line: str) -> None:
-        nonlocal remaining
-        remaining -= 1
-        if remaining <= 0:
+    def stop_when_warm(line: str) -> None:
+        if next(events) >= WARM_UP_EVENTS:
             raise _WarmedUp
 
     from palm.scenario.run.simulation import run
 
     with suppress(PalmError):
-        run(load(path), seed, trace=count)
+        run(load(path), seed, trace=stop_when_warm)
 
 
 def main() -> None:

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 from palm.real.clock import RealClock
 from palm.scenario.jobs import JobBlock
-from palm.scenario.run.simulation import client_of
 from palm.scenario.run.store_load import StoreLoad
 from palm.scenario.scenario import Scenario
 
@@ -77,7 +76,7 @@ def clients_on(scenario: Scenario, machine: str) -> list[ClientSpec]:
     for job in scenario.load:
         if job.client == machine:
             for part in job.client_job_names:
-                clients.setdefault(client_of(job, part), []).append((job, part))
+                clients.setdefault(job.client_of(part), []).append((job, part))
     specs = [ClientSpec(name, start_ns, parts) for (name, _, start_ns), parts in clients.items()]
     return specs + [
         ClientSpec(store.client, 0, [])

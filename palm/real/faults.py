@@ -19,9 +19,9 @@ from palm.real.tokens import take_token
 from palm.scenario import actions
 from palm.scenario.actions.registry import DropWriteReplies
 from palm.scenario.primitives import ActionResult, Undos, apply_link_fault, end_fault
+from palm.scenario.run.simulation import add_hosts_and_links
 from palm.scenario.scenario import Scenario
-from palm.scenario.targets import LOCAL
-from palm.sim.draws import Distribution, DrawKey
+from palm.sim.draws import DrawKey
 from palm.sim.network import Network
 from palm.sim.registry.server import REGISTRY_MACHINE as REGISTRY
 
@@ -32,11 +32,9 @@ class LocalProcessFaults:
     def __init__(self) -> None:
         self.clock = HostClock()
         self.slowdowns = Slowdowns()
+        self.slow = self.slowdowns.slow
         self._is_read_only = False
         self._refused = 0
-
-    def slow(self, delay: Distribution) -> ActionResult:
-        return self.slowdowns.slow(delay)
 
     def refuse_writes(self) -> ActionResult:
         before, self._is_read_only = self._refused, True
@@ -61,7 +59,9 @@ class Faults:
     def __init__(self, config: ProcessConfig, scenario: Scenario, clock: RealClock) -> None:
         requirements = requirements_of(scenario)
         self.steps = {step.id: step.action for step in scenario.script}
-        self.network = _network(scenario, clock)
+        self.network = Network(clock)
+        self.network.add_host(REGISTRY)
+        add_hosts_and_links(self.network, scenario)
         self.process = LocalProcessFaults() if requirements.in_process_faults else None
         self.registry_proxies = Proxies(config.machine, self.network) if requirements.proxies_to_registry else None
         self.peer_proxies = self.registry_proxies if requirements.proxies_to_peers else None
@@ -117,14 +117,3 @@ class Faults:
                 is_applied = applied == "all" or (applied == "some" and key.unit(self._clock.now) < 0.5)
                 return proxies.drop_write_replies if is_applied else proxies.drop_requests
         return None
-
-
-def _network(scenario: Scenario, clock: RealClock) -> Network:
-    network = Network(clock)
-    for name, host in scenario.world.hosts.items():
-        network.add_host(name, host.zone or "")
-    network.add_host(REGISTRY)
-    for link in scenario.links:
-        if link.between != LOCAL:  # no delay is added within a host
-            network.link(link.between, link.to_link())
-    return network

@@ -82,10 +82,13 @@ class RealHost(NetHost):
         main: MainThread | None = None,
     ) -> None:
         super().__init__(machine, transport, registry, tape, main)
-        self._times = service, cpu_time
+        self._padding = (
+            None
+            if service == cpu_time == ZERO and slowdowns is None
+            else partial(CallPadding, service, cpu_time, slowdowns=slowdowns)
+        )
         self._draws = seed, label
         self._clock = clock
-        self._slowdowns = slowdowns
 
     def now(self) -> int:
         return super().now() if self._clock is None else self._clock.now()
@@ -108,14 +111,11 @@ class RealHost(NetHost):
             await asyncio.sleep(remaining_ns / 1e9)
 
     def executor(self, name: str) -> Executor:
-        service, cpu_time = self._times
-        if service == cpu_time == ZERO and self._slowdowns is None:
+        if self._padding is None:
             return super().executor(name)
         seed, label = self._draws
         key = DrawKey(seed, f"{label}/{name}/service")
-        return PaddedExecutor(
-            self._loop, name, CallPadding(service, cpu_time, key, self._slowdowns), self._tape, self._main
-        )
+        return PaddedExecutor(self._loop, name, self._padding(key), self._tape, self._main)
 
 
 class CallPadding:

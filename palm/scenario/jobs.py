@@ -166,14 +166,14 @@ class JobBlock:
     of separate calls, the key `window` is the number of concurrent callers.
     """
 
-    def shares_client(self, other: JobBlock) -> bool:
-        """Return whether this job and `other` run in the same client process.
+    def client_of(self, name: str) -> tuple[str, str, int]:
+        """Return the name, host and start time of the client process that runs `name`, one of `client_job_names`.
 
         Jobs on the same host normally share a client process. However, a job that has several clients or a delayed
         start never shares a process.
         """
-        has_own_client = [job.clients > 1 or job.start_ns > 0 for job in (self, other)]
-        return self.client == other.client and not any(has_own_client)
+        has_own_client = self.clients > 1 or self.start_ns
+        return f"client@{self.client}" + (f"/{name}" if has_own_client else ""), self.client, self.start_ns
 
     @property
     def client_job_names(self) -> tuple[str, ...]:

@@ -143,16 +143,15 @@ def exact_version(version: str, other_version_hint: str) -> Parser[str]:
     return Parser(version, read, lambda: {"const": version})
 
 
-def _parse_name(text: str) -> str:
-    if not is_name(text):
-        raise ValueError("use 1 to 128 ASCII letters, digits, '_' or '-'")
-    return text
+def text_if(is_valid: Callable[[str], object], hint: str) -> Callable[[str], str]:
+    """Return a `convert` function for `scalar` that keeps valid text unchanged, and rejects other text with `hint`."""
 
+    def convert(text: str) -> str:
+        if not is_valid(text):
+            raise ValueError(hint)
+        return text
 
-def _parse_text(text: str) -> str:
-    if not text.strip():
-        raise ValueError("it is empty")
-    return text
+    return convert
 
 
 def _parse_flag(text: str) -> bool:
@@ -162,8 +161,8 @@ def _parse_flag(text: str) -> bool:
 
 
 _NAME_PATTERN = "^[A-Za-z0-9_-]{1,128}$"
-NAME = scalar("a name", _parse_name, pattern=_NAME_PATTERN)
-TEXT = scalar("text", _parse_text, pattern=r"\S")
+NAME = scalar("a name", text_if(is_name, "use 1 to 128 ASCII letters, digits, '_' or '-'"), pattern=_NAME_PATTERN)
+TEXT = scalar("text", text_if(str.strip, "it is empty"), pattern=r"\S")
 FLAG = scalar("true or false", _parse_flag, ("bool",))
 DURATION = scalar("a time such as 12s, 1500ms or 400us", units.duration_ns, pattern=units.DURATION_PATTERN)
 SIGNED_DURATION = scalar("a positive or negative time such as 1h or -90s", units.shift_ns, pattern=units.SHIFT_PATTERN)
@@ -250,9 +249,7 @@ def choice(description: str, known: Mapping[str, Parser[T]], *, bare: str = "") 
 # -- blocks -----------------------------------------------------------------------------------------------------------
 
 
-@cache
-def keys_of(block: Any) -> Mapping[str, tuple[Field[Any], FieldKey]]:  # mypy does not know that dataclass types hash
-    """Return the YAML keys of the dataclass `block`, in the order of its fields."""
+def _keys_of(block: type[DataclassType]) -> Mapping[str, tuple[Field[Any], FieldKey]]:
     hints = get_type_hints(block, include_extras=True)
     return MappingProxyType(
         {
@@ -262,6 +259,10 @@ def keys_of(block: Any) -> Mapping[str, tuple[Field[Any], FieldKey]]:  # mypy do
             if isinstance(key, FieldKey)
         }
     )
+
+
+keys_of: Callable[[type[DataclassType]], Mapping[str, tuple[Field[Any], FieldKey]]] = cache(_keys_of)
+"""Returns the YAML keys of a dataclass, in the order of its fields."""
 
 
 def required_of(block: type[DataclassType]) -> tuple[str, ...]:

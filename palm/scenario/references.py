@@ -77,7 +77,10 @@ def check_references(scenario: Scenario, root: Node) -> None:
     for index, job in enumerate(scenario.load):
         names.check_known("host", job.client, names.hosts, node_at(root, "load", index, "client"))
         names.check_route(scenario, index, node_at(root, "load", index, "route"))
-        if any(job.shares_client(other) and job.cpu != other.cpu for other in scenario.load[:index]):
+        if any(
+            job.client_of(job.id) == other.client_of(other.id) and job.cpu != other.cpu
+            for other in scenario.load[:index]
+        ):
             node_at(root, "load", index, "cpu").reject(f"the same cpu for all jobs of the client at {job.client}")
     for index, workload in enumerate(scenario.stores):
         names.check_known("server", workload.server, names.servers, node_at(root, "stores", index, "server"))
@@ -91,7 +94,7 @@ def check_references(scenario: Scenario, root: Node) -> None:
         names.check_step(step, node_at(root, "script", index))
     if scenario.chaos is not None:
         names.check_chaos(scenario.chaos, scenario.clock, node_at(root, "chaos"))
-    _StepTimes(scenario, root).check()
+    _check_step_times(scenario, root)
     names.check_expect(scenario, root)
 
 
@@ -258,12 +261,9 @@ class _Names:
         """
         runs = [server.run for server in self.servers.values()]
         runs += [step.action.to for step in self.steps.values() if isinstance(step.action, Upgrade)]
-        marks: dict[str, None] = {}
-        for run in runs:
-            if run.marks is None:
-                return
-            marks.update(dict.fromkeys(run.marks))
-        if not marks or (name is not None and name not in marks):
+        marks = dict.fromkeys(mark for run in runs for mark in run.marks or ())
+        are_known = all(run.marks is not None for run in runs)
+        if are_known and (not marks or (name is not None and name not in marks)):
             hint = did_you_mean(name or "", marks) or f" (they contain {_format_names(marks)})"
             node.reject("a mark that appears in a server's file", hint)
 
@@ -442,59 +442,34 @@ class _Names:
             self.check_known("step", step, self.steps, node_at(node, "outside", index))
 
 
-class _StepTimes:
-    """Computes the earliest time at which each step of a scenario's script can run.
+def _check_step_times(scenario: Scenario, root: Node) -> None:
+    """Reject the steps of a script that wait for each other in a cycle, or that cannot run before the time limit."""
+    clock, steps = scenario.clock, {step.id: step for step in scenario.script}
+    earliest: dict[str, int] = {}
 
-    The times are used to reject steps that wait for each other in a cycle, or that could not run before the scenario's
-    time limit.
-    """
-
-    def __init__(self, scenario: Scenario, root: Node) -> None:
-        self._scenario = scenario
-        self._steps = {step.id: step for step in scenario.script}
-        self._nodes = {step.id: node_at(root, "script", index) for index, step in enumerate(scenario.script)}
-        self._earliest: dict[str, int] = {}
-
-    def check(self) -> None:
-        clock = self._scenario.clock
-        for step in self._scenario.script:
-            earliest = self._earliest_of(step)
-            if earliest >= clock.limit_ns:
-                self._reject_step(step, f"the run ends at {format_duration(clock.limit_ns)} (clock.limit)")
-            if has_duration(step.action) and earliest >= clock.faults_until_ns:
-                until = format_duration(clock.faults_until_ns)
-                self._reject_step(step, f"from {until} on (clock.limit minus clock.settle) no faults are injected")
-
-    def _earliest_of(self, step: Step) -> int:
-        """Return the earliest time (ns) at which a script step can run.
-
-        The method uses a loop instead of recursion, because a step can depend on a long chain of earlier steps.
-        """
-        chain: list[Step] = []
-        seen: set[str] = set()
-        while step.id not in self._earliest:
-            if step.id in seen:
-                self._reject_step(step, "it waits for itself: " + " -> ".join(link.id for link in [*chain, step][:10]))
-            seen.add(step.id)
-            chain.append(step)
-            before = _waits_for(step)
-            if before is None:
-                break
-            step = self._steps[before]
-        for link in reversed(chain):
-            before = _waits_for(link)
-            match link.trigger:
-                case At(at_ns=moment):
-                    self._earliest[link.id] = moment
-                case After(step=other, plus_ns=plus):
-                    self._earliest[link.id] = self._earliest[other] + plus
-                case When():
-                    self._earliest[link.id] = self._earliest[before] if before is not None else 0
-        return self._earliest[chain[0].id] if chain else self._earliest[step.id]
-
-    def _reject_step(self, step: Step, reason: str) -> NoReturn:
+    def reject(step: Step, reason: str) -> NoReturn:
         path = {At: ["at"], After: ["after"], When: ["when", "during"]}[type(step.trigger)]
-        node_at(self._nodes[step.id], *path).position.reject(f"step {step.id} can never happen: {reason}")
+        node = node_at(root, "script", list(steps).index(step.id), *path)
+        node.position.reject(f"step {step.id} can never happen: {reason}")
+
+    def earliest_of(step: Step) -> int:
+        chain: dict[str, Step] = {}  # not recursive, because a step can depend on a long chain of earlier steps
+        while step.id not in earliest and (before := _waits_for(step)) is not None:
+            if step.id in chain:
+                reject(step, "it waits for itself: " + " -> ".join([*chain, step.id][:10]))
+            chain[step.id] = step
+            step = steps[before]
+        time_ns = earliest.setdefault(step.id, step.trigger.at_ns if isinstance(step.trigger, At) else 0)
+        for link in reversed(chain.values()):
+            time_ns = earliest[link.id] = time_ns + (link.trigger.plus_ns if isinstance(link.trigger, After) else 0)
+        return time_ns
+
+    for step in scenario.script:
+        if earliest_of(step) >= clock.limit_ns:
+            reject(step, f"the run ends at {format_duration(clock.limit_ns)} (clock.limit)")
+        if has_duration(step.action) and earliest[step.id] >= clock.faults_until_ns:
+            until = format_duration(clock.faults_until_ns)
+            reject(step, f"from {until} on (clock.limit minus clock.settle) no faults are injected")
 
 
 def _waits_for(step: Step) -> str | None:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Annotated
 
 from palm.errors import BadRequest
-from palm.scenario.parsers import FieldKey, block_of, map_of, scalar
+from palm.scenario.parsers import FieldKey, block_of, map_of, scalar, text_if
 from palm.scenario.sources import APP, CodeRef
 from palm.scenario.yaml_strict import Node, node_at
 from palm.sim.services.service import DEFAULT_PORTS, parse_url
@@ -47,10 +47,8 @@ def _check_service(service: ServiceBlock, node: Node) -> None:
 SERVICES = map_of(block_of(ServiceBlock, "service", check=_check_service))
 
 
-def _parse_env_value(text: str) -> str:
-    if "\0" in text:
-        raise ValueError("it contains a null character")
-    return text
-
-
-ENV = map_of(scalar("text", _parse_env_value, ("str", "int", "float", "bool")))
+ENV = map_of(
+    scalar(
+        "text", text_if(lambda text: "\0" not in text, "it contains a null character"), ("str", "int", "float", "bool")
+    )
+)

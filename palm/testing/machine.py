@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import ExitStack
 from typing import Any, Callable, ClassVar
 
 from hypothesis import Phase, settings
@@ -177,7 +178,8 @@ class PalmMachine(RuleBasedStateMachine):
         if self.sim is None:
             return
         sim, self.sim = self.sim, None
-        try:
+        with ExitStack() as stack:
+            stack.push(sim)  # after an error, the simulation skips its clean-shutdown checks
             rules.heal(sim, self.cuts)
             for name in self.names:
                 if not sim.instance(name).is_up:
@@ -187,10 +189,6 @@ class PalmMachine(RuleBasedStateMachine):
             rules.ledger_is_exact(self.sent)
             rules.nothing_is_open(sim, self.sent)
             self.judge(self.sent, results)
-        except BaseException as error:  # passed on, so that the simulation skips its clean-shutdown checks
-            sim.__exit__(type(error), error, error.__traceback__)
-            raise
-        sim.__exit__(None, None, None)
 
     def _step(self) -> None:
         rules.advance(self._sim, self.step_s)

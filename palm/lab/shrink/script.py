@@ -133,53 +133,49 @@ def with_fixed_times(tree: Tree, started: Mapping[str, int]) -> Tree:
     longer depends on another step of the scenario's script.
     """
     steps = steps_of(tree)
-
-    def fix_time(step: Step) -> Step:
-        is_relative = "after" in step and not faults_undone_by(step, steps) and id_of(step) in started
-        if not is_relative or unquote(step.get("who")).startswith("step:"):
-            return step
-        return _with_trigger(step, "at", format_duration(started[id_of(step)]))
-
-    return {**tree, "script": [fix_time(step) for step in steps]} if steps else tree
+    return _with_triggers(
+        tree,
+        {
+            id_of(step): {"at": format_duration(started[id_of(step)])}
+            for step in steps
+            if "after" in step
+            and id_of(step) in started
+            and not faults_undone_by(step, steps)
+            and not unquote(step.get("who")).startswith("step:")
+        },
+    )
 
 
 def with_relative_times(tree: Tree, started: Mapping[str, int]) -> Tree:
     """Replace each fault's fixed start time with a delay relative to the first fault. Moving the first fault then moves
     those other faults too.
     """
-    steps = steps_of(tree)
-    order = sorted((started[id_of(step)], id_of(step)) for step in steps if id_of(step) in started)
-    if not order:
-        return tree
-    begin, first = order[0]
-
-    def make_relative(step: Step) -> Step:
-        if "at" not in step or id_of(step) == first or id_of(step) not in started:
-            return step
-        offset_ns = started[id_of(step)] - begin
-        return _with_trigger(
-            step, "after", {"step": quote(first), **({"plus": format_duration(offset_ns)} if offset_ns else {})}
-        )
-
-    return {**tree, "script": [make_relative(step) for step in steps]}
-
-
-def _with_trigger(step: Step, key: str, trigger: Any) -> Step:  # a tree or a scalar
-    rest = {name: value for name, value in step.items() if name not in ("id", "at", "after", "when")}
-    return {"id": step["id"], key: trigger, **rest}
+    ran = {id_of(step): step for step in steps_of(tree) if id_of(step) in started}
+    first = min(ran, key=lambda id: (started[id], id), default="")
+    triggers = {}
+    for id, step in ran.items():
+        if "at" in step and id != first:
+            plus = {"plus": format_duration(offset_ns)} if (offset_ns := started[id] - started[first]) else {}
+            triggers[id] = {"after": {"step": quote(first), **plus}}
+    return _with_triggers(tree, triggers)
 
 
 def with_event_triggers(tree: Tree, triggers: Mapping[str, tuple[str, str, str, int]]) -> Tree:
     """Change the given script steps so that each step is triggered by an event instead of starting at a fixed time.
     Each trigger is a tuple `(event, server, job, nth)`.
     """
+    whens = {}
+    for id, (event, server, job, nth) in triggers.items():
+        names = {key: quote(name) for key, name in (("event", event), ("server", server), ("job", job)) if name}
+        whens[id] = {"when": {**names, "nth": str(nth)}}
+    return _with_triggers(tree, whens)
 
-    def set_trigger(step: Step) -> Step:
-        if id_of(step) not in triggers:
-            return step
-        event, server, job, nth = triggers[id_of(step)]
-        when = {"event": quote(event)}
-        when.update({key: quote(name) for key, name in (("server", server), ("job", job)) if name})
-        return _with_trigger(step, "when", {**when, "nth": str(nth)})
 
-    return {**tree, "script": [set_trigger(step) for step in steps_of(tree)]}
+def _with_triggers(tree: Tree, triggers: Mapping[str, Tree]) -> Tree:
+    """Return the scenario with new triggers, such as `{"at": "1s"}`, for the steps with the given ids."""
+
+    def changed(step: Step) -> Step:
+        rest = {name: value for name, value in step.items() if name not in ("id", "at", "after", "when")}
+        return {"id": step["id"], **triggers[id_of(step)], **rest} if id_of(step) in triggers else step
+
+    return {**tree, "script": list(map(changed, steps_of(tree)))} if triggers else tree

@@ -34,7 +34,7 @@ def with_value(tree: Any, path: Path, value: Any) -> Any:  # any tree or list
 def _value_at(tree: Any, path: Path) -> Any:  # any tree or list
     """Return the entry at `path`, or None if a mapping on the way lacks its key."""
     for key in path:
-        tree = tree.get(key) if isinstance(tree, dict) else tree[key] if isinstance(tree, list) else None
+        tree = tree[key] if isinstance(key, int) else tree.get(key) if isinstance(tree, dict) else None
     return tree
 
 

@@ -7,7 +7,7 @@ The checks do not depend on the simulator or on scenario files, so they also wor
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, deque
 from typing import Iterator, Mapping, Sequence
 
 from palm.observe.ledger import Ledger
@@ -242,21 +242,17 @@ def registered(history: History, *, sizes: Mapping[str, int], within_ns: int, af
     if window is None:
         return inconclusive(f"step {after} never ran")
     live: set[tuple[str, str, str]] = set()
-    time_ns, index = window.start, 0
-    entries = [entry for entry in history.entries if entry.kind in _REGISTRATION_EVENTS]
-    while True:
-        while index < len(entries) and entries[index].at <= time_ns:
-            _update_live_instances(entries[index], live)
-            index += 1
+    entries = deque(entry for entry in history.entries if entry.kind in _REGISTRATION_EVENTS)
+    for time_ns in [window.start, *(entry.at for entry in entries if window.start < entry.at <= window.end)]:
+        while entries and entries[0].at <= time_ns:
+            _update_live_instances(entries.popleft(), live)
         running = Counter(server for server, _ in {(server, instance) for server, instance, _ in live})
         missing = {server: size - running[server] for server, size in sizes.items() if running[server] < size}
         if not missing:
             since = f", {format_ms(time_ns - window.start)} after {after or 'the start'}"
             return holds(f"all of {', '.join(sizes)} at {format_seconds(time_ns)}{since}")
-        if index == len(entries) or entries[index].at > window.end:
-            summary = ", ".join(f"{count} of {sizes[server]} of {server}" for server, count in missing.items())
-            return missed_deadline(f"not registered: {summary}", window, history)
-        time_ns = entries[index].at
+    summary = ", ".join(f"{count} of {sizes[server]} of {server}" for server, count in missing.items())
+    return missed_deadline(f"not registered: {summary}", window, history)
 
 
 _REGISTRATION_EVENTS = (

@@ -6,7 +6,6 @@ import os
 import warnings
 from collections.abc import Hashable, Mapping
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
 from typing import Any, ClassVar
 
 from palm.sim.timeline.model import Step
@@ -31,8 +30,6 @@ class Session:
     current: ClassVar[Session | None] = None
 
     def __init__(self) -> None:
-        self.budget_s: float | None = None
-        self.seed: int | None = None
         self.replay = os.environ.get("PALM_REPLAY", "")
         self.exploration: Exploration | None = None
         self.modules: ModuleState | None = None
@@ -52,8 +49,7 @@ class Session:
 
     def override(self, options: Options) -> Options:
         """Return the options of the `explore` decorator, with any command-line overrides applied."""
-        seed = options.seed if self.seed is None else self.seed
-        return replace(options, budget_s=self.budget_s or options.budget_s, seed=seed)
+        return options
 
     def on_passed(self) -> None:
         assert self.exploration is not None, "a test has been explored"
