@@ -12,7 +12,7 @@ from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, I
 from contextlib import suppress
 from functools import partial
 from itertools import tee
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
@@ -27,21 +27,30 @@ from palm.core.route import RouteText
 from palm.errors import ClientKilled, PalmError
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
+from palm.sim.cluster import Cluster
 from palm.sim.portal import SimWorld
-from palm.sim.timeline.model import SEND, show
+from palm.sim.timeline.model import SEND, Timeline, show
 from palm.sim.user_code import effects
-from palm.testing.recorder import RecordedJob
-
-if TYPE_CHECKING:
-    from palm.testing.simulate import Simulation
+from palm.testing.recorder import RecordedJob, Recording
 
 SETTLE_POLL_S = 0.05
+
+
+class _Simulation(Protocol):
+    cluster: Cluster
+    timeline: Timeline
+    recording: Recording
+    is_settled: Callable[[], bool]
+
+    def settle(self) -> None: ...
+
+    def let_servers_start(self) -> None: ...
 
 
 class ClientProcess(SimWorld):
     """The simulated process in which a test's client runs. The test can kill or freeze this process."""
 
-    def __init__(self, sim: Simulation, name: str, machine: str) -> None:
+    def __init__(self, sim: _Simulation, name: str, machine: str) -> None:
         super().__init__(sim.cluster, name, machine)
         self.sim = sim
         self.kills = 0
