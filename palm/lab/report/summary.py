@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterator
 from typing import NamedTuple, Sequence
 
 from palm.core.route import Branching, Route
@@ -73,13 +74,11 @@ def _route(route: Route) -> str:
 # -- faults -----------------------------------------------------------------------------------------------------------
 
 
-def _faults(scenario: Scenario, history: History, frame_log: FrameLog) -> list[Sentence]:
-    lines = []
+def _faults(scenario: Scenario, history: History, frame_log: FrameLog) -> Iterator[Sentence]:
     for step in scenario.script:
         for interval in history.active.get(step.id, ()):
             text = describe_fault(step, history, frame_log) + _describe_consequences(history, interval)
-            lines.append(Sentence(interval.start, text, "fault", interval.end))
-    return lines
+            yield Sentence(interval.start, text, "fault", interval.end)
 
 
 def describe_fault(step: Step, history: History, frame_log: FrameLog) -> str:
@@ -154,7 +153,7 @@ _UNPLANNED_EVENTS = {
 }
 
 
-def _unplanned_events(scenario: Scenario, history: History, frame_log: FrameLog) -> list[Sentence]:
+def _unplanned_events(scenario: Scenario, history: History, frame_log: FrameLog) -> Iterator[Sentence]:
     scripted = {
         (interval.start, instance)
         for step in scenario.script
@@ -168,24 +167,21 @@ def _unplanned_events(scenario: Scenario, history: History, frame_log: FrameLog)
         and not (entry.kind is EntryKind.CRASHED and (entry.at, entry.instance) in scripted)
     ]
     served = {entry.detail for entry in history.entries if entry.kind is EntryKind.REGISTERED}
-    lines = []
     for entry in entries[:MAX_UNPLANNED_EVENTS]:
         template, highlight = _UNPLANNED_EVENTS[entry.kind]
         if entry.kind is EntryKind.STOPPED and entry.detail not in served:
             template, highlight = "{} exited without serving because it could not register", "bad"
-        lines.append(Sentence(entry.at, f"At {format_seconds(entry.at)} {template.format(entry.instance)}.", highlight))
+        yield Sentence(entry.at, f"At {format_seconds(entry.at)} {template.format(entry.instance)}.", highlight)
     if len(entries) > MAX_UNPLANNED_EVENTS:
         rest = entries[MAX_UNPLANNED_EVENTS:]
         kinds = ", ".join(f"{count} x {kind.value}" for kind, count in Counter(entry.kind for entry in rest).items())
-        lines.append(Sentence(rest[0].at, f"Further events, not listed individually: {kinds}.", end_ns=rest[-1].at))
-    return lines
+        yield Sentence(rest[0].at, f"Further events, not listed individually: {kinds}.", end_ns=rest[-1].at)
 
 
 # -- the outcome ------------------------------------------------------------------------------------------------------
 
 
-def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
-    lines = []
+def _jobs(scenario: Scenario, history: History) -> Iterator[Sentence]:
     for name in (name for job in scenario.load for name in job.client_job_names):
         sent: dict[int, int] = {}
         slowest, max_ns, last, ended = -1, -1, 0, Counter[EntryKind]()
@@ -205,11 +201,10 @@ def _jobs(scenario: Scenario, history: History) -> list[Sentence]:
         counts += [f"{in_flight:,} still in flight"] if in_flight else []
         text = f"Of {_count(len(sent), 'message')} of {name}, {', '.join(counts) or 'none was sent'}"
         text += f"; the last ended at {format_seconds(last)}." if ended else "."
-        lines.append(Sentence(last, text, "bad" if in_flight or len(ended) > (EntryKind.DELIVERED in ended) else ""))
+        yield Sentence(last, text, "bad" if in_flight or len(ended) > (EntryKind.DELIVERED in ended) else "")
         if slowest >= 0:
             text = f"The slowest message of {name} was number {slowest}: {format_seconds(max_ns)} from start to finish."
-            lines.append(Sentence(sent.get(slowest, 0), text, message=(name, slowest)))
-    return lines
+            yield Sentence(sent.get(slowest, 0), text, message=(name, slowest))
 
 
 def _verdicts(result: Result) -> list[Sentence]:
