@@ -13,7 +13,7 @@ from bisect import bisect_left
 from functools import cache, lru_cache
 from itertools import groupby
 from operator import attrgetter, ge, itemgetter
-from typing import Iterable, Sequence
+from typing import Sequence
 
 from google.protobuf.message import DecodeError
 
@@ -41,22 +41,21 @@ from palm.wire.palm_pb2 import Path as PathMessage
 _POSITION_TAG = PathMessage.DESCRIPTOR.fields_by_name["place"].number << 3
 _TAIL = re.compile(bytes([_POSITION_TAG]) + rb"[\x80-\xff]{2}[\x00-\x03]")
 _TAIL_BYTES = 4
+_MAX_RANGE_HEAD_BYTES = 256
+"""Longer paths are never guessed to be ranges, so that a small frame cannot cause a large guess to be encoded."""
 _OUT_OF_RANGE = "the list of splits that produced a message part has a value that is out of range"
 
 
 def encode_paths_field(number: int, parts: Sequence[int]) -> bytes:
     """Encode the `Path` of each part as a repeated protobuf field, whose field number is `number`."""
-    runs: Iterable[tuple[PartGroup, Iterable[bytes]]]
     if type(parts) is BranchRange and parts:
         return encode_paths_field(number, [parts[0]]) * len(parts)
     if type(parts) is PartRanges:
-        runs = ((one.group, _encode_tails(one.positions)) for one in parts.ranges)
-    else:
-        runs = ((group, map(_encode_tail, map(position_of_part, run))) for group, run in groupby(parts, group_of_part))
+        return b"".join([_encode_range(number, one.group, one.positions) for one in parts.ranges])
     pieces = []
-    for group, tails in runs:
+    for group, siblings in groupby(parts, group_of_part):
         prefix = _encode_prefix(number, group)
-        pieces += [prefix, prefix.join(tails)]
+        pieces += [prefix, prefix.join(map(_encode_tail, map(position_of_part, siblings)))]
     return b"".join(pieces)
 
 
@@ -109,13 +108,19 @@ def guess_ranges(sequences: Sequence[int], paths: Sequence[bytes]) -> PartRanges
         except (BadFrame, DecodeError):
             return None
         positions = range(first, min(group.parts, first + count - start))
-        if not positions or (len(ranges) - 1) * MIN_RANGE_PARTS > start:
+        if not positions or len(head) > _MAX_RANGE_HEAD_BYTES or (len(ranges) - 1) * MIN_RANGE_PARTS > start:
             return None
         if is_past_range(positions[-1]):
             positions = positions[: bisect_left(positions, True, key=is_past_range)]
         ranges.append(PartRange(sequence, group, positions))
         start += len(positions)
     return PartRanges(ranges, count) if ranges else None
+
+
+@lru_cache(maxsize=16)  # the messages of a batch share their group; the cache is small because its values are large
+def _encode_range(number: int, group: PartGroup, positions: range) -> bytes:
+    prefix = _encode_prefix(number, group)
+    return prefix + prefix.join(_encode_tails(positions))
 
 
 @lru_cache(maxsize=1024)
