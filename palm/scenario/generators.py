@@ -16,7 +16,8 @@ def _numbers(key: DrawKey) -> Iterator[bytes]:
 
 def _words(key: DrawKey) -> Iterator[bytes]:
     for random in map(key.random, count()):
-        words = ("".join(random.choices(_SYLLABLES, k=random.randint(1, 3))) for _ in range(random.randint(3, 12)))
+        length = random.randint(3, 12)
+        words = ["".join(random.choices(_SYLLABLES, k=random.choice((1, 2, 3)))) for _ in range(length)]
         yield " ".join(words).encode()
 
 

@@ -11,6 +11,8 @@ from __future__ import annotations
 import sys
 from abc import ABCMeta
 from collections.abc import Callable, Collection, Iterable
+from itertools import compress
+from operator import is_not
 from random import Random
 from types import ModuleType
 from typing import Any, NamedTuple
@@ -92,10 +94,9 @@ class ProcessGlobals:
         before, after = self._save(), self._saved[process]
         if len(after) < len(self.parts):
             after += map(Copies(self._shared).replace_in, self._saved[None][len(after) :])
-        with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
-            for part, old, new in zip(self.parts, before, after, strict=True):
-                if new is not old:
-                    part.write(new)
+        for part, contents in compress(zip(self.parts, after, strict=True), map(is_not, before, after)):
+            with user_code_allowed():  # the `__hash__` of a key, while the simulation closes
+                part.write(contents)
         self._current = process
 
     def import_for_all(self, module: ModuleType, load: Callable[[], None]) -> None:
