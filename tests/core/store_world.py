@@ -38,7 +38,7 @@ from palm.core.server.node import ServerNode
 from palm.core.store.key_value import StoreContent
 from palm.core.store.node import StoreNode
 from palm.core.store.replica import Replica
-from palm.core.store_data.rows import StoreRecord
+from palm.core.store_data.rows import KeyRow, Row, StoreRecord
 from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
@@ -255,3 +255,9 @@ class World:
             frames, self.wires[ends] = self.wires.get(ends, []), []
             for frame in frames:
                 self.arrive(*ends, frame)
+
+
+def rows_of(store: StoreContent) -> list[Row]:
+    """Return all rows of a store."""
+    items, rest = store.snapshot()
+    return [*(KeyRow(key, item) for key, item in items), *rest]

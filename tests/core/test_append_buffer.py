@@ -15,6 +15,7 @@ from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import KeyRow, LogEntry, Position
 from palm.wire.store import disk_changes, write_command
 from tests.core.nodes import peer_of
+from tests.core.store_world import rows_of
 
 JOB = JobId(peer_of("client"), 5, 1)
 
@@ -37,7 +38,7 @@ def test_append_cost_does_not_depend_on_the_size_of_the_value(size: int) -> None
         entry, written = append(store, b"x" * 100)
         assert written < BLOCK_BYTES + 1_000
         assert len(write_command(Append(9, store.position, (entry,)))) < 400
-    item = store.get("book")
+    item = store.items.get("book")
     assert item is not None and bytes(item.value) == bytes(size) + b"x" * 30_001
 
 
@@ -61,7 +62,7 @@ def test_replacing_a_replica_writes_only_the_values_that_differ() -> None:
         assert isinstance(store.items.get("book").value, AppendBuffer)  # type: ignore[union-attr]  # it was just written
     assert list(SnapshotDifference(one, same)) == []
     written = [row.item for row in SnapshotDifference(one, other) if isinstance(row, KeyRow)]
-    assert written[-1] is other.get("book")
+    assert written[-1] is other.items.get("book")
 
 
 def test_watch_history_stays_bounded_when_long_values_are_replaced() -> None:
@@ -72,7 +73,7 @@ def test_watch_history_stays_bounded_when_long_values_are_replaced() -> None:
         append(store, bytes(4_000_000), key)
         version = store.version + 1
         store.apply(LogEntry(Position(9, version), Request(Op.SET, key, b""), JOB, version, version))
-    persisted = {id(change.value): len(change.value) for past in store._change_log._entries for change in past.changes}
+    persisted = {id(change.value): len(change.value) for past in store.change_log._entries for change in past.changes}
     assert 0 < sum(persisted.values()) <= MAX_HISTORY_BYTES
 
 
@@ -81,9 +82,9 @@ def test_long_value_counts_against_the_history_once_it_is_deleted(last: Op) -> N
     """Until then it counts against the store."""
     store, weights = StoreContent.empty(9), list[int]()
     for op, value in ((Op.SET, b""), (Op.APPEND, bytes(BLOCK_BYTES + 1)), (Op.APPEND, bytes(5)), (last, b"")):
-        version, before = store.version + 1, store._change_log._bytes
+        version, before = store.version + 1, store.change_log._bytes
         store.apply(LogEntry(Position(9, version), Request(op, "book", value), JOB, version, version))
-        weights.append(store._change_log._bytes - before - ROW_BYTES)
+        weights.append(store.change_log._bytes - before - ROW_BYTES)
     assert weights == [0, BLOCK_BYTES + 1, 5, BLOCK_BYTES + 6]
 
 
@@ -92,7 +93,7 @@ def test_short_value_is_written_whole() -> None:
     store = StoreContent.empty(9)
     for size, form in ((BLOCK_BYTES - 1, bytes), (1, bytes), (1, AppendBuffer)):
         append(store, bytes(size))
-        item = store.get("book")
+        item = store.items.get("book")
         assert item is not None and type(item.value) is form
 
 
@@ -111,5 +112,5 @@ def test_replacing_a_replica_leaves_no_old_blocks() -> None:
     for store, key, size in ((old, "gone", 3), (old, "kept", 3), (new, "kept", 1)):
         for value in (b"x", bytes(size * BLOCK_BYTES)):
             append(store, value, key)
-    disk = dict(disk_changes(old.rows())) | dict(disk_changes(SnapshotDifference(old, new)))
-    assert {key: value for key, value in disk.items() if value is not None} == dict(disk_changes(new.rows()))
+    disk = dict(disk_changes(rows_of(old))) | dict(disk_changes(SnapshotDifference(old, new)))
+    assert {key: value for key, value in disk.items() if value is not None} == dict(disk_changes(rows_of(new)))

@@ -11,6 +11,7 @@ from palm.core.store.replica import MAX_APPEND_BYTES, Append, Replica, SnapshotC
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position
 from tests.core.nodes import BEGIN, instance_of
+from tests.core.store_world import rows_of
 
 SHELF = instance_of("shelf", 1)
 PEER = SHELF.peer
@@ -124,11 +125,11 @@ def test_replica_applies_each_entry_and_chunk_once_and_in_order() -> None:
     replica, source = (Replica(name, StoreContent.empty(5), durable=False) for name in ("theirs", "mine"))
     for first, last, there in ((0, 2, b"12"), (3, 5, b"12"), (0, 4, b"1234"), (1, 3, b"1234"), (4, 5, b"12345")):
         replica.apply_command(Append(5, Position(5, first), tuple(entries[first:last])))
-        item = replica.store.get("a")
+        item = replica.store.items.get("a")
         assert item is not None and bytes(item.value) == there
     for number in range(3):
         source.apply(LogEntry(Position(5, number + 1), Request(Op.SET, f"k{number}", b""), JobId(PEER, 1, 1), number))
-    rows = tuple(source.store.rows())
+    rows = tuple(rows_of(source.store))
     for number, keys in ((1, 1), (0, 1), (2, 1), (1, 1), (1, 1), (2, 3)):
         replica.apply_command(
             SnapshotChunk(5, number, number == 2, rows[number : number + 1] if number < 2 else rows[2:])

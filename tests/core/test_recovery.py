@@ -13,6 +13,7 @@ from palm.core.store.replica import Fetch, SnapshotChunk, State
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import LogEntry, Position, StoreRecord
 from tests.core.store_primary import CALLER, EPOCH, FAR, LAST, NEAR, OWN, TERM, PrimaryHarness, member, record_of
+from tests.core.store_world import rows_of
 
 
 def chunks() -> list[SnapshotChunk]:
@@ -20,7 +21,7 @@ def chunks() -> list[SnapshotChunk]:
     store = StoreContent.empty(EPOCH)
     for version in range(1, 5):
         store.apply(LogEntry(Position(EPOCH, version), Request(Op.SET, f"k{version}", b"x"), CALLER, version))
-    rows = tuple(store.rows())
+    rows = tuple(rows_of(store))
     return [
         SnapshotChunk(TERM, 0, False, rows[:2]),
         SnapshotChunk(TERM, 1, False, rows[2:3]),

@@ -14,6 +14,7 @@ from palm.core.store.snapshot import CHUNK_ROWS, Snapshot, SnapshotDifference
 from palm.core.store_data.items import BLOCK_BYTES, StoreItem
 from palm.core.store_data.protocol import Op, Request
 from palm.core.store_data.rows import CallerRow, KeyRow, LogEntry, Position, PositionRow, ReplyRow, Row
+from tests.core.store_world import rows_of
 from tests.core.test_store import CALLERS, written
 
 
@@ -49,7 +50,7 @@ def test_chunked_snapshot_reproduces_the_replica(make: Callable[[], StoreContent
 def test_snapshot_reflects_one_moment() -> None:
     """Writes made while it is being sent are not included."""
     store = written(5)
-    snapshot, before = Snapshot(store), set(store.rows())
+    snapshot, before = Snapshot(store), set(rows_of(store))
     store.put(KeyRow("later", StoreItem(b"", 9)))
     rows, last = snapshot.chunk(0)
     assert last and set(rows) == before
@@ -61,12 +62,12 @@ def test_difference_turns_one_replica_into_another() -> None:
     for caller in CALLERS:
         old.put(CallerRow(caller, 3))
     rows = SnapshotDifference(old, new)
-    old_now = StoreContent.from_rows(list(old.rows()))
+    old_now = StoreContent.from_rows(list(rows_of(old)))
     new.put(KeyRow("later", StoreItem(b"", 9)))
     for row in rows:
         assert isinstance(row, KeyRow | ReplyRow | CallerRow | PositionRow)
         old_now.put(row)
-    assert set(old_now.rows()) == set(large(3).rows())
+    assert set(rows_of(old_now)) == set(rows_of(large(3)))
 
 
 def test_no_step_takes_time_proportional_to_the_keys() -> None:

@@ -39,7 +39,7 @@ from palm.testing.harness import NS, Harness
 from palm.wire import store as words
 from palm.wire.codec import Codec
 from tests.core.nodes import BEGIN, instance_of, peer_of
-from tests.core.store_world import SERVER, Disk, Process, World
+from tests.core.store_world import SERVER, Disk, Process, World, rows_of
 
 KEYS = st.sampled_from(["a", "b", "s/a", "s/b", "t/a"])
 VALUES = st.binary(max_size=3)
@@ -68,7 +68,7 @@ class StoreMachine(RuleBasedStateMachine):
         self.model: dict[str, bytes] = {}
         self.sequences = [0, 0]
         self.said: dict[tuple[int, int], Reply] = {}
-        self.disk = dict(words.disk_changes(self.store.rows()))
+        self.disk = dict(words.disk_changes(rows_of(self.store)))
         self.copy, self.copied = self.store.items.copy(), dict[str, bytes]()
 
     def write(self, caller: int, request: Request) -> Reply:
@@ -76,10 +76,10 @@ class StoreMachine(RuleBasedStateMachine):
         self.sequences[caller] += 1
         entry = LogEntry(Position(9, self.store.version + 1), request, CALLERS[caller], sequence, max(0, sequence - 3))
         reply, rows, before = self.store.apply(entry)
-        whole = sorted(map(repr, self.store.rows()))
+        whole = sorted(map(repr, rows_of(self.store)))
         self.store.undo(before)
         again, _, _ = self.store.apply(entry)
-        assert again == reply and sorted(map(repr, self.store.rows())) == whole
+        assert again == reply and sorted(map(repr, rows_of(self.store))) == whole
         assert (reply.version, reply.epoch) == (self.store.version, 9)
         assert rows, "every write advances the position"
         self.disk |= words.disk_changes(rows)
@@ -126,7 +126,7 @@ class StoreMachine(RuleBasedStateMachine):
     @rule(to=st.sampled_from(["another instance", "its next life"]))
     def rebuild(self, to: str) -> None:
         """Rebuild the store from its rows, taken from memory or from the disk, and check that it is unchanged."""
-        rows = list(self.store.rows())
+        rows = list(rows_of(self.store))
         disk = {key: value for key, value in self.disk.items() if value is not None}
         assert dict(words.disk_changes(rows)) == disk
         if to == "its next life":
@@ -227,7 +227,7 @@ def test_limit_errors_name_the_limit_and_a_remedy(monkeypatch: pytest.MonkeyPatc
 
 def test_watch_that_is_too_far_behind_is_told_of_the_gap() -> None:
     """So is a watch from before the store restarted empty."""
-    store = StoreContent.from_rows(list(written(5).rows()))
+    store = StoreContent.from_rows(list(rows_of(written(5))))
     assert store.read(Request(Op.WATCH, "", after=store.version, epoch=9)).code == Code.OK
     for epoch, after, why in ((9, 1, "changes before version 6 are no longer"), (8, 0, "the store restarted empty")):
         gap = store.read(Request(Op.WATCH, "", after=after, epoch=epoch))
@@ -241,7 +241,7 @@ def test_least_recent_writer_is_forgotten_first(monkeypatch: pytest.MonkeyPatch)
     jobs = [JobId(Peer(peer_of("client", n)), 5, n) for n in range(5)]
     for version, number in enumerate((0, 1, 2, 0, 3, 4), start=1):
         if version == 6:
-            store = StoreContent.from_rows(sorted(store.rows(), key=repr))
+            store = StoreContent.from_rows(sorted(rows_of(store), key=repr))
         store.apply(LogEntry(position(version), Request(Op.SET, "a", b""), jobs[number], version))
     assert [job.number for job in store._replies] == [job.number for job in store._callers] == [0, 3, 4]
 
@@ -251,14 +251,14 @@ def test_thousands_of_keys_are_dropped_in_one_step_and_restored() -> None:
     store = StoreContent.from_rows(
         [PositionRow(9, position(0)), *(KeyRow(f"{n:05}", StoreItem(b"%d" % n, 1)) for n in range(3_000))]
     )
-    whole, size = sorted(map(repr, store.rows())), store.bytes
+    whole, size = sorted(map(repr, rows_of(store))), store.bytes
     drop = LogEntry(position(1), Request(Op.DROP, "01"), CALLERS[0], 0)
     reply, rows, before = store.apply(drop)
     assert reply.size == 1_000 and len(store) == 2_000 and store.page("0", "00999")[0][0] == "02000"
     assert len(rows) == 4
     assert sum(value is None for _, value in words.disk_changes(rows)) == 1_000
     store.undo(before)
-    assert sorted(map(repr, store.rows())) == whole and store.bytes == size
+    assert sorted(map(repr, rows_of(store))) == whole and store.bytes == size
 
 
 def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
@@ -272,7 +272,7 @@ def test_refused_disk_write_leaves_the_replica_unchanged() -> None:
     replica.apply(LogEntry(position(3), Request(Op.DELETE, "a"), CALLERS[0], 2))
     assert replica.start_write() == []
     assert not replica.on_written(second.write_id, "disk full")
-    item = replica.store.get("a")
+    item = replica.store.items.get("a")
     assert item is not None and item.value == b"1" and replica.store.position == replica.persisted == position(1)
     assert replica.state(9).error == "disk full"
     watched = replica.store.read(Request(Op.WATCH, epoch=9))
@@ -294,7 +294,7 @@ def test_disk_contents_match_the_replica() -> None:
         assert replica.on_written(persist.write_id, "") and replica.is_persisted
         assert replica.on_written(persist.write_id, "it was full") and replica.is_persisted
         there = StoreContent.from_rows(words.DiskReader().rows(sorted(disk.rows.items())))
-        assert sorted(map(repr, there.rows())) == sorted(map(repr, replica.store.rows())) and len(there) == keys
+        assert sorted(map(repr, rows_of(there))) == sorted(map(repr, rows_of(replica.store))) and len(there) == keys
 
 
 def test_replica_slightly_behind_gets_only_the_missing_entries() -> None:
@@ -448,7 +448,7 @@ def test_answer_to_a_departed_primary_does_not_delay_a_drain() -> None:
 def test_identical_fetched_replica_is_persisted_too() -> None:
     """A primary serves only what its disk has."""
     replica = Replica("copy-of-a-test-00", written(3), durable=True)
-    replica.replace(StoreContent.from_rows(list(replica.store.rows())))
+    replica.replace(StoreContent.from_rows(list(rows_of(replica.store))))
     [persist] = replica.start_write()
     assert list(persist.rows) == [] and replica.on_written(persist.write_id, "") and replica.is_persisted
 

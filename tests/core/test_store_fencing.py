@@ -10,6 +10,7 @@ from palm.core.store_data.protocol import Op, Origin, Request
 from palm.core.store_data.rows import LogEntry, Position
 from palm.wire.store import DiskReader, disk_changes, read_request, write_request
 from tests.core.nodes import peer_of
+from tests.core.store_world import rows_of
 
 
 class Sinks:
@@ -23,7 +24,7 @@ class Sinks:
         return self.tokens.setdefault(name, self.store.version)
 
     def write(self, name: str, sequence: int, watermark: int = 0, job: str = "job") -> bool:
-        records = sorted((key, value) for key, value in disk_changes(self.store.rows()) if value is not None)
+        records = sorted((key, value) for key, value in disk_changes(rows_of(self.store)) if value is not None)
         self.store = StoreContent.from_rows(DiskReader().rows(records))
         origin = Origin(peer_of(job), sequence, watermark, self.read(name))
         request = read_request(write_request(Request(Op.SET, "total", b"", origin=origin)))

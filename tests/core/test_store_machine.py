@@ -23,7 +23,7 @@ from palm.testing.harness import NS
 from palm.wire import store as words
 from palm.wire.codec import Codec
 from tests.core.nodes import peer_of
-from tests.core.store_world import SERVER, Disk, World
+from tests.core.store_world import SERVER, Disk, World, rows_of
 from tests.support.examples import scaled
 from tests.support.planted import planted
 
@@ -279,7 +279,7 @@ class Stores(RuleBasedStateMachine):
         assert len(set(written)) == len(written), "a write was applied twice"
         assert set(self.known.values()) <= set(written), "a write was lost"
         assert not set(self.refused) & set(written), "a refused write was applied"
-        assert len({repr(sorted(map(repr, store.rows()))) for store in stores}) == 1, "the replicas differ"
+        assert len({repr(sorted(map(repr, rows_of(store)))) for store in stores}) == 1, "the replicas differ"
 
     def settle(self) -> None:
         """Run until no request is waiting and all replicas are in sync."""

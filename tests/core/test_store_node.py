@@ -31,7 +31,7 @@ from palm.testing.harness import NS, finished
 from palm.wire import store as words
 from tests.core.nodes import BEGIN, batch_of, instance_of, peer_of
 from tests.core.store_primary import NEAR, OWN, TERM, member
-from tests.core.store_world import SERVER, Disk, Process
+from tests.core.store_world import SERVER, Disk, Process, rows_of
 
 CALLER = peer_of("caller")
 
@@ -288,7 +288,7 @@ def test_write_is_answered_when_the_disk_accepts_or_refuses_it() -> None:
 def test_replica_acknowledges_once_its_disk_has_the_data() -> None:
     """It answers once, with its current position."""
     process = Process(OWN, Disk(0), BEGIN)
-    image = SnapshotChunk(TERM, 0, True, tuple(StoreContent.empty(TERM).rows()))
+    image = SnapshotChunk(TERM, 0, True, tuple(rows_of(StoreContent.empty(TERM))))
     [persist] = told(process, words.write_command(image))
     assert isinstance(persist, Persist) and process.harness.post(Tick()) == []
     [answer] = process.harness.post(Persisted(persist.write_id, ""))

@@ -98,9 +98,7 @@ class Backups:
             if known is None or known.link.instance is not siblings[peer]:
                 effects += self.links.add(siblings[peer], now)  # a known peer may have a new address
             if known is None:
-                link = self.links.get(peer)
-                assert link is not None, "the link was just added"
-                self.by_peer[peer] = Backup(link, answered_at=now)
+                self.by_peer[peer] = Backup(self.links[peer], answered_at=now)
         return effects
 
     def on_answer(self, peer: Peer, number: int, answer: Answer, now: int) -> SnapshotChunk | None:

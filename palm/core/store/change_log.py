@@ -40,10 +40,6 @@ class ChangeLog:
         self._bytes = 0
         """The memory used by the retained entries, in bytes."""
 
-    def begin(self, position: Position) -> None:
-        """Set the log position that the first entry of this log will follow."""
-        self.start = position
-
     def add(self, entry: LogEntry, changes: tuple[WriteResult, ...], rows: list[Row]) -> None:
         retained = _RetainedEntry(entry, changes, _size_bytes(entry, changes, rows))
         self._entries.append(retained)

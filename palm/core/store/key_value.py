@@ -93,7 +93,7 @@ class StoreContent:
         """An index of the saved replies to counter increments by server functions, oldest first. The index maps each
         increment to the store version that the increment created.
         """
-        self._change_log = ChangeLog()
+        self.change_log = ChangeLog()
         """The log of recent changes, ending with the last entry that was applied."""
 
     @classmethod
@@ -122,7 +122,7 @@ class StoreContent:
         """
         self._callers = {caller.job: caller for caller in sorted(self._callers.values(), key=_write_order)}
         self._increments = OrderedDict(sorted(self._increments.items(), key=lambda pair: pair[1]))
-        self._change_log.begin(self.position)
+        self.change_log.start = self.position
 
     @classmethod
     def empty(cls, epoch: int) -> StoreContent:
@@ -139,15 +139,6 @@ class StoreContent:
 
     def __len__(self) -> int:
         return len(self.items)
-
-    def rows(self) -> Iterator[Row]:
-        """Yield the store's whole state as rows: keys, values and metadata."""
-        yield PositionRow(self.epoch, self.position)
-        yield from (KeyRow(key, item) for key, item in self.items)
-        yield from self._expiries.rows()
-        yield from self._callers.values()
-        for job, replies in self._replies.items():
-            yield from (ReplyRow(job, sequence, reply) for sequence, reply in replies.items())
 
     def snapshot(self) -> tuple[StoreItems, list[Row]]:
         """Return an immutable copy of the keys and values, and a list of the store's metadata rows.
@@ -204,9 +195,6 @@ class StoreContent:
             self._callers[caller.job] = caller
         return before
 
-    def get(self, key: str) -> StoreItem | None:
-        return self.items.get(key)
-
     def page(self, prefix: str, start: str) -> tuple[list[str], bool]:
         """Return one page of the keys that begin with `prefix` and sort after `start`, and whether more pages
         follow.
@@ -236,16 +224,12 @@ class StoreContent:
             return Reply(version=self.version, epoch=self.epoch)
         if request.epoch != self.epoch:
             return Reply(Code.GAP, "the store restarted empty because all of its replicas were lost", epoch=self.epoch)
-        oldest = self._change_log.start.version + 1
+        oldest = self.change_log.start.version + 1
         if request.after < oldest - 1:
             return Reply(Code.GAP, f"changes before version {oldest} are no longer retained", epoch=self.epoch)
-        changes, version = self._change_log.page(request.key, request.after)
+        changes, version = self.change_log.page(request.key, request.after)
         more = version is not None
         return Reply(changes=changes, version=self.version if version is None else version, epoch=self.epoch, more=more)
-
-    def has_changes(self, prefix: str, after: int) -> bool:
-        """Whether any key that starts with `prefix` has changed since the store version given by `after`."""
-        return self._change_log.has_changes(prefix, after)
 
     def next_removal(self, now_ms: int) -> Request | None:
         """Return a request that deletes the next expired key or group of keys, or None if nothing has expired by the
@@ -342,24 +326,24 @@ class StoreContent:
         rows += self._evict([row.job for row in rows if isinstance(row, CallerRow)])
         rows.append(PositionRow(self.epoch, entry.position))
         before = [self.put(row) for row in rows]
-        self._change_log.add(entry, changes, rows)
+        self.change_log.add(entry, changes, rows)
         return reply, rows, before
 
     def undo(self, before: list[Row]) -> None:
         """Roll back the last entry, given the replaced rows that `apply` returned."""
         for row in reversed(before):
             self.put(row)
-        self._change_log.remove_last()
+        self.change_log.remove_last()
 
     def can_catch_up(self, position: Position) -> bool:
         """Whether the log of recent changes has all the entries that a replica at `position` needs to catch up."""
-        return position == self.position or self._change_log.has_position(position)
+        return position == self.position or self.change_log.has_position(position)
 
     def entries_since(self, position: Position) -> Iterator[LogEntry] | None:
         """Return the log entries after `position`, or None if that position is too old or belongs to a history that has
         diverged from this replica's.
         """
-        return self._change_log.entries_since(position) if self.can_catch_up(position) else None
+        return self.change_log.entries_since(position) if self.can_catch_up(position) else None
 
     def _outcome(self, entry: LogEntry) -> tuple[Reply, list[Row], tuple[WriteResult, ...]]:
         request, version = entry.request, entry.position.version

@@ -9,7 +9,7 @@ no messages and no connections.
 
 from __future__ import annotations
 
-from typing import Callable, Mapping, Protocol
+from typing import Callable, Protocol
 
 from palm.core.effect import Dial, Effect, HangUp, PublishRole, Resign, Send, WatchServer
 from palm.core.event import (
@@ -32,9 +32,10 @@ from palm.core.message import Batch, Done, Failure, Header, Hello, Instance, Job
 from palm.core.node import Node
 from palm.core.peers.terms import Leadership, StepDownPolicy
 from palm.core.route import Stage
+from palm.core.server.node import ServerNode
 from palm.core.store.primary import Primary
 from palm.core.store.replica import FUNCTION as COPY
-from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, SnapshotChunk, TermRequest
+from palm.core.store.replica import Answer, Append, Command, Fetch, Replica, SnapshotChunk
 from palm.core.store.requests import PendingRequest, Response
 from palm.core.store_data.protocol import FUNCTION as STORE
 from palm.core.store_data.protocol import Reply, Request
@@ -62,15 +63,6 @@ class StoreCodec(Protocol):
     def write_answer(self, answer: Answer) -> bytes: ...
 
 
-class ReachabilityReports(Protocol):
-    """The interface through which the store learns that clients or other instances cannot reach the server's leader.
-    The reports are collected by `palm.core.server.node`.
-    """
-
-    def leader_unreachable_by_client(self, now: int) -> str: ...
-    def is_unreachable(self, siblings: Mapping[Peer, Instance], now: int) -> bool: ...
-
-
 class StoreNode:
     """Adds a replicated key-value store to a server's state machine, `inner`, without changing how that state machine
     behaves.
@@ -92,7 +84,7 @@ class StoreNode:
         codec: StoreCodec,
         *,
         own_instance: Instance,
-        reports: ReachabilityReports,
+        reports: ServerNode,
         cluster: str,
         key: str,
         inner_watches_siblings: bool = False,
@@ -141,7 +133,7 @@ class StoreNode:
         access is allowed.
         """
         # Commands from the primary that will be acknowledged once their changes are on disk.
-        self._unacknowledged: list[tuple[Peer, Header, int, int]] = []
+        self._unacknowledged: list[tuple[Peer, Header, int]] = []
 
     @property
     def deadline(self) -> int | None:
@@ -161,9 +153,7 @@ class StoreNode:
             or (type(event) is ControlReceived and type(event.control) is Done)
         ):
             return self.filter_inner_effects(self.inner.handle(event, now), now)  # the store is not involved
-        effects: list[Effect] = []
-        if not self.leadership.is_valid(now):
-            effects += self._step_down()
+        effects = [] if self.leadership.is_valid(now) else self._step_down()
         effects += self._dispatch(event, now)
         if self.primary is not None:
             effects += self._advance_primary(self.primary, now)
@@ -186,13 +176,9 @@ class StoreNode:
                     if self.primary is not None:
                         self.primary.highest_client_term = self._highest_client_term
                 effects = [] if self.primary is None else self.primary.on_control(event.peer, event.control, now)
-                return (
-                    effects
-                    + self.filter_inner_effects(self.inner.handle(event, now), now)
-                    + self._publish_unreachable_primary(now)
-                )
+                return effects + self._forward(event, now) + self._publish_unreachable_primary(now)
             case Tick():
-                effects = self.filter_inner_effects(self.inner.handle(event, now), now)
+                effects = self._forward(event, now)
                 return effects + self._publish_unreachable_primary(now) + self._resign_if_unreachable(now)
             case ReplicaSetRead():
                 if self.primary is not None:
@@ -222,10 +208,10 @@ class StoreNode:
                 self._listed = True
                 return self._forward_if_watched(event, now)
             case Elected():
-                return self._on_elected(event, now) + self.filter_inner_effects(self.inner.handle(event, now), now)
+                return self._on_elected(event, now) + self._forward(event, now)
             case Deposed():
-                return self._step_down() + self.filter_inner_effects(self.inner.handle(event, now), now)
-        return self.filter_inner_effects(self.inner.handle(event, now), now)
+                return self._step_down() + self._forward(event, now)
+        return self._forward(event, now)
 
     @property
     def is_being_copied(self) -> bool:
@@ -257,11 +243,9 @@ class StoreNode:
                     self._inner_watches_siblings = True
                     filtered += self._watch_siblings()
                     for sibling in list(self._siblings.values()):
-                        filtered += self.filter_inner_effects(self.inner.handle(InstanceUp(sibling), now), now)
+                        filtered += self._forward(InstanceUp(sibling), now)
                     if self._listed:
-                        filtered += self.filter_inner_effects(
-                            self.inner.handle(InstancesListed(self._instance.server), now), now
-                        )
+                        filtered += self._forward(InstancesListed(self._instance.server), now)
                 case Dial():
                     self._inner_dialed[effect.peer] = None
                     filtered.append(effect)
@@ -273,17 +257,18 @@ class StoreNode:
                     filtered.append(effect)
         return filtered
 
+    def _forward(self, event: Event, now: int) -> list[Effect]:
+        return self.filter_inner_effects(self.inner.handle(event, now), now)
+
     def _forward_if_watched(self, event: Event, now: int) -> list[Effect]:
-        return self.filter_inner_effects(self.inner.handle(event, now), now) if self._inner_watches_siblings else []
+        return self._forward(event, now) if self._inner_watches_siblings else []
 
     def _on_sibling_up(self, event: InstanceUp, now: int) -> list[Effect]:
         sibling = event.instance
         self._siblings[sibling.peer] = sibling
         if sibling.peer != self._instance.peer:
-            self._observe_term(sibling.term)
-        effects: list[Effect] = []
-        if not self.leadership.is_valid(now):
-            effects += self._step_down()
+            self.leadership.observe_term(sibling.term)
+        effects = [] if self.leadership.is_valid(now) else self._step_down()
         return effects + self._forward_if_watched(event, now) + self._resign_if_unreachable(now)
 
     def _watch_siblings(self) -> list[Effect]:
@@ -291,9 +276,6 @@ class StoreNode:
             return []
         self._is_watching_siblings = True
         return [WatchServer(self._instance.server)]
-
-    def _observe_term(self, term: int) -> bool:
-        return self.leadership.observe_term(term)
 
     def _on_elected(self, event: Elected, now: int) -> list[Effect]:
         if not self.leadership.renew(event.term, event.until, now):
@@ -358,9 +340,8 @@ class StoreNode:
         return effects + ([] if self._inner_publishes_role else [PublishRole("", 0)])
 
     def _advance_primary(self, primary: Primary, now: int) -> list[Effect]:
-        effects: list[Effect] = []
         # Watch the other instances even while the store is unused: they report when this instance is unreachable.
-        effects += self._watch_siblings()
+        effects = self._watch_siblings()
         if primary.is_dormant:
             return effects
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._instance.peer}
@@ -404,7 +385,7 @@ class StoreNode:
         if len(header.route) != 1 or header.parts or peer != header.job.client:
             return self._reject(batch, "a store must be called directly by a client; it cannot be a stage of a route")
         if self.primary is None:
-            return self._reply_busy(batch)
+            return _reply_to_all(batch, b"", Status.BUSY)  # the client retries until it finds the primary
         for index, sequence in enumerate(batch.sequences):
             payload = batch.payloads[index]
             try:
@@ -414,28 +395,11 @@ class StoreNode:
             self.primary.on_request(PendingRequest(header, sequence, batch.watermark, request, now))
         return []
 
-    def _reply_busy(self, batch: Batch) -> list[Effect]:
-        """Tell the client to retry its request, because this instance is not currently the store's primary. Retrying is
-        worthwhile because some instance, possibly this one, will soon be known to be the primary.
-        """
-        count = len(batch)
-        return [
-            Send(
-                batch.header.job.client,
-                Batch(batch.header.at_stage(1), 0, batch.sequences, [b""] * count, None, None, [Status.BUSY] * count),
-            )
-        ]
-
     def _reject(self, batch: Batch, reason: str) -> list[Effect]:
-        header, count = batch.header, len(batch)
         failure: Payload = Failure(
             "BAD_REQUEST", "BadRequest", reason, "", self._instance.server, STORE, self._instance.peer
         )
-        reply_header = header.at_stage(len(header.route))
-        statuses: list[int] = [Status.FAILED] * count
-        return [
-            Send(header.job.client, Batch(reply_header, 0, batch.sequences, [failure] * count, None, None, statuses))
-        ]
+        return _reply_to_all(batch, failure, Status.FAILED)
 
     def _on_command(self, peer: Peer, batch: Batch, index: int) -> list[Effect]:
         """Handle a replication command from a primary. A command from an earlier election term is not executed, and
@@ -448,7 +412,7 @@ class StoreNode:
             return []
         effects: list[Effect] = []
         header, sequence = batch.header, batch.sequences[index]
-        if not self._observe_term(command.term):
+        if not self.leadership.observe_term(command.term):
             state = self.replica.state(self.leadership.latest)
             return [self._send_answer(peer, header, sequence, state)]
         if self.primary is not None and self.primary.term < command.term:
@@ -461,16 +425,14 @@ class StoreNode:
                 ]
             case Append() | SnapshotChunk():
                 self.replica.apply_command(command)
-            case TermRequest():
-                pass
-        self._unacknowledged.append((peer, header, sequence, command.term))
+        self._unacknowledged.append((peer, header, sequence))
         return effects
 
     def _ack_persisted(self) -> list[Effect]:
         acknowledgements, self._unacknowledged = self._unacknowledged, []
         return [
             self._send_answer(peer, header, sequence, self.replica.state(self.leadership.latest))
-            for peer, header, sequence, _ in acknowledgements
+            for peer, header, sequence in acknowledgements
         ]
 
     def _send_answer(self, peer: Peer, header: Header, sequence: int, answer: Answer) -> Send:
@@ -485,9 +447,14 @@ class StoreNode:
                 answer = self._codec.read_answer(payload if isinstance(payload, bytes) else b"")
             except BadFrame:
                 continue
-            if not self._observe_term(answer.term):
+            if not self.leadership.observe_term(answer.term):
                 continue
             if answer.term > primary.term:
                 return self._step_down()
             primary.on_answer(peer, sequence, answer, now)
         return []
+
+
+def _reply_to_all(batch: Batch, payload: Payload, status: int) -> list[Effect]:
+    header, count = batch.header.at_stage(len(batch.header.route)), len(batch)
+    return [Send(header.job.client, Batch(header, 0, batch.sequences, [payload] * count, statuses=[status] * count))]

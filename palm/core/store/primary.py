@@ -19,6 +19,7 @@ from typing import Mapping, Sequence
 
 from palm.core.effect import Effect, HangUp, LogWarning, ReadReplicaSet, WriteReplicaSet
 from palm.core.message import Control, Instance, Peer
+from palm.core.node import NEVER_NS
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backups
 from palm.core.store.recovery import REPLICA_WAIT_NS, RESET_GRACE_NS, Recovery
 from palm.core.store.replica import Answer, Replica
@@ -30,8 +31,6 @@ REPLICA_COUNT = 3
 
 REMOVAL_PAUSE_NS = 1_000_000
 """The pause between deleting two batches of expired keys, which lets the instance handle other events."""
-
-_NEVER_NS = 1 << 62
 
 
 class Primary:
@@ -165,7 +164,7 @@ class Primary:
     def deadline(self) -> int | None:
         if not self.is_active:
             return None
-        return min(self._next_timeout_check, self.backups.links.deadline or _NEVER_NS)
+        return min(self._next_timeout_check, self.backups.links.deadline or NEVER_NS)
 
     def on_request(self, pending: PendingRequest) -> None:
         """Handle a client's request. When the reply is ready, it is appended to the list `self.requests.responses`,

@@ -15,7 +15,7 @@ from palm.core.message import Instance, Peer
 from palm.core.store.backups import RESEND_AFTER_NS, Backups
 from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import Replica, SnapshotChunk
-from palm.core.store_data.rows import Position, StoreMember, StoreRecord
+from palm.core.store_data.rows import Position, StoreRecord
 
 RESET_GRACE_NS = 10_000_000_000
 """How long all replicas of an in-memory store must be absent from the registry before the store restarts with no
@@ -202,7 +202,8 @@ class Recovery:
         if may_return or not listed:
             self._replicas_gone_since = None
             names = ", ".join(
-                f"{_describe_replica(member)} of {member.peer} on {member.host}" for member in record.members
+                f"the {'on-disk' if member.durable else 'in-memory'} replica of {member.peer} on {member.host}"
+                for member in record.members
             )
             self.reason = (
                 f"it is waiting for an up-to-date replica: {names} (restart one with its own --db, or "
@@ -225,7 +226,3 @@ class Recovery:
 
     def _finish(self) -> None:
         self.has_data, self.target, self._source = True, self._replica.store.position, None
-
-
-def _describe_replica(member: StoreMember) -> str:
-    return "the on-disk replica" if member.durable else "the in-memory replica"

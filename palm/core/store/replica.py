@@ -8,7 +8,7 @@ Leader elections and the choice of in-sync replicas are handled in other modules
 
 from __future__ import annotations
 
-from itertools import chain
+from itertools import chain, islice
 from typing import Iterable, NamedTuple, Sequence
 
 from palm.core.effect import Persist
@@ -211,16 +211,11 @@ class Replica:
                 self.replace(content)
 
     def _append(self, before: Position, entries: Sequence[LogEntry]) -> None:
-        if before == self.store.position:
-            for entry in entries:
-                self.apply(entry)
-            return
         # A resent command may overlap with entries that were already applied.
-        for index, entry in enumerate(entries):
-            if entry.position == self.store.position:
-                for later in entries[index + 1 :]:
-                    self.apply(later)
-                return
+        positions = [before, *(entry.position for entry in entries)]
+        if self.store.position in positions:
+            for entry in entries[positions.index(self.store.position) :]:
+                self.apply(entry)
 
     def add_chunk(self, chunk: SnapshotChunk) -> StoreContent | None:
         """Add the next chunk of a snapshot. Return the complete store after the last chunk, otherwise None."""
@@ -256,11 +251,9 @@ def batch_of(entries: Iterable[LogEntry]) -> tuple[LogEntry, ...]:
     """
     batch: list[LogEntry] = []
     size = 0
-    for entry in entries:
+    for entry in islice(entries, MAX_APPEND_ENTRIES):
         size += entry.request.size
         if batch and size > MAX_APPEND_BYTES:
             break
         batch.append(entry)
-        if len(batch) >= MAX_APPEND_ENTRIES:
-            break
     return tuple(batch)

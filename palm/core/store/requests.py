@@ -212,7 +212,7 @@ class Requests:
             return
         watches, self._watches = self._watches, []
         for pending in watches:
-            if store.has_changes(pending.request.key, max(checked_to, pending.request.after)):
+            if store.change_log.has_changes(pending.request.key, max(checked_to, pending.request.after)):
                 self._uncommitted.append((store.version, pending, store.read(pending.request)))
             else:
                 self._watches.append(pending)

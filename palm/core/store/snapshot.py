@@ -13,7 +13,7 @@ from typing import Iterator
 from palm.core.store.key_value import StoreContent
 from palm.core.store_data.append_buffer import append_buffer_bytes
 from palm.core.store_data.items import BLOCK_KEYS, Block
-from palm.core.store_data.rows import CallerRow, ExpiryRow, KeyRow, PositionRow, ReplyRow, Row
+from palm.core.store_data.rows import CallerRow, ExpiryRow, KeyRow, Position, PositionRow, ReplyRow, Row
 
 CHUNK_ROWS = BLOCK_KEYS
 
@@ -67,26 +67,14 @@ class SnapshotDifference:
                         key, None, append_buffer_bytes(before.value)
                     )  # the new value may not extend the old one
                 yield KeyRow(key, item)
-        rest = {_key_of(row): row for row in self._old_rest}
-        changed = [row for row in self._new_rest if rest.pop(_key_of(row), None) != row]
-        yield from map(_deletion_of, rest.values())
+        rest = {_deletion_of(row): row for row in self._old_rest}
+        changed = [row for row in self._new_rest if rest.pop(_deletion_of(row), None) != row]
+        yield from rest
         yield from changed
 
 
-def _key_of(row: Row) -> tuple[object, ...]:
-    match row:
-        case ReplyRow(job, sequence, _):
-            return ("reply", job, sequence)
-        case CallerRow(job, _, _):
-            return ("caller", job)
-        case ExpiryRow(_, key, is_prefix):
-            return ("expiry", key, is_prefix)
-        case PositionRow():
-            return ("position",)
-    raise AssertionError("key rows are compared separately")
-
-
 def _deletion_of(row: Row) -> Row:
+    """Return the row that deletes `row`, which is the same for all versions of it."""
     match row:
         case ReplyRow(job, sequence, _):
             return ReplyRow(job, sequence, None)
@@ -94,4 +82,4 @@ def _deletion_of(row: Row) -> Row:
             return CallerRow(job, None)
         case ExpiryRow():
             return row._replace(at_ms=0)
-    raise AssertionError("every replica has a position row")
+    return PositionRow(0, Position())  # never deleted, because every replica has one
