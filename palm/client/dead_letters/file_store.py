@@ -232,11 +232,8 @@ class DeadLetterStore:
         try:
             with closing(self._open()) as connection:
                 with connection:
-                    count = 0
-                    for letter_id in ids:
-                        count += connection.execute(
-                            "DELETE FROM letter WHERE id = ? AND namespace = ?", (letter_id, self._namespace)
-                        ).rowcount
+                    rows = [(letter_id, self._namespace) for letter_id in ids]
+                    count = connection.executemany("DELETE FROM letter WHERE id = ? AND namespace = ?", rows).rowcount
                 if count:
                     # VACUUM fails if the file is locked or the disk is full. The next removal tries again.
                     with suppress(sqlite3.OperationalError):
