@@ -101,7 +101,7 @@ def _server_metrics(observation: Observation, totals: ClusterTotals) -> Iterator
 
 
 def _function_metrics(totals: ClusterTotals) -> Iterator[str]:
-    functions = sorted(totals.activity.totals.by_function.items())
+    functions = sorted(totals.activity.by_function.items())
     counts = {_labels(server=server, function=name): stats for (server, name), stats in functions}
     for name, kind, help_text, field in (
         ("palm_messages_total", "counter", "Messages that have ended at the function", "ended"),
@@ -133,7 +133,7 @@ def _histogram(functions: Mapping[str, FunctionCounts]) -> Iterator[str]:
 
 def _route_metrics(observation: Observation, totals: ClusterTotals) -> Iterator[str]:
     routes = {
-        f"{server}.{name}": RouteCounts() for server, name in totals.activity.totals.by_function if name
+        f"{server}.{name}": RouteCounts() for server, name in totals.activity.by_function if name
     } | totals.routes()
     counts = {_route_labels(route): routes[route] for route in sorted(routes)}
     for field, (name, help_text) in ROUTE_METRICS.items():

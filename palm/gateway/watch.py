@@ -49,7 +49,7 @@ class ClusterWatch:
             self._observer = Observer(await self._client.connect())
         observation = await self._observer.observe()
         self.totals.record(observation, time.monotonic())
-        self.history.record(self.totals.activity.totals.by_function, time.time())
+        self.history.record(self.totals.activity.by_function, time.time())
         return observation
 
     async def run(self) -> None:

@@ -40,6 +40,10 @@ class Listing:
     records: tuple[Record, ...]
     revision: Revision
 
+    def find(self, key: str) -> Record | None:
+        """Return the record with exactly this key. A listing also has the longer keys that begin with it."""
+        return next((record for record in self.records if record.key == key), None)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Lease:

@@ -12,7 +12,8 @@ from typing import Collection
 from palm.errors import RegistryError
 from palm.ports.registry import Registry
 from palm.process.terminal import say
-from palm.wire.record import decode_instance, instances_prefix
+from palm.runtime.registry.directory import decode_instances
+from palm.wire.record import instances_prefix
 
 
 async def warn_of_name_clash(registry: Registry, cluster: str, server: str, functions: Collection[str]) -> None:
@@ -23,9 +24,8 @@ async def warn_of_name_clash(registry: Registry, cluster: str, server: str, func
         listing = await registry.get(instances_prefix(cluster, server))
     except RegistryError:
         return
-    for record in listing.records:
-        other = decode_instance(record.key, record.value)
-        if other is not None and set(other.functions) != set(functions):
+    for other in decode_instances(listing.records):
+        if set(other.functions) != set(functions):
             say(
                 f"palm: another {server} (pid {other.pid} on {other.host}) has other functions "
                 f"({', '.join(other.functions)}), and both get messages: unless it is another version of this "

@@ -4,6 +4,7 @@ of the key-value store.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Callable, Coroutine
 
 from palm.core.event import Deposed, DrainRequested
@@ -12,6 +13,7 @@ from palm.core.server.node import ServerNode
 from palm.core.store.node import StoreNode
 from palm.ports.host import Host
 from palm.runtime.driver import Driver
+from palm.runtime.polling import wait_until
 from palm.runtime.registry.election import Election
 from palm.runtime.registry.instance_record import InstanceRecord
 from palm.runtime.store_handover import StoreHandover
@@ -63,7 +65,6 @@ class Shutdown:
         self._host = host
         self._node = node
         self._server_node = node if isinstance(node, ServerNode) else node.server
-        self._server = self._server_node.server
         self._driver = driver
         self._store = store
         self._store_io = store_io
@@ -87,8 +88,7 @@ class Shutdown:
         if record is not None:
             record.mark_draining()
             await self.run_request(record.write())
-        while self._handover.is_waiting_for_successor():
-            await host.sleep(POLL_INTERVAL_NS)
+        await wait_until(host, lambda: not self._handover.is_waiting_for_successor(), POLL_INTERVAL_NS)
         started_at = host.now()
         until = started_at + int(timeout_s * 1e9)
         while (is_extended := not self.is_drained and extend()) or host.now() < until:
@@ -105,7 +105,9 @@ class Shutdown:
         if (election := self._election()) is not None:
             await self.run_request(self._resign(election))
         if not await self._handover.wait(until):
-            self._warn(f"{self._server} exits before another instance has a replica of its store (raise --drain)")
+            self._warn(
+                f"{self._server_node.server} exits before another instance has a replica of its store (raise --drain)"
+            )
         is_drained = self.is_drained
         await self._linger(min(until, host.now() + MAX_LINGER_NS))
         return is_drained
@@ -123,8 +125,9 @@ class Shutdown:
             had_sent_everything = node.has_sent_everything(announced_at)
             self._driver.post_now(DrainRequested())
             await host.sleep(LINGER_NS)
-            while host.now() < until and not self._node.is_drain_confirmed(announced_at):
-                await host.sleep(POLL_INTERVAL_NS)
+            await wait_until(
+                host, partial(self._node.is_drain_confirmed, announced_at), POLL_INTERVAL_NS, until - host.now()
+            )
             if host.now() >= until or (had_sent_everything and node.counters.rejected == rejected):
                 return
 
@@ -135,12 +138,10 @@ class Shutdown:
         cancelled when that budget is used up.
         """
         task = self._host.spawn(request, "leave the registry")
-        now = started_at = self._host.now()
-        while not task.done and now < started_at + max(POLL_INTERVAL_NS, self._request_time_left_ns):
-            await self._host.sleep(REQUEST_POLL_INTERVAL_NS)
-            now = self._host.now()
+        started_at, timeout_ns = self._host.now(), max(POLL_INTERVAL_NS, self._request_time_left_ns)
+        await wait_until(self._host, lambda: task.done, REQUEST_POLL_INTERVAL_NS, timeout_ns)
         task.cancel()
-        self._request_time_left_ns -= now - started_at
+        self._request_time_left_ns -= self._host.now() - started_at
 
     async def _resign(self, election: Election) -> None:
         """Give up the leadership. If this instance has the last copy of the key-value store, first record in the
@@ -149,7 +150,9 @@ class Shutdown:
         last = self._store.closing_record()
         if last is not None:
             if self._store.replica.store.items:
-                self._warn(f"the store of {self._server!r} is lost with its last instance (use --db to persist it)")
+                self._warn(
+                    f"the store of {self._server_node.server!r} is lost with its last instance (use --db to persist it)"
+                )
             term = self._store.leadership.term
             self._driver.post_now(Deposed())
             await self._store_io.close_record(last, term)

@@ -8,13 +8,16 @@ up-to-date replica.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from palm.core.message import Instance
 from palm.core.store.node import StoreNode
 from palm.errors import RegistryError
 from palm.ports.host import Host
-from palm.ports.registry import Record
-from palm.wire.record import decode_instance, instances_prefix
+from palm.ports.registry import Listing
+from palm.runtime.polling import wait_until
+from palm.runtime.registry.directory import decode_instances
+from palm.wire.record import instances_prefix
 from palm.wire.store import decode_store, store_key
 
 POLL_INTERVAL_NS = 100_000_000
@@ -50,15 +53,11 @@ class StoreHandover:
         """Return the other instances of this server that are not shutting down, or None if the registry is
         unavailable.
         """
-        records = await self._read(instances_prefix(self._cluster, self._server))
-        if records is None:
+        listing = await self._read(instances_prefix(self._cluster, self._server))
+        if listing is None:
             return None
-        instances = (decode_instance(record.key, record.value) for record in records)
-        return [
-            instance
-            for instance in instances
-            if instance and instance.peer != self._host.transport.peer and not instance.draining
-        ]
+        instances = decode_instances(listing.records)
+        return [other for other in instances if other.peer != self._host.transport.peer and not other.draining]
 
     async def wait(self, until: int) -> bool:
         """Wait until another instance has a replica of the store, or until no instance is left that could receive a
@@ -75,8 +74,9 @@ class StoreHandover:
 
     async def _is_needed(self) -> bool:
         key = store_key(self._cluster, self._server)
-        values = [record.value for record in await self._read(key) or () if record.key == key]
-        record = decode_store(values[0]) if values else None
+        listing = await self._read(key)
+        stored = None if listing is None else listing.find(key)
+        record = None if stored is None else decode_store(stored.value)
         if record is None or all(member.copy != self._store.replica.name for member in record.members):
             return False
         others = await self.other_instances()
@@ -84,19 +84,15 @@ class StoreHandover:
             return False
         return bool(others) or self.expect_successor()
 
-    async def _read(self, prefix: str) -> list[Record] | None:
-        records: list[Record] | None = None
+    async def _read(self, prefix: str) -> Listing | None:
+        listing: Listing | None = None
 
         async def read() -> None:
-            nonlocal records
-            try:
-                records = list((await self._host.registry.get(prefix)).records)
-            except RegistryError:
-                pass
+            nonlocal listing
+            with suppress(RegistryError):
+                listing = await self._host.registry.get(prefix)
 
         reading = self._host.spawn(read(), "read the registry for a handover")
-        until = self._host.now() + READ_TIMEOUT_NS
-        while not reading.done and self._host.now() < until:
-            await self._host.sleep(READ_POLL_INTERVAL_NS)
+        await wait_until(self._host, lambda: reading.done, READ_POLL_INTERVAL_NS, READ_TIMEOUT_NS)
         reading.cancel()
-        return records
+        return listing

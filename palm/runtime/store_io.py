@@ -4,7 +4,7 @@ disk.
 
 from __future__ import annotations
 
-from typing import Callable
+from typing import Callable, Coroutine
 
 from palm.core.effect import Effect, LogWarning, Persist, ReadReplicaSet, WriteReplicaSet
 from palm.core.event import Event, Persisted, ReplicaSetRead, ReplicaSetWritten
@@ -41,7 +41,6 @@ class StoreIO:
         self,
         host: Host,
         key: str,
-        leader_key: str,
         post: Callable[[Event], None],
         *,
         post_now: Callable[[Event], None],
@@ -51,7 +50,6 @@ class StoreIO:
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
         self.key = key
-        self._leader_key = leader_key
         self._election = election
         self._host = host
         self._post = post
@@ -88,10 +86,8 @@ class StoreIO:
             self._storage.commit([(REPLICA_NAME_KEY, name)], lambda error: None)
         return name.decode("ascii", "replace"), store
 
-    def perform(self, effect: Effect) -> bool:
-        """Perform an action that the state machine has requested. Returns False if the action does not concern the
-        store.
-        """
+    def perform(self, effect: Effect) -> None:
+        """Perform an action that the state machine has requested, if it concerns the store."""
         match effect:
             case ReadReplicaSet():
                 self._spawn(self._look_up(effect.term), "look up the store")
@@ -99,15 +95,11 @@ class StoreIO:
                 self._spawn(self._write_replica_set(effect), "write the replica set")
             case Persist():
                 assert self._storage is not None, "only a durable replica persists rows"
-                write_id = effect.write_id
                 self._storage.commit(
-                    disk_changes(effect.rows), lambda error: self._post_now(Persisted(write_id, error))
+                    disk_changes(effect.rows), lambda error: self._post_now(Persisted(effect.write_id, error))
                 )
             case LogWarning():
                 self._warn(effect.text)
-            case _:
-                return False
-        return True
 
     async def close_record(self, record: StoreRecord, term: int) -> None:
         """Record in the registry that the store's data will be lost when this instance exits, so that the next leader
@@ -124,29 +116,21 @@ class StoreIO:
         if self._storage is not None:
             await self._storage.aclose()
 
-    def _spawn(self, coroutine: object, name: str) -> None:
+    def _spawn(self, coroutine: Coroutine[object, object, None], name: str) -> None:
         self._tasks = [task for task in self._tasks if not task.done]
-        self._tasks.append(self._host.spawn(coroutine, name))  # type: ignore[arg-type]  # always a coroutine
+        self._tasks.append(self._host.spawn(coroutine, name))
 
     async def _look_up(self, term: int) -> None:
         while True:
             try:
-                listing = await self._host.registry.get(self.key)
+                stored = (await self._host.registry.get(self.key)).find(self.key)
+                break
             except RegistryError as error:
                 self._log(f"store: {error}")
                 await self._host.sleep(RETRY_DELAY_NS)
-                continue
-            for record in listing.records:
-                if record.key == self.key:
-                    decoded = decode_store(record.value)
-                    if decoded is None:
-                        self._log(f"{self.key} is not a valid store record; ignoring it")
-                    self._on_record_read(term, decoded, record.mod_revision)
-                    return
-            self._on_record_read(term, None, 0)
-            return
-
-    def _on_record_read(self, term: int, record: StoreRecord | None, revision: int) -> None:
+        record, revision = (None, 0) if stored is None else (decode_store(stored.value), stored.mod_revision)
+        if stored is not None and record is None:
+            self._log(f"{self.key} is not a valid store record; ignoring it")
         self._revision = revision
         election = self._election()
         assert election is not None, "only a leader looks up the record"
@@ -179,7 +163,7 @@ class StoreIO:
         election = self._election()
         if election is None or election.leader.term != term:
             return None
-        is_leader = Compare(key=self._leader_key, target="create", value=election.leader.created)
+        is_leader = Compare(key=election.key, target="create", value=election.leader.created)
         answer = await self._host.registry.transact(
             [is_leader, is_unchanged], [Put(key=self.key, value=encode_store(record))]
         )

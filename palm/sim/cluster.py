@@ -535,7 +535,7 @@ class Cluster:
 
     def left_open(self) -> list[str]:
         """Describe any state that processes still hold for finished jobs. The list is empty unless there is a leak."""
-        open_engines = [engine for engine in self.engines.values() if engine.driver.is_open]
+        open_engines = [engine for engine in self.engines.values() if not engine.driver.is_closed]
         still_open = {job for engine in open_engines for job in open_jobs(engine)}
         leaks: list[str] = []
         for engine in self.engines.values():

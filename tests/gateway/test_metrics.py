@@ -11,7 +11,7 @@ import pytest
 
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.gateway.metrics import exposition
-from palm.runtime.client.activity import ActivityTotals
+from palm.runtime.client.activity import Activity
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.survey import InstanceStatus
@@ -73,7 +73,7 @@ def status(incarnation: str, ended: int, *, old: bool = False) -> InstanceStatus
 
 def test_totals_do_not_shrink_when_instances_exit() -> None:
     """A new gateway also leaves out what was counted before it started."""
-    totals = ActivityTotals()
+    totals = Activity()
     seen = []
     for statuses in (
         [status("one", 1000)],

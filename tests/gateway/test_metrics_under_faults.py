@@ -50,7 +50,7 @@ def scrape_repeatedly(sim: Simulation) -> list[Scrape]:
 
     async def scrape() -> None:
         observer, totals = Observer(engine), ClusterTotals()
-        while engine.driver.is_open:
+        while not engine.driver.is_closed:
             observation = await observer.observe()
             totals.record(observation, engine.host.now() / SECOND_NS)
             samples = (line.rpartition(" ") for line in exposition(observation, totals).splitlines() if line[0] != "#")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
-from palm.runtime.client.activity import RATE_WINDOW_S, Activity, ActivityTotals, FunctionRate, last_errors, quantile_ms
+from palm.runtime.client.activity import RATE_WINDOW_S, Activity, FunctionRate, last_errors, quantile_ms
 from palm.runtime.client.survey import InstanceStatus
 
 
@@ -47,7 +47,7 @@ def test_rates_are_averaged_over_recent_surveys() -> None:
 
 def test_work_is_counted_once_as_instances_come_go_and_fall_silent() -> None:
     """Instances in the first survey count from then on, and later ones from their start."""
-    totals = ActivityTotals()
+    totals = Activity()
 
     def f(ended: int, *by_length: int) -> FunctionCounts:
         return FunctionCounts("f", ended, 0, 2, ended * 10, ended * 5, by_length)

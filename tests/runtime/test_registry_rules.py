@@ -142,7 +142,7 @@ def test_rule_12_missed_event_is_detected_counted_and_repaired() -> None:
     """
     scene = Scene()
     scene.put(1)
-    directory = scene.follow(resync_ns=30 * S)
+    scene.follow(resync_ns=30 * S)
     scene.run(28)
     scene.registry.down()
     scene.run(20)
@@ -150,10 +150,10 @@ def test_rule_12_missed_event_is_detected_counted_and_repaired() -> None:
     scene.run(5)
     hide(scene, lambda: scene.delete(1))
     scene.run(5)
-    assert scene.alive() == peers(1) and directory.watch_gaps == 0
+    assert scene.alive() == peers(1) and not any("missed" in line for line in scene.logged)
     scene.run(35)
-    assert scene.alive() == [] and directory.watch_gaps == 1
-    assert any("missed 1 changes" in line for line in scene.logged)
+    assert scene.alive() == []
+    assert sum("missed 1 changes" in line for line in scene.logged) == 1
 
 
 def test_late_listing_does_not_undo_newer_watch_events(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -178,12 +178,12 @@ def test_late_listing_does_not_undo_newer_watch_events(monkeypatch: pytest.Monke
     assert scene.alive() == peers(2, 3)
 
 
-def test_invalid_record_is_counted_and_skipped() -> None:
+def test_invalid_record_is_skipped() -> None:
     scene = Scene()
     scene.do(scene.writer.registry.put("/palm/palm/instances/one/x", b"garbage"))
     scene.put(1)
-    directory = scene.follow()
-    assert scene.alive() == peers(1) and directory.bad_records == 1
+    scene.follow()
+    assert scene.alive() == peers(1)
 
 
 def register(scene: Scene) -> Registration:

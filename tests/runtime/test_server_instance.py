@@ -190,7 +190,7 @@ def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list
         assert [line.startswith(warn) for line, warn in zip(one.warned, warns, strict=True)] == [True] * len(warns)
         assert [line.text for line in one.serving.ring.query(level=logging.WARNING)] == one.warned
         scene.world.kernel.complete(one.serving.aclose())
-    assert scene.records == [] and not one.serving.driver.is_open
+    assert scene.records == [] and one.serving.driver.is_closed
 
 
 class Shared:

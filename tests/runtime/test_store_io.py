@@ -26,7 +26,6 @@ class Primary:
         self.store_io = StoreIO(
             candidate.host,
             "/palm/palm/stores/one",
-            KEY,
             self.events.append,
             post_now=self.events.append,
             election=lambda: candidate.election,
@@ -38,7 +37,7 @@ class Primary:
         self.offset_ns = candidate.host.wall() - candidate.host.now()
 
     def perform(self, effect: ReadReplicaSet | WriteReplicaSet | Persist) -> Event:
-        assert self.store_io.perform(effect)
+        self.store_io.perform(effect)
         self.scene.run(0.5)
         return self.events.pop()
 
@@ -83,7 +82,7 @@ def test_disk_keeps_its_name_and_data() -> None:
             "an up-to-date replica needs only the new row"
         )
         [persist] = copy.start_write()
-        assert primary.store_io.perform(persist)
+        primary.store_io.perform(persist)
         scene.world.kernel.complete(primary.store_io.aclose())
         assert primary.events == [Persisted(persist.write_id, "")], "pending writes finish before closing"
     assert len(set(names)) == 1 and names[0].startswith("disk-")
@@ -94,13 +93,14 @@ def test_failed_registry_request_is_logged_and_retried() -> None:
     scene = Scene("a")
     [candidate], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
     primary = Primary(scene, candidate)
-    assert primary.store_io.perform(LogWarning("look here")) and primary.warned == ["look here"]
+    primary.store_io.perform(LogWarning("look here"))
+    assert primary.warned == ["look here"]
     assert (
         primary.perform(ReadReplicaSet(candidate.term))
         == ReplicaSetRead(candidate.term, None, 0, wall_offset_ns=primary.offset_ns)
         and primary.logged == []
     )
-    assert primary.store_io.perform(WriteReplicaSet(candidate.term, RECORD, 7))
+    primary.store_io.perform(WriteReplicaSet(candidate.term, RECORD, 7))
     scene.run((RETRY_DELAY_NS - 1) / NANOSECONDS)
     assert primary.events == []
     scene.run(0.1)
@@ -112,7 +112,7 @@ def test_failed_registry_request_is_logged_and_retried() -> None:
     assert "is not a valid store record" in primary.logged.pop()
     registry.down()
     for effect in (WriteReplicaSet(candidate.term, RECORD, written), ReadReplicaSet(candidate.term)):
-        assert primary.store_io.perform(effect)
+        primary.store_io.perform(effect)
         scene.run(15)
         assert primary.logged.pop().startswith("store: ")
     complete(primary.store_io.close_record(RECORD, candidate.term), scene.world.kernel.now + 20 * NANOSECONDS)
@@ -143,9 +143,10 @@ def test_ending_a_store_closes_the_existing_record() -> None:
     assert primary.perform(ReadReplicaSet(candidate.term)) == ReplicaSetRead(
         candidate.term, None, 0, registry_lost_data=True, wall_offset_ns=primary.offset_ns
     )
-    assert not primary.store_io.perform(Drained()) and len(primary.store_io._tasks) == 1
+    primary.store_io.perform(Drained())
+    assert len(primary.store_io._tasks) == 1
     scene.world.registry.down()
-    assert primary.store_io.perform(ReadReplicaSet(candidate.term))
+    primary.store_io.perform(ReadReplicaSet(candidate.term))
     complete(primary.store_io.aclose())
     scene.world.registry.up()
     scene.run(10)

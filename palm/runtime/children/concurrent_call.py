@@ -10,7 +10,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from palm.ports.child import Child
-from palm.runtime.children.assignment import Assignment
+from palm.runtime.children.queue import ChildBatch
 
 INTERRUPT_GRACE_NS = 10_000_000_000
 """How long a call may keep running after it was interrupted. After this time, the child process that runs the call gets
@@ -26,7 +26,7 @@ class ConcurrentCall:
     """
 
     def __init__(
-        self, child: Child, work: Assignment, now: Callable[[], int], on_end: Callable[[ConcurrentCall], None]
+        self, child: Child, work: ChildBatch, now: Callable[[], int], on_end: Callable[[ConcurrentCall], None]
     ) -> None:
         self.work = work
         self.interrupted_at: int | None = None

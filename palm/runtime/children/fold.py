@@ -68,7 +68,7 @@ class FoldInChildren(RunningFold):
             self._calls.abandoned = range(len(self._calls.effect.batch))
 
     def start(self) -> None:
-        self._submit_calls(lambda: next(self._steps))
+        self._submit_calls(None)
 
     def _on_outcomes(self, outcomes: list[Any]) -> None:
         for skipped in (Status.CANCELLED, Status.EXPIRED):
@@ -76,11 +76,11 @@ class FoldInChildren(RunningFold):
                 self._item_outcomes, self._partials = [skipped] * len(self.order), ()
                 self._finish(self._partials)
                 return
-        self._submit_calls(lambda: self._steps.send(outcomes))
+        self._submit_calls(outcomes)
 
-    def _submit_calls(self, step: Any) -> None:
+    def _submit_calls(self, outcomes: Any) -> None:
         try:
-            function, payloads, positions = step()
+            function, payloads, positions = self._steps.send(outcomes)
         except StopIteration:
             self._finish(self._partials)
             return

@@ -18,8 +18,9 @@ from palm.core.message import Header, JobId
 from palm.observe.log_ring import RING, LogRing
 from palm.ports.child import Child, ChildConfig, StartChild
 from palm.ports.host import Host
-from palm.runtime.children.assignment import Assignment
 from palm.runtime.children.concurrent_call import ConcurrentCall
+from palm.runtime.children.queue import ChildBatch
+from palm.runtime.polling import wait_until
 from palm.runtime.user_code.results.routing import ResultStream
 
 RESTART_BACKOFF = Backoff(first_ns=500_000_000, max_ns=30_000_000_000)
@@ -86,11 +87,12 @@ class ChildPool:
             on_start_result: Receives the error if no child process can be started, and "" once one has started.
         """
         self._host = host
+        self.now = host.now
         self._start = start
         self._config = config
         self._warn = warn
         self.log_buffer = log_buffer
-        self.on_begin = on_begin
+        self.on_begin: Callable[[Header, int, int], None] = on_begin or (lambda header, sequence, attempt: None)
         self.create_stream = create_stream
         self.occupied = occupied
         """Called periodically while a call has been running for longer than `LONG_CALL_NS`. The arguments are the user
@@ -104,13 +106,13 @@ class ChildPool:
         """The child processes that are running or starting."""
         self._idle: list[_PooledChild] = []
         """The child processes that have finished starting and have no work."""
-        self._waiting: deque[Assignment] = deque()
+        self._waiting: deque[ChildBatch] = deque()
         """Batches of calls that are waiting for an idle child process."""
         self._shared: _PooledChild | None = None
         """The shared child process, which runs all calls that are allowed to run concurrently in one process. None if
         no such call is running.
         """
-        self._waiting_concurrent: deque[Assignment] = deque()
+        self._waiting_concurrent: deque[ChildBatch] = deque()
         """Calls that may share a process with other calls, and are waiting for a child process to become available."""
         self._failed_starts = 0
         """The number of consecutive child processes that died before they had finished starting."""
@@ -129,10 +131,7 @@ class ChildPool:
         starts successfully.
         """
 
-    def now(self) -> int:
-        return self._host.now()
-
-    def run(self, work: Assignment) -> None:
+    def run(self, work: ChildBatch) -> None:
         """Queue a batch of calls for the next idle child process. Calls that are allowed to run concurrently all go to
         one shared child process instead.
         """
@@ -152,8 +151,7 @@ class ChildPool:
         """
         if not self._members:
             self._start_child()
-        while not self._idle and not self.start_error:
-            await self._host.sleep(POLL_INTERVAL_NS)
+        await wait_until(self._host, lambda: self._idle or self.start_error, POLL_INTERVAL_NS)
         return self.start_error
 
     async def aclose(self, timeout: int) -> None:
@@ -166,13 +164,10 @@ class ChildPool:
                 member.child.end()
             else:
                 member.child.kill()
-        deadline = self._host.now() + timeout
-        while self._members and self._host.now() < deadline:
-            await self._host.sleep(POLL_INTERVAL_NS)
+        await wait_until(self._host, lambda: not self._members, POLL_INTERVAL_NS, timeout)
         for member in list(self._members):
             member.child.kill()
-        while self._members:
-            await self._host.sleep(POLL_INTERVAL_NS)
+        await wait_until(self._host, lambda: not self._members, POLL_INTERVAL_NS)
 
     def _dispatch(self) -> None:
         if self._waiting_concurrent and self._shared is None and self._idle:
@@ -320,7 +315,7 @@ class _PooledChild:
 
     def __init__(self, pool: ChildPool) -> None:
         self._pool = pool
-        self.work: Assignment | None = None
+        self.work: ChildBatch | None = None
         """The batch of calls that the child process is running, or None while the process is idle or is running
         concurrent calls.
         """
@@ -342,13 +337,13 @@ class _PooledChild:
         job id is enough as a key, because a job that streams its results has only one message.
         """
 
-    def assign(self, work: Assignment) -> None:
+    def assign(self, work: ChildBatch) -> None:
         self.work, self.active_at, self.cancelled_at = work, self._pool.now(), None
         self._pool.watch_long_calls()
         self.child.submit(work.function, work.messages, work.sizes)
         work.on_assigned(self.kill)
 
-    def start_call(self, work: Assignment) -> None:
+    def start_call(self, work: ChildBatch) -> None:
         self._pool.watch_long_calls()
         self.calls[ConcurrentCall(self.child, work, self._pool.now, self._on_call_end)] = None
 
@@ -406,8 +401,7 @@ class _PooledChild:
             RING.reset(token)
 
     def on_started(self, header: Header, sequence: int, attempt: int) -> None:
-        if self._pool.on_begin is not None:
-            self._pool.on_begin(header, sequence, attempt)
+        self._pool.on_begin(header, sequence, attempt)
 
     def on_yielded(self, header: Header, sequence: int, index: int, result: bytes) -> None:
         if index == 0:

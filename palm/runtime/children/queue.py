@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import compress
-from typing import Any
+from typing import Any, Protocol
 
 from msgspec.structs import replace
 
@@ -20,7 +20,6 @@ from palm.core.effect import Invoke
 from palm.core.message import Retry, Status, metadata_for, select_messages
 from palm.ports.child import ChildMessages
 from palm.ports.host import Timer
-from palm.runtime.children.pool import ChildPool
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation, OwnInvocation
@@ -37,6 +36,15 @@ MAX_ISOLATED_CALLS = 4
 runs several calls concurrently, any of their messages may be the cause. Each of those messages is then retried in
 isolation, in a child process of its own.
 """
+
+
+class Children(Protocol):
+    """The pool of child processes, as a queue sees it."""
+
+    @property
+    def is_unable(self) -> bool: ...
+
+    def run(self, work: ChildBatch) -> None: ...
 
 
 class MessageGroup:
@@ -78,7 +86,7 @@ class ChildQueue:
     Implements `palm.runtime.user_code.queues.context.CallQueue`.
     """
 
-    def __init__(self, context: CallContext, children: ChildPool, name: str, options: Options) -> None:
+    def __init__(self, context: CallContext, children: Children, name: str, options: Options) -> None:
         host, reporter = self.host, self.reporter = context.host, context.reporter
         self.outcomes = context.outcomes
         self._in_order = context.in_order
@@ -271,9 +279,7 @@ class ChildQueue:
 
 
 class ChildBatch:
-    """One batch of messages that is sent to a child process. Implements
-    `palm.runtime.children.assignment.Assignment`.
-    """
+    """One batch of calls to one function, which is assigned to one child process."""
 
     def __init__(self, queue: ChildQueue, groups: list[MessageGroup]) -> None:
         self.function = queue.name
@@ -283,6 +289,7 @@ class ChildBatch:
         # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
         self._is_isolated = queue.shares_process and needs_isolation(groups[0].deaths)
         self.is_concurrent = queue.shares_process and not self._is_isolated
+        """Whether this is a single call that may run concurrently with other calls in the same child process."""
         queue.isolated += self._is_isolated
         self._queue = queue
         self._unfinished = deque(groups)
@@ -301,6 +308,9 @@ class ChildBatch:
         return [group.for_child(now) for group in self._unfinished]
 
     def on_assigned(self, kill: Callable[[], None]) -> None:
+        """Called when a child process receives this batch of calls. The `kill` callback stops the work: it kills the
+        child process or, if other calls share that process, interrupts only this call.
+        """
         timeout_ns = self._queue.timeout_ns
         if timeout_ns is not None:
             self._timer = self._queue.host.call_at(
@@ -323,6 +333,9 @@ class ChildBatch:
         kill()
 
     def on_outcomes(self, outcomes: Sequence[Any], took_ns: int) -> None:
+        """Called when some of the calls have finished. `outcomes` has one item per message, and `took_ns` is the total
+        duration of those calls (ns).
+        """
         calls = len(outcomes)
         if self._unfinished_sizes:
             messages = calls = 0
@@ -358,6 +371,9 @@ class ChildBatch:
         return taken
 
     def on_withdrawn(self, count: int) -> None:
+        """Called when the last `count` calls of the batch have been taken back from the child process before they
+        started.
+        """
         if self._unfinished_sizes:
             count = sum(self._unfinished_sizes.pop() for _ in range(count))
         remaining = self._pop_unfinished(sum(len(group.indices) for group in self._unfinished) - count)
@@ -366,10 +382,14 @@ class ChildBatch:
         self._queue.pump()
 
     def on_no_child(self) -> None:
+        """Called if no child process can be started to run the calls."""
         self._queue.requeue_first(self._unfinished)
         self._release()
 
     def on_done(self, cause: str) -> None:
+        """Called when the child process has finished the batch or has died. The `cause` argument describes how the
+        process died, and is "" if it is still alive.
+        """
         if self._timer is not None:
             self._timer.cancel()
         assert cause or not self._unfinished, "a live child has reported all its outcomes"
@@ -384,9 +404,13 @@ class ChildBatch:
         self._queue.on_batch_done()
 
     def is_cancelled(self) -> bool:
+        """Whether clients have cancelled every message of this batch that is not yet finished."""
         return all(group.invocation.is_cancelled(index) for group in self._unfinished for index in group.indices)
 
     def is_wanted(self, cutoff: int) -> bool:
+        """Return whether the result of at least one unfinished message is still needed. A result is needed unless the
+        message was cancelled or its deadline is at or before the timestamp `cutoff`.
+        """
         for group in self._unfinished:
             expires, abandoned = group.invocation.effect.expires, group.invocation.abandoned
             if (expires is None or expires > cutoff) and any(index not in abandoned for index in group.indices):

@@ -62,20 +62,16 @@ def last_errors(statuses: Iterable[InstanceStatus]) -> list[LastError]:
 
 
 class Activity:
-    """Computes rates from successive polls of the instances' statistics."""
+    """Sums the per-function statistics over all instances since they were first polled, and computes recent rates."""
 
     def __init__(self) -> None:
-        self.totals = ActivityTotals()
+        self.by_function: dict[Function, FunctionCounts] = {}
+        """The totals. All values are counters that never decrease, except for the number of messages in flight."""
+        self._merger = CounterMerger[Function]()
         self._history: deque[tuple[float, dict[Function, FunctionCounts]]] = deque()
         """Snapshots of the per-function totals. There is one snapshot for each poll in the last `RATE_WINDOW_S`
         seconds, and one for the most recent poll before that period.
         """
-
-    def record(self, statuses: Iterable[InstanceStatus], now_s: float) -> None:
-        self.totals.record(statuses, now_s)
-        self._history.append((now_s, self.totals.by_function))
-        while len(self._history) > 1 and now_s - self._history[1][0] > RATE_WINDOW_S:
-            self._history.popleft()
 
     def rates(self) -> list[FunctionRate]:
         """Return the rates of all functions, as of the last poll of the instances."""
@@ -84,16 +80,6 @@ class Activity:
             _rate(server, counts, previous.get((server, name), FunctionCounts(name)), end_s - begin_s)
             for (server, name), counts in sorted(current.items())
         ]
-
-
-class ActivityTotals:
-    """Per-function statistics, summed over all instances since they were first polled. All values are counters that
-    never decrease, except for the number of messages in flight.
-    """
-
-    def __init__(self) -> None:
-        self.by_function: dict[Function, FunctionCounts] = {}
-        self._merger = CounterMerger[Function]()
 
     def record(self, statuses: Iterable[InstanceStatus], now_s: float = 0.0) -> None:
         in_flight: Counter[Function] = Counter()
@@ -121,6 +107,9 @@ class ActivityTotals:
             key: FunctionCounts(key[1], ended, failed, in_flight[key], queued_us + ran_us, ran_us, tuple(by_length))
             for key, (ended, failed, queued_us, ran_us, *by_length) in self._merger.totals.items()
         }
+        self._history.append((now_s, self.by_function))
+        while len(self._history) > 1 and now_s - self._history[1][0] > RATE_WINDOW_S:
+            self._history.popleft()
 
 
 def _function_counts(status: InstanceStatus) -> tuple[FunctionCounts, ...]:

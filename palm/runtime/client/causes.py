@@ -68,12 +68,10 @@ class Causes:
         self._instances: dict[str, list[InstanceStatus]] = {}
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
-        self._nested: dict[str, JobRecord] = {}
+        self._nested = dict(sorted(nested, key=lambda pair: pair[1].still_s))
         """For each server, the outgoing call that has been stalled longest. An outgoing call is one that the server's
         functions have made to another server.
         """
-        for server, job in sorted(nested, key=lambda pair: pair[1].still_s):
-            self._nested[server] = job
 
     def explain(self, job: JobRecord, callers: tuple[str, ...] = ()) -> Cause:
         """Return why `job` is stalled, or an empty `Cause` if nothing is known to be wrong.

@@ -46,7 +46,6 @@ class ClusterTotals:
         self._retries = CounterMerger[Function]()
         self._servers = CounterMerger[str]()
         self._routes = CounterMerger[str]()
-        self._route_labels: set[str] = set()
         self._route_history: deque[tuple[float, dict[str, RouteCounts]]] = deque()
 
     def record(self, observation: Observation, now_s: float) -> None:
@@ -74,8 +73,8 @@ class ClusterTotals:
     def routes(self) -> dict[str, RouteCounts]:
         """The counts of message outcomes that clients have reported, by route."""
         totals: dict[str, RouteCounts] = {}
-        for route, counts in self._routes.totals.items():
-            label = route if route in self._route_labels else OTHER_ROUTES
+        for index, (route, counts) in enumerate(self._routes.totals.items()):  # in the order of their first report
+            label = route if index < MAX_ROUTES else OTHER_ROUTES
             totals[label] = totals.get(label, RouteCounts()).plus(RouteCounts(*counts))
         return totals
 
@@ -119,9 +118,6 @@ class ClusterTotals:
             if view.record.routes
         ]
         self._routes.add(readings, now_s)
-        for route in self._routes.totals:
-            if len(self._route_labels) < MAX_ROUTES:
-                self._route_labels.add(route)
         history = self._route_history
         if not history or now_s - history[-1][0] >= SAMPLE_INTERVAL_S:
             history.append((now_s, self.routes()))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from itertools import zip_longest
-from typing import Generic, Hashable, Iterable, Mapping, NamedTuple, Sequence, TypeVar
+from typing import Generic, Hashable, Mapping, NamedTuple, Sequence, TypeVar
 
 Key = TypeVar("Key", bound=Hashable)
 
@@ -50,13 +50,12 @@ class CounterMerger(Generic[Key]):
         the totals yet.
         """
 
-    def add(self, readings: Iterable[Reading[Key]], now_s: float) -> None:
-        present = 0
-        for present, reading in enumerate(readings, 1):  # noqa: B007 - the count is used below
+    def add(self, readings: Sequence[Reading[Key]], now_s: float) -> None:
+        for reading in readings:
             self._add_reading(reading, now_s)
         if self._complete_since_s is None:
             self._complete_since_s = now_s - STARTUP_SLACK_S
-        while len(self._highest) > present + MAX_ABSENT_SOURCES:
+        while len(self._highest) > len(readings) + MAX_ABSENT_SOURCES:
             seen_s, _ = self._highest.pop(next(iter(self._highest)))
             self._complete_since_s = max(self._complete_since_s, seen_s)
 

@@ -45,19 +45,15 @@ async def drain(engine: ClientEngine, server: str, id_prefix: str, timeout_ns: i
     host = engine.host
     started_at, sent_at = host.now(), 0
     frame = (encode_control(Leave()),)
-    confirmed: dict[Peer, None] = {}
-    connected: dict[Peer, None] = {}
+    confirmed: set[Peer] = set()
+    connected: set[Peer] = set()
     while True:
         engine.connect_to_all(server)
         links = {link.instance.peer: link for link in engine.node.instances()}
-        for peer in chosen:
-            link = links.get(peer)
-            if link is not None:
-                connected[peer] = None
-                if link.draining:
-                    confirmed[peer] = None
+        connected |= chosen.keys() & links.keys()
+        confirmed |= {peer for peer, link in links.items() if link.draining}
         # An instance that had a link and no longer has one has left the registry.
-        exited = [peer for peer in chosen if peer in connected and peer not in links]
+        exited = connected - links.keys()
         now = host.now()
         if len(exited) == len(chosen) or now - started_at >= timeout_ns:
             return [

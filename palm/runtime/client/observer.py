@@ -14,6 +14,7 @@ from palm.runtime.client.causes import Causes
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import POLL_INTERVAL_NS, InstanceStatus, survey_instances
+from palm.runtime.polling import wait_until
 from palm.wire.client_record import ClientRecord, decode_client
 from palm.wire.record import cluster_prefix
 
@@ -149,9 +150,9 @@ class Observer:
         host = self._engine.host
         if self._reading is None or self._reading.done:
             self._reading = host.spawn(self._read_registry(), "read the registry")
-        until = host.now() + REGISTRY_TIMEOUT_NS
-        while not self._reading.done and host.now() < until:
-            await host.sleep(POLL_INTERVAL_NS)
+        await wait_until(
+            host, lambda: self._reading is None or self._reading.done, POLL_INTERVAL_NS, REGISTRY_TIMEOUT_NS
+        )
         return self._error if self._reading.done else self._error or "the registry does not answer"
 
     async def _read_registry(self) -> None:

@@ -9,6 +9,7 @@ firewall.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 from palm.core.event import Event, InstanceDown, InstanceUp
@@ -78,12 +79,10 @@ class DeadInstances:
         for the key's lease to expire.
         """
         key, leader_value = leader_key(self._cluster, server), instance_key(self._cluster, server, leader)
-        try:
+        with suppress(RegistryError):  # the lease renewals report an outage
             await self._host.registry.transact(
                 [Compare(key=key, target="value", value=leader_value.encode())], [Delete(key=key)]
             )
-        except RegistryError:
-            pass  # the lease renewals report an outage
 
     def _watch_workers(self, server: str) -> None:
         """If this instance is the leader of a parallel server, ask the transport to monitor the worker instances. The

@@ -4,18 +4,24 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Iterable
 
 from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.core.peers.subset import MIN_SUBSET
 from palm.core.route import Stage
 from palm.ports.host import Host
-from palm.ports.registry import Revision
+from palm.ports.registry import Record, Revision
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
 from palm.wire.declared import UNDECLARED, DeclaredTypes
 from palm.wire.record import decode_declared, decode_instance, instances_prefix
 
 GOLDEN_RATIO = 0.6180339887498949
+
+
+def decode_instances(records: Iterable[Record]) -> list[Instance]:
+    """Decode the registry records of instances, and skip the malformed ones."""
+    return list(filter(None, (decode_instance(record.key, record.value) for record in records)))
 
 
 class Directory:
@@ -33,8 +39,6 @@ class Directory:
         resync_ns: int = RESYNC_INTERVAL_NS,
         log: Callable[[str], None] = lambda text: None,
     ) -> None:
-        self.bad_records = 0
-        """The number of records that could not be parsed."""
         self.position = 0
         """The etcd revision at which this process registered. The value is used to give each process a different
         ordering of a server's instances, which spreads connections evenly.
@@ -80,11 +84,6 @@ class Directory:
             mirror.reload()
 
     @property
-    def watch_gaps(self) -> int:
-        """The number of registry changes that the etcd watches failed to deliver."""
-        return sum(mirror.missed_events for mirror in self._mirrors.values())
-
-    @property
     def view(self) -> Mapping[str, Mapping[Peer, Revision]]:
         """The known instances of each watched server, with the etcd revision of each instance's record."""
         return {
@@ -125,7 +124,6 @@ class Directory:
         instances = self._instances[server]
         known, instance = instances.get(key), None if value is None else decode_instance(key, value)
         if instance is None:  # a malformed record counts as a deleted one
-            self.bad_records += value is not None
             if known is not None:
                 del instances[key]
                 self._post(InstanceDown(server, known.peer))

@@ -115,7 +115,6 @@ class Election:
         """The background tasks, which run from `start` until `close`."""
         self._mirror: Mirror | None = None
         """Watches the leader key while there is a leader."""
-        self._term = 0
         """The term of the last election that this instance won."""
         self._lease: LeaseId | None = None
         """The lease that is attached to the leader key if this instance is the leader, otherwise None."""
@@ -201,16 +200,16 @@ class Election:
                     continue  # only the term record was out of date
                 self.leader = leader
                 if leader.lease == lease:
-                    self._on_elected(lease, leader.term)
+                    self._lease = lease
+                    self._on_lease_changed()
                 await self._wait_for_vacancy(revision)
                 self._step_down()
-                continue
             except Compacted:
                 continue
             except RegistryError as error:
                 self._log(f"election: {error}")
                 self._missing_leader.on_missing(f"the election failed: {error}")
-            await host.sleep(RETRY_DELAY_NS)
+                await host.sleep(RETRY_DELAY_NS)
 
     async def _create_key(self, lease: LeaseId) -> tuple[LeaderRecord | None, TermRecord, Revision]:
         """Try to become the leader by creating the leader key if it does not exist. Returns the current leader, the
@@ -305,10 +304,6 @@ class Election:
         finally:
             self._mirror = None
 
-    def _on_elected(self, lease: LeaseId, term: int) -> None:
-        self._lease, self._term = lease, term
-        self._on_lease_changed()
-
     def _step_down(self) -> None:
         if self._lease is not None:
             self._lease = None
@@ -343,7 +338,7 @@ class Election:
         if lease != self._lease:
             self._step_down()
         else:
-            self._post(Elected(self._term, self._registration.valid_until - LEASE_MARGIN_NS))
+            self._post(Elected(self.leader.term, self._registration.valid_until - LEASE_MARGIN_NS))
 
 
 def _parse_term_record(record: Record) -> TermRecord:

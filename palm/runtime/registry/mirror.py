@@ -39,8 +39,6 @@ class Mirror:
         known: Iterable[Record] = (),
     ) -> None:
         self.records = {record.key: record for record in known}
-        self.missed_events = 0
-        """The number of changes that the etcd watch missed, and that were found by reading all keys again."""
         self._host = host
         self._prefix = prefix
         self._on_change = on_change
@@ -54,7 +52,7 @@ class Mirror:
         """Read the keys from the registry, then watch them for changes in the background. Raises `RegistryError` if the
         initial read fails.
         """
-        self._task = self._host.spawn(self._follow(await self._list(), None), f"mirror {self._prefix}")
+        self._task = self._host.spawn(self._follow(await self._list()), f"mirror {self._prefix}")
 
     def start_soon(self, on_listed: Callable[[], None]) -> None:
         """Read and watch the keys in the background, retrying until the registry answers.
@@ -92,14 +90,13 @@ class Mirror:
         if self._watch is not None:
             await self._watch.aclose()
 
-    async def _follow(self, revision: Revision | None, on_listed: Callable[[], None] | None) -> None:
+    async def _follow(self, revision: Revision | None, on_listed: Callable[[], None] = lambda: None) -> None:
         while True:
             after, revision = revision, None
             try:
                 if after is None:
                     after = await self._list()
-                    if on_listed is not None:
-                        on_listed()
+                    on_listed()
                 await self.watch(after)
             except Compacted:
                 continue
@@ -127,7 +124,6 @@ class Mirror:
             except RegistryError:
                 continue
             if missed := len(suspects & self._differences(listing, before)):
-                self.missed_events += missed
                 self._log(f"the watch of {self._prefix} missed {missed} changes; they were read from a listing")
                 self._apply_listing(listing, before)
 

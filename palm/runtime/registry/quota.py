@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
 from palm.errors import RegistryError
 from palm.ports.host import Host
@@ -35,9 +36,7 @@ async def monitor_quota(host: Host, should_check: Callable[[], bool], warn: Call
     """
     await host.sleep(FIRST_CHECK_NS)
     while True:
-        try:
+        with suppress(RegistryError):  # the lease renewals report an outage
             if should_check() and (warning := quota_warning(await host.registry.usage())):
                 warn(warning)
-        except RegistryError:
-            pass  # the lease renewals report an outage
         await host.sleep(CHECK_INTERVAL_NS)

@@ -34,11 +34,11 @@ class RateRecord:
     async def start(self) -> None:
         """Apply the recorded time to the function's queue, and record its calls from now on."""
         host = self._host
-        for record in (await host.registry.get(self._key)).records:
-            if record.key == self._key and re.fullmatch(rb"\d{1,20} \d{1,20}", record.value):
-                written_at, unit_wait_ns = map(int, record.value.split())
-                elapsed_ns = max(0, host.wall() - written_at)  # the writer's clock may be ahead
-                self._run_queue.next_call_at = host.now() - elapsed_ns + unit_wait_ns / self._run_queue.capacity.rate
+        record = (await host.registry.get(self._key)).find(self._key)
+        if record is not None and re.fullmatch(rb"\d{1,20} \d{1,20}", record.value):
+            written_at, unit_wait_ns = map(int, record.value.split())
+            elapsed_ns = max(0, host.wall() - written_at)  # the writer's clock may be ahead
+            self._run_queue.next_call_at = host.now() - elapsed_ns + unit_wait_ns / self._run_queue.capacity.rate
         self._run_queue.on_rate_used = self._on_rate_used
 
     def _on_rate_used(self) -> None:

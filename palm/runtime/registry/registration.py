@@ -15,7 +15,8 @@ from palm.errors import AuthRefused, Indefinite, LeaseLost, NameTaken, RegistryE
 from palm.ports.host import Host, Task
 from palm.ports.registry import Committed, Compare, Get, Lease, LeaseId, Put, Record, Revision
 from palm.runtime.etcd.failures import TlsRejected
-from palm.wire.record import decode_instance, instances_prefix, kind_key, published_kind
+from palm.runtime.registry.directory import decode_instances
+from palm.wire.record import instances_prefix, kind_key, published_kind
 
 LEASE_TTL_S = 5
 RENEW_INTERVAL_NS = 1_500_000_000
@@ -70,8 +71,6 @@ class Registration:
         self._claims = claims
         self.key = key
         self.value = value
-        self.revision = Revision(0)
-        """The revision at which the record was first written with the current lease."""
         self.registrations = 0
         """The number of leases obtained so far."""
         self.valid_until = 0
@@ -125,9 +124,9 @@ class Registration:
         Raises `RegistryError` if the registration fails, and `NameTaken` if a different kind of server already uses the
         server name.
         """
-        await self._register()
+        revision = await self._register()
         self._task = self._host.spawn(self._keep_alive(), f"registration {self.key}")
-        return self.revision
+        return revision
 
     @property
     def reachable_until(self) -> int:
@@ -211,26 +210,20 @@ class Registration:
         """
         if self._task is not None:
             self._task.cancel()
-            self._task = None
         lease, self._lease = self._lease, None
         if lease is not None:
-            try:
-                await self._host.registry.revoke(lease.id)
-            except RegistryError as error:
-                self._log(f"record {self.key} could not be deleted and will expire within {lease.ttl_s} s: {error}")
+            await self._revoke(lease, f"record {self.key} could not be deleted")
 
-    async def _register(self) -> None:
+    async def _register(self) -> Revision:
         sent_at = self._host.now()
         lease = await self._host.registry.grant(self._ttl_s)
-        if self._claims is None:
-            self.revision = await self._write(lease)
-        else:
-            self.revision = await self._claim(lease, *self._claims)
+        revision = await (self._write(lease) if self._claims is None else self._claim(lease, *self._claims))
         self._lease = lease
         self.registrations += 1
         self._rejection = ""
         self.valid_until = sent_at + lease.ttl_s * 1_000_000_000
         self.on_renewed()
+        return revision
 
     async def _write(self, lease: Lease) -> Revision:
         value = self.value
@@ -275,7 +268,7 @@ class Registration:
             assert isinstance(holder, tuple) and isinstance(others, tuple), "a Get answers with records"
             other = _find_other_kind(others, instance)
             if other is not None:
-                await self._revoke_unused(lease)
+                await self._revoke(lease, "an unused lease could not be revoked")
                 raise _name_taken(instance, other, self._ttl_s)
             if not holder:
                 guard = Compare(key=key, target="version", value=0)
@@ -292,11 +285,11 @@ class Registration:
                 self._log(f"registry: {error}")
         return await self._host.registry.transact([guard], puts, reads)
 
-    async def _revoke_unused(self, lease: Lease) -> None:
+    async def _revoke(self, lease: Lease, failure: str) -> None:
         try:
             await self._host.registry.revoke(lease.id)
         except RegistryError as error:
-            self._log(f"an unused lease could not be revoked and will expire within {lease.ttl_s} s: {error}")
+            self._log(f"{failure} and will expire within {lease.ttl_s} s: {error}")
 
     def _next_interval_ns(self, ttl_s: int) -> int:
         """Return the time between the renewal that has just succeeded and the next one."""
@@ -370,8 +363,7 @@ def _find_other_kind(records: tuple[Record, ...], instance: Instance) -> Instanc
     """Return the oldest registered instance whose server kind differs from the kind of `instance`, or None if there is
     no such instance.
     """
-    others = [decode_instance(record.key, record.value) for record in records]
-    conflicting = [other for other in others if other is not None and other.kind != instance.kind]
+    conflicting = [other for other in decode_instances(records) if other.kind != instance.kind]
     return min(conflicting, key=lambda other: (other.started_ms, other.peer), default=None)
 
 

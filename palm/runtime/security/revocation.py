@@ -102,9 +102,9 @@ async def roll_call(host: Host, cluster: str, timeout_ns: int) -> list[Record]:
 async def _secure_record(registry: Registry, cluster: str) -> Record:
     """Return the registry record that marks the cluster as secure. Raises `BadRequest` if the cluster is not secure."""
     key = secure_key(cluster)
-    for record in (await registry.get(key)).records:
-        if record.key == key and decode_state(record.value) == "on":
-            return record
+    record = (await registry.get(key)).find(key)
+    if record is not None and decode_state(record.value) == "on":
+        return record
     raise BadRequest(f"the cluster {cluster} is not secure, so anybody can use it; run `palm secure on` first")
 
 

@@ -9,6 +9,7 @@ from typing import Callable
 from palm.errors import RegistryError
 from palm.ports.host import Host
 from palm.ports.transport import Address, GuardedTransport
+from palm.runtime.polling import wait_until
 from palm.runtime.security.membership import Membership
 from palm.wire.secure_record import State
 
@@ -78,8 +79,7 @@ class SecureListener:
             if reached == self.membership.state:
                 if reached in _SETTLED:
                     self.on_move(await self._transport.close_previous_listener(), self._transport.previous_links > 0)
-                    while self._transport.previous_links:
-                        await self._host.sleep(POLL_INTERVAL_NS)
+                    await wait_until(self._host, lambda: not self._transport.previous_links, POLL_INTERVAL_NS)
                     await self._transport.close_previous_listener()
                 self.on_move(self._transport.bind(), False)
         self._is_changing = False

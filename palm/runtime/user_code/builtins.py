@@ -12,14 +12,15 @@ from dataclasses import asdict
 from functools import cached_property
 from typing import Any, Callable, Mapping, Protocol
 
-from palm.core.kinds import Traits
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
 from palm.core.text.names import BUILT_IN
 from palm.observe.log_ring import MAX_LINES, LogRing
 from palm.ports.host import Host
+from palm.runtime.instance_setup import InstanceSettings
 from palm.runtime.user_code.declarations.json_schemas import describe_functions
 from palm.runtime.user_code.declarations.signatures import Signature
+from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.results.routing import RefusedResult
 
 BuiltIn = Callable[[bytes], bytes]
@@ -32,26 +33,17 @@ payload, and their answer has no `schemas` key.
 _QUERY_TYPES = {"last": int, "level": str, "text": str, "trace": str}
 
 
-class _Settings(Protocol):
-    @property
-    def pid(self) -> int: ...
-    @property
-    def traits(self) -> Traits: ...
-
-
 class InspectedInstance(Protocol):
     """The parts of a `ServerInstance` that the built-in functions report on."""
 
     name: str
     host: Host
+    settings: InstanceSettings
+    invoker: Invoker
     signatures: dict[str, Signature]
 
     @property
     def node(self) -> ServerNode | ButterflyNode: ...
-    @property
-    def settings(self) -> _Settings: ...
-    def function_stats(self) -> dict[str, dict[str, object]]: ...
-    def executor_state(self) -> Mapping[str, int]: ...
 
 
 class BuiltIns:
@@ -89,8 +81,8 @@ class BuiltIns:
                 "busy_s": round(pong.busy_us / 1e6, 6),
                 "counters": asdict(node.counters),
                 "transport": asdict(instance.host.transport.counters),
-                "functions": instance.function_stats(),
-                "executor": dict(instance.executor_state()),
+                "functions": instance.invoker.stats(),
+                "executor": dict(instance.invoker.executor_state()),
             }
         )
 

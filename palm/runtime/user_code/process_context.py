@@ -12,6 +12,7 @@ from palm.core.message import Header
 from palm.errors import BadRequest
 from palm.ports.host import Host
 from palm.runtime.client.world import ClientWorld
+from palm.runtime.polling import wait_until
 from palm.runtime.user_code.envelope import CURRENT
 
 _ATTRIBUTE = "_palm_inside"
@@ -130,9 +131,7 @@ class ProcessContext:
         stopped: list[bool] = []
         for resource in resources:
             resource.stop(lambda: stopped.append(True))
-        until = host.now() + CLOSE_TIMEOUT_NS
-        while len(stopped) < len(resources) and host.now() < until:
-            await host.sleep(POLL_INTERVAL_NS)
+        await wait_until(host, lambda: len(stopped) >= len(resources), POLL_INTERVAL_NS, CLOSE_TIMEOUT_NS)
 
 
 def bind(server: object, context: ProcessContext) -> None:

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import inspect
 from typing import Mapping, NamedTuple
 
 from palm.core.kinds import Traits
 from palm.runtime.user_code.declarations.functions import Function
-from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.options import is_async_def, options_of
 
 
 class Capacity(NamedTuple):
@@ -38,7 +37,7 @@ class Capacity(NamedTuple):
 
 def capacity_of(function: Function, traits: Traits) -> Capacity:
     options = options_of(function)
-    is_async = inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
+    is_async = is_async_def(function)
     calls = options.concurrency or (0 if is_async and options.batch is None else 1)
     if is_async and traits.join == "order":
         calls = 1

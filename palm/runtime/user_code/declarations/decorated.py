@@ -11,7 +11,7 @@ from contextlib import aclosing, suppress
 from functools import update_wrapper, wraps
 from typing import Any
 
-from palm.runtime.user_code.declarations.options import DEFAULT_OPTIONS, options_of
+from palm.runtime.user_code.declarations.options import DEFAULT_OPTIONS, is_async_def, options_of
 
 _RUNS_A_LOOP = re.compile(r"(?:^|_)(?:run|sync|syncify)(?:_|$)")
 """Matches the names of functions that run a coroutine to completion, such as `asyncio.run`, `run_until_complete` and
@@ -26,9 +26,9 @@ def keep_async(function: Callable[..., Any]) -> Callable[..., Any]:
     A wrapper that runs the coroutine to completion itself, for example with `asyncio.run`, is also returned unchanged.
     Such a wrapper is meant to be synchronous, and would fail if it were called on an event loop.
     """
-    if _is_async(function):
+    if is_async_def(function):
         return function
-    inner = inspect.unwrap(function, stop=lambda wrapper: _is_async(wrapper) or runs_a_loop(wrapper))
+    inner = inspect.unwrap(function, stop=lambda wrapper: is_async_def(wrapper) or runs_a_loop(wrapper))
     if inspect.isasyncgenfunction(inner):
 
         @wraps(function)
@@ -65,13 +65,9 @@ def restore_wrapped(server_class: type) -> None:
                 inner = cell.cell_contents
                 if not inspect.isfunction(inner) or inner.__qualname__ != f"{server_class.__qualname__}.{name}":
                     continue
-                if options_of(inner).rpc or _is_async(inner) and not _is_async(wrapper):
+                if options_of(inner).rpc or is_async_def(inner) and not is_async_def(wrapper):
                     has_options = options_of(wrapper) is not DEFAULT_OPTIONS
                     update_wrapper(wrapper, inner, updated=() if has_options else ("__dict__",))
-
-
-def _is_async(function: object) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def runs_a_loop(wrapper: object) -> bool:

@@ -138,6 +138,4 @@ def _method_signature(function: FunctionType) -> inspect.Signature:
     return inspect.signature(MethodType(function, object()))
 
 
-@lru_cache(maxsize=MAX_CACHED_METHODS)
-def _method_hints(function: FunctionType) -> Mapping[str, Any]:
-    return _hints(function)
+_method_hints = lru_cache(maxsize=MAX_CACHED_METHODS)(_hints)

@@ -187,7 +187,7 @@ def function(
             _check_integer(name, "batch", batch, 1, MAX_BATCH)
             if inspect.isgeneratorfunction(decorated) or inspect.isasyncgenfunction(decorated):
                 raise BadRequest(f"function {name!r} has batch={batch} and yields: return a list of lists instead")
-        if process and (inspect.iscoroutinefunction(decorated) or inspect.isasyncgenfunction(decorated)):
+        if process and is_async_def(decorated):
             raise BadRequest(
                 f"function {name!r} has process=True and is async: child processes are for CPU-bound code, "
                 "so use `def` or remove process=True"
@@ -228,6 +228,11 @@ def function(
         return decorated
 
     return decorate if given is None else decorate(given)
+
+
+def is_async_def(function: object) -> bool:
+    """Whether the function is a coroutine function or an async generator."""
+    return inspect.iscoroutinefunction(function) or inspect.isasyncgenfunction(function)
 
 
 def set_options(method: Callable[..., Any], options: Options) -> None:

@@ -11,6 +11,7 @@ from palm.errors import BadRequest
 from palm.observe.log_ring import LogRing
 from palm.ports.host import Executor, Host, Timer
 from palm.runtime.health import InstanceHealth
+from palm.runtime.polling import wait_until
 from palm.runtime.user_code.declarations.introspection import marked_methods
 from palm.runtime.user_code.declarations.options import nanoseconds
 from palm.runtime.user_code.lifecycle.method_calls import call_method
@@ -133,9 +134,9 @@ class HealthChecks:
         """Start the checks, and wait for their first results."""
         for runner in self._runners:
             runner.start()
-        until = self._host.now() + self._first_timeout_ns
-        while None in self._is_passing.values() and self._host.now() < until:
-            await self._host.sleep(POLL_INTERVAL_NS)
+        await wait_until(
+            self._host, lambda: None not in self._is_passing.values(), POLL_INTERVAL_NS, self._first_timeout_ns
+        )
 
     def stop(self) -> None:
         for runner in self._runners:

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Callable
 
 from palm.errors import StartFailed
 from palm.ports.host import Host
+from palm.runtime.polling import wait_until
 from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.lifecycle.hooks import Hook, Lifecycle
 
@@ -39,7 +41,7 @@ class LifecycleRunner:
 
     async def run_on_start(self) -> None:
         """Run `on_start` and wait for it. Raises StartFailed if the hook raises an exception."""
-        if self._hooks.on_start is not None and (error := await self._run(self._hooks.on_start, None)):
+        if self._hooks.on_start is not None and (error := await self._run(self._hooks.on_start)):
             self._log(f"on_start raised: {error}")
             raise StartFailed(f"{self._server} does not start: on_start raised {error.splitlines()[-1]}")
 
@@ -47,7 +49,7 @@ class LifecycleRunner:
         """Run `on_stop`, and wait up to `ON_STOP_TIMEOUT_NS` for it. A failure is only logged."""
         if self._hooks.on_stop is None:
             return
-        error = await self._run(self._hooks.on_stop, self._host.now() + ON_STOP_TIMEOUT_NS)
+        error = await self._run(self._hooks.on_stop, ON_STOP_TIMEOUT_NS)
         if error is None:
             self._warn(f"on_stop is still running after {ON_STOP_TIMEOUT_NS / 1e9:g} s: stopping {self._server} anyway")
         elif error:
@@ -69,14 +71,11 @@ class LifecycleRunner:
         """
         self._is_closed = True
 
-    async def _run(self, hook: Hook, until: int | None) -> str | None:
-        """Run a hook, waiting for it until the time `until` at most. Returns "" if the hook succeeded, the text of its
+    async def _run(self, hook: Hook, timeout_ns: float = inf) -> str | None:
+        """Run a hook, waiting for it for at most `timeout_ns`. Returns "" if the hook succeeded, the text of its
         exception if it failed, and None if it is still running.
         """
         outcomes: list[str] = []
         self._invoker.call_hook(hook, (), outcomes.append)
-        while not outcomes:
-            if until is not None and self._host.now() >= until:
-                return None
-            await self._host.sleep(POLL_INTERVAL_NS)
-        return outcomes[0]
+        await wait_until(self._host, lambda: outcomes, POLL_INTERVAL_NS, timeout_ns)
+        return outcomes[0] if outcomes else None

@@ -27,12 +27,12 @@ class Lifecycle(NamedTuple):
     health_checks: tuple[HealthCheck, ...] = ()
 
 
-_IN_ORDER = ("on_start", "on_stop", "on_term")
-LIFECYCLE_HOOKS = frozenset(_IN_ORDER)
+HOOKS = ("on_start", "on_stop", "on_term")
+"""The names of the lifecycle methods that PALM calls and that clients cannot call."""
 
 
 def lifecycle_of(server: object) -> Lifecycle:
-    methods = (getattr(server, name, None) for name in _IN_ORDER)
+    methods = (getattr(server, name, None) for name in HOOKS)
     on_start, on_stop, on_term = (
         keep_async(hook) if callable(hook) and not _is_default_hook(hook) else None for hook in methods
     )
