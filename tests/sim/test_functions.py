@@ -25,7 +25,9 @@ def run_of(name: str, seed: int = 3) -> Result:
 
 def test_once_runs_no_message_twice() -> None:
     """Executions are counted at the instances."""
-    entries = run_of("once").history.entries
+    result = run_of("once")
+    assert result.verdict.exit_code == 0 and result.ledger.adds_up and result.ledger.in_flight == 0, result.checks
+    entries = result.history.entries
     runs = Counter(entry.sequence for entry in entries if entry.kind is EntryKind.HANDLING and entry.server == "bank")
     assert max(runs.values()) == 1 and len(runs) > 900
 
