@@ -279,6 +279,7 @@ def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
     with shared.changed:
         remaining_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
         shared.changed.wait_for(lambda: shared.is_commit_awaited, max(0.0, remaining_s))
+        shared.changed.wait_for(lambda: shared.is_stopping or not shared.is_preparing, STOP_CHECK_INTERVAL_S)
 
 
 def _commit(shared: SharedState, claim: Claim) -> None:

@@ -138,6 +138,10 @@ class SharedState:
         """Three counters of `Progress` reports. The first counts the reports that have been queued for a commit. The
         second counts the reports that `flush` must wait for. The third counts the reports that have been committed.
         """
+        self.is_preparing = False
+        """Whether the servers are waiting for a stream's sender to prepare their next batch. A commit would compete
+        with the sender for the GIL, so it is put off until the servers are busy.
+        """
         self.outbox_bytes = Counter[int]()
         """The size of the results that each sink has yet to write, by the sink's index."""
 
@@ -267,9 +271,14 @@ class SharedState:
             if len(self.progress) == 1 or self.is_commit_awaited:
                 self.changed.notify_all()
 
+    def set_preparing(self, is_preparing: bool) -> None:
+        with self.changed:
+            self.is_preparing = is_preparing
+            self.changed.notify_all()
+
     def flush(self) -> None:
         """Wait until all queued outcomes are committed."""
         with self.changed:
             recorded = self.flushed = self.recorded
-            self.changed.notify_all()
+            self.set_preparing(False)
             self.wait(lambda: self.committed >= recorded)

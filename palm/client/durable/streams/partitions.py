@@ -9,6 +9,7 @@ states change only once even if the server runs a request twice.
 from __future__ import annotations
 
 import time
+from collections import defaultdict
 from itertools import count, cycle
 from typing import Callable, Literal, Sequence
 
@@ -37,8 +38,8 @@ REQUEST_BYTES = 1024 * 1024
 
 Operation = Literal["classify", "apply"]
 
-Send = Callable[[list[str], list[bytes]], Sequence[Ending]]
-"""A callback that sends messages, given their ids and payloads, and returns their results or errors in order."""
+Send = Callable[[Operation, list[str], list[bytes]], Sequence[Ending]]
+"""A callback that sends requests, given their ids and payloads, and returns their results or errors in order."""
 
 
 class State(msgspec.Struct, eq=False, gc=False):
@@ -97,7 +98,7 @@ class PartitionedSender:
     def apply(self, events: list[Event]) -> None:
         """Have the server apply the events to their states, and set the `results` or the `error` of each event."""
         partitions: list[list[Event]] = [[] for _ in range(self._partition_count("apply", events))]
-        partition_of = dict(zip(dict.fromkeys([event.key for event in events]), cycle(partitions)))
+        partition_of = defaultdict[bytes, list[Event]](cycle(partitions).__next__)
         for event in events:
             partition_of[event.key].append(event)
         self._run("apply", partitions)
@@ -110,9 +111,8 @@ class PartitionedSender:
         partitions, waited_s = [_Partition(operation, events) for events in groups if events], 0.0
         while partitions := [partition for partition in partitions if partition.prepare()]:
             sent_at = time.monotonic()
-            endings = self._send(
-                [partition.sent[0].id for partition in partitions], [partition.payload for partition in partitions]
-            )
+            ids = [partition.sent[0].id for partition in partitions]
+            endings = self._send(operation, ids, [partition.payload for partition in partitions])
             waited_s += time.monotonic() - sent_at
             for partition, ending in zip(partitions, endings, strict=True):
                 partition.on_ending(ending)
@@ -165,19 +165,19 @@ class _Partition:
         max_events = 1 if self._next < self._isolate_until else MAX_REQUEST_EVENTS
         while True:
             self.sent = sent = self._events[self._next : self._next + max_events]
-            used = [state for event in sent for state in event.states]
-            self._states = list(dict.fromkeys(used))
+            slot_of = defaultdict[State, int](count().__next__)
+            slots = [slot_of[state] for event in sent for state in event.states]
+            self._states = list(slot_of)
             payloads, states = [event.payload for event in sent], [state.value for state in self._states]
             size = sum(map(len, payloads)) + sum(map(len, filter(None, states)))
             if size <= REQUEST_BYTES or len(sent) == 1:
                 break
             max_events = max(1, min(len(sent) // 2, len(sent) * REQUEST_BYTES // size))
-        indexes = list(map(dict(zip(self._states, count())).__getitem__, used))
-        counts = [len(event.states) for event in sent] if used else []
+        counts = [len(event.states) for event in sent] if len(slots) > len(sent) else [1] * len(slots)
         records, ids = [event.record for event in sent], [event.id for event in sent]
         records = records[:1] if records.count(records[0]) == len(records) else records
         sequences = [event.sequence or 0 for event in sent]
-        return Request(self._operation, ids, payloads, counts, indexes, states, records, sequences, True)
+        return Request(self._operation, ids, payloads, counts, slots, states, records, sequences, True)
 
     def _on_reply(self, reply: Reply) -> None:
         if not (reply.answered or reply.next_raises):

@@ -33,6 +33,7 @@ MIN_BATCH, MAX_BATCH = 16, 16_384
 MAX_BATCH_BYTES = 32 << 20
 """The limits on the number of events in a batch, and on the memory that its payloads and states use."""
 
+MAX_BATCH_GROWTH = 16
 TARGET_BATCH_S = 1.0
 """The target duration of a batch. If the client crashes, at most about this much processing time is lost and has to be
 repeated.
@@ -55,7 +56,7 @@ class BatchSize:
         self._fastest_s = min(self._fastest_s, seconds)
         target_s = max(TARGET_BATCH_S, 2 * self._fastest_s)
         headroom = min(target_s / max(seconds, 1e-6), MAX_BATCH_BYTES / max(size_bytes, 1))
-        wanted = int(count * min(headroom, 4))
+        wanted = int(count * min(headroom, MAX_BATCH_GROWTH))
         self.limit = max(MIN_BATCH, min(MAX_BATCH, wanted if headroom < 1 else max(wanted, self.limit)))
 
 
@@ -263,6 +264,7 @@ class StreamSender:
             self._write_failures(failures, tx)
 
         self._job.shared.flush()  # the stages rely on there being at most one uncommitted batch
+        self._job.shared.set_preparing(bool(self._waiting))
         self._job.shared.record(Progress(sequences, list(endings.values()), emitted, self._stages[-1].gives, write))
 
     # -- the journal --------------------------------------------------------------------------------------------------

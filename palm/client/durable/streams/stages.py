@@ -20,7 +20,7 @@ from palm.client.durable.progress import Ending, Inputs, Progress
 from palm.client.durable.records import pack, results_of, unpack
 from palm.client.durable.row_values import has_long_number, restore_numbers
 from palm.client.durable.sender_context import SenderContext
-from palm.client.durable.streams.partitions import Event, PartitionedSender, State
+from palm.client.durable.streams.partitions import Event, Operation, PartitionedSender, State
 from palm.client.durable.streams.tables import StateKey, StateTable
 from palm.client.durable.streams.watermarks import NO_WATERMARK, Watermarks
 from palm.core.route import Route
@@ -68,6 +68,7 @@ class StatelessStages:
         ids, payloads = [event.id for event in events], [event.payload for event in events]
         records = {index: lines_later(event.record, event.sequence or 0) for index, event in enumerate(events)}
         inputs = Inputs(range(len(events)), ids, payloads, _forms_of(events), records)
+        self._job.shared.set_preparing(False)
         endings, self.gives = self._job.send(self._route, inputs)
         for event, ending in zip(events, endings, strict=True):
             event.error, event.results = (ending, ()) if isinstance(ending, PalmError) else (None, ending)
@@ -90,10 +91,11 @@ class KeyedStage:
 
     def process(self, events: list[Event], changes: Changes) -> list[Event]:
         events = self.classify(events)
-        previous, keys = self._states, dict.fromkeys([event.key for event in events])
-        self._states = states = {key: previous.get(key) or (State(0, key),) for key in keys}
+        previous, states = self._states, dict[bytes, tuple[State]]()
         for event in events:
-            event.states = states[event.key]
+            key = event.key
+            states[key] = event.states = states.get(key) or previous.get(key) or (State(0, key),)
+        self._states = states
         self._server.apply(events, [state for (state,) in states.values()], changes)
         changes.writes.append(partial(self._server.save_shape, NO_WINDOW))
         _restore_digits(self._job, self.index, events)
@@ -352,7 +354,9 @@ class _StatefulServer:
         for state_key, state in states.items():
             state.value, state.is_loaded = values.get(state_key), True
 
-    def _send(self, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
+    def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
+        if operation == "apply":
+            self._job.shared.set_preparing(False)
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
 
 
