@@ -148,7 +148,7 @@ def test_reduction_arguments_and_results_follow_its_hints() -> None:
         "by_hand": b"3",
     }
     reducing = ReductionSettings.of(traits_of(Total()))
-    assert reducing is not None and reducing.key is not None and reducing.key(b"3") == b"1"
+    assert reducing is not None and reducing.key is not None and reducing.key(b"3").encoded == b"1"
 
 
 class Sum(ReduceServer):
