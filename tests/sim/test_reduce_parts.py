@@ -97,3 +97,29 @@ def test_slow_message_does_not_reorder_the_messages_behind_it() -> None:
     messages = [b"%d" % n for n in range(200)]
     with simulate(Uneven, name="uneven", seed=1) as sim:
         assert list(sim.client().map(messages, "uneven.echo")) == messages
+
+
+class Amounts(ReduceServer):
+    def key(self, amount):
+        return int(amount) % 1  # fails for text, and otherwise gives a key that needs a return hint
+
+    def add(self, one, other):
+        return b"%d" % (int(one) + int(other))
+
+
+class CheckedAmounts(Amounts):
+    def key(self, amount):
+        return str(super().key(amount))
+
+
+def test_payload_rejected_by_key_fails_alone_even_at_the_start_of_a_partial_result() -> None:
+    """Messages 0 and 3 would start a partial result, so the reduce function would first see them with a later one."""
+    with simulate(CheckedAmounts, name="sum", seed=1) as sim:
+        outcomes = list(sim.client().map([b"x", b"1", b"x", b"x", b"2", b"4"], "sum.add").outcomes())
+    assert sorted(outcome.sequence for outcome in outcomes if outcome.error) == [0, 2, 3]
+    assert [result for outcome in outcomes for result in outcome.results] == [b"7"]
+
+
+def test_key_of_another_type_asks_for_a_return_hint() -> None:
+    with simulate(Amounts, name="sum", seed=1) as sim, pytest.raises(HandlerFailed, match="returned int.*return hint"):
+        list(sim.client().map([b"1"], "sum.add"))

@@ -327,7 +327,8 @@ class FoldCall(RunningFold):
             return key.encode().decode()  # a plain `str`, and only this message fails if it cannot be encoded
         if key is None:
             return NONE_KEY
-        raise RefusedResult("BAD_RESULT", "TypeError", f"returned {type(key).__name__}, but bytes or str are needed")
+        text = f"returned {type(key).__name__}, but bytes or str are needed unless the return hint names another type"
+        raise RefusedResult("BAD_RESULT", "TypeError", text)
 
     def _user_failure(self, user_error: UserCodeError, attempt: int) -> Failure:
         error = user_error.__cause__
