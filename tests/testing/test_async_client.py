@@ -103,3 +103,32 @@ def test_async_client_messages_are_recorded(tmp_path: Path) -> None:
         scenario = load(write_scenario(sim.recording, "kept", "A test.", tmp_path))
     assert [job.messages.count for job in scenario.load] == [1, 3]
     assert "b'{\"rope\":1}'" in (tmp_path / "messages_of_kept.py").read_text()
+
+
+def test_tasks_that_share_the_results_of_a_job_get_each_once() -> None:
+    async def read(results) -> list[bytes]:
+        return [result async for result in results]
+
+    async def main() -> list[list[bytes]]:
+        async with sim.async_client() as client:
+            results = client.map(letters(), "worker.soon")
+            return await asyncio.wait_for(asyncio.gather(read(results), read(results)), 60)
+
+    with simulate(Worker, name="worker") as sim:
+        first, second = sim.complete(main())
+    assert sorted(first + second) == [b"A", b"B", b"C"]
+
+
+def test_tasks_that_share_a_store_watch_get_each_change_once() -> None:
+    async def main() -> list[str]:
+        async with sim.async_client() as client:
+            store = client.store("worker")
+            watch = store.watch(after=await store.now())
+            readers = asyncio.gather(anext(watch), anext(watch))
+            for key in "ab":
+                await asyncio.sleep(1)
+                await store.put(key, b"")
+            return [change.key for change in await readers]
+
+    with simulate(Worker, name="worker") as sim:
+        assert sorted(sim.complete(main())) == ["a", "b"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from functools import partial
-from typing import AsyncIterable, AsyncIterator, Callable, Self, cast
+from typing import Any, AsyncIterable, AsyncIterator, Callable, Self, cast
 
 from palm.client.async_signal import AsyncSignal, arun_steps, call_soon, running_loop
 from palm.client.jobs.job import Job, Result
@@ -42,17 +42,19 @@ class AsyncResults(AsyncIterator[Result]):
         self._reader = reader
         self._signal = signal
         self._count = 0
+        self._waiting = asyncio.Lock()
+        """Makes tasks that share the iterator take turns at waiting, because the signal wakes only one."""
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Result:
-        reader, signal = self._reader, self._signal
+        reader = self._reader
         self._count += 1
         try:
             if not self._count % RESULTS_BEFORE_YIELD:
                 await asyncio.sleep(0)
-            while item := reader.pop() or await arun_steps(reader.waits.wait_for(signal.set, reader.pop), signal):
+            while item := reader.pop() or await _wait_for_item(reader, self._signal, self._waiting):
                 value: Result = reader.value_of(item)
                 if value is not SKIPPED:
                     return value
@@ -77,6 +79,11 @@ class AsyncResults(AsyncIterator[Result]):
     def __del__(self) -> None:
         if reader := getattr(self, "_reader", None):
             reader.drop()
+
+
+async def _wait_for_item(reader: ResultReader, signal: AsyncSignal, lock: asyncio.Lock) -> Any:
+    async with lock:
+        return await arun_steps(reader.waits.wait_for(signal.set, reader.pop), signal)
 
 
 def async_feed_factory(world: ClientWorld, job: JobRunner) -> FeedFactory | None:
