@@ -34,6 +34,14 @@ def test_errors_yield_adds_errors_to_the_result_type() -> None:
         assert client.submit(client.job([b"good", b"bad"], "picky.take", errors="skip")).job.wait().failed == 1
 
 
+def test_skipped_result_of_the_wrong_type_counts_as_failed() -> None:
+    """With `errors="skip"`, nothing but the ledger reports it."""
+    with simulate(Picky, name="picky") as sim:
+        results = sim.client().map([b"1", b"one", b"bad", b"2", b"two"], "picky.take", returns=int, errors="skip")
+        assert sorted(results) == [1, 2]
+        assert results.job.ledger == results.job.wait() == (5, 2, 3, 0, 0, 0)
+
+
 def of_coroutines(client: AsyncClient) -> None:
     """Check the same types for `AsyncClient`. Only mypy reads this."""
     assert_type(client.map([b"x"], "picky.take", errors="yield"), AsyncResults[bytes | PalmError])

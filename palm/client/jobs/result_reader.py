@@ -25,6 +25,7 @@ class ResultReader:
         self.waits = ResultWait(core, job, timeout)
         self.bar = ProgressBar(job) if progress else None
         self.pop: Callable[[], Any] = job.pop
+        self._last_undecodable: int | None = None
 
     def read_outcomes(self) -> None:
         """Read an `Outcome` for each message instead of the results. Raises ValueError if results were already read."""
@@ -41,6 +42,9 @@ class ResultReader:
             if not is_result and job.errors == "raise":
                 raise value
             if not is_result and job.errors == "skip":
+                if isinstance(item[1], bytes) and sequence != self._last_undecodable:
+                    self._last_undecodable = sequence  # the results of one message are consecutive
+                    job.undecodable += 1
                 return SKIPPED
         if self.bar is not None:
             self.bar.step()

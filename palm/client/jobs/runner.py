@@ -132,6 +132,10 @@ class JobRunner:
         self._report_interval = max(1, spec.window >> 2)
         self.buffer = self._new_buffer()
         self._last_ledger = Ledger()
+        self.undecodable = 0
+        """The number of messages that the engine has delivered, but with a result that was skipped because it does not
+        fit `returns`. The ledger is the only report of these messages, so it counts them as failed.
+        """
         self._emitted = 0
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
@@ -430,7 +434,9 @@ class JobRunner:
     def ledger(self) -> Ledger:
         """The job's current message counts. See `Job.ledger`."""
         self._refresh_ledger()
-        return self._last_ledger
+        ledger = self._last_ledger
+        skipped = min(self.undecodable, ledger.delivered)  # the others still count as in flight
+        return ledger._replace(delivered=ledger.delivered - skipped, failed=ledger.failed + skipped)
 
     @property
     def emitted(self) -> int:
@@ -544,8 +550,8 @@ class JobRunner:
         """
         if self.is_closed:
             return
-        ledger = self.ledger
-        self._last_ledger = ledger.all_taken()
+        self._refresh_ledger()
+        self._last_ledger = self._last_ledger.all_taken()
         if self.engine is not None and self.number is not None:
             self.engine.close(self.number)
         self.is_closed = True
