@@ -51,8 +51,10 @@ class JournalView(NamedTuple):
             "tasks": list(map(_task, self.latest)),
             "failed_tasks": list(map(_task, self.failed)),
             "task_errors": [
-                group._replace(error=group.error[:MAX_ERROR_LENGTH])._asdict() for group in self.error_groups
+                group._replace(error=group.error[:MAX_ERROR_LENGTH])._asdict()
+                for group in self.error_groups[:MAX_TASKS]
             ],
+            "task_error_count": len(self.error_groups),
             "paused_tasks": self.paused,
             "schedules": [asdict(one) | {"missing_function": missing.get(one.name)} for one in self.schedules],
             "named_jobs": list(map(_job, jobs[:MAX_JOBS])),
@@ -88,7 +90,7 @@ class JournalWatch:
             if not is_missing(journal):  # reading would create the default SQLite file
                 backlogs, failed = table.backlogs(), table.latest("failed", limit=MAX_TASKS, with_cancelled=False)
                 failures = [one.failed for one in backlogs], [(one.id, one.finished_at) for one in failed]
-                groups = self._view.error_groups if failures == self._failures else table.error_groups()[:MAX_TASKS]
+                groups = self._view.error_groups if failures == self._failures else table.error_groups()
                 self._view = JournalView(
                     backlogs,
                     table.latest(limit=MAX_TASKS),

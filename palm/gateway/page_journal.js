@@ -31,12 +31,12 @@ const searchView = () => [h("form", {"data-key": "task search", role: "search"},
   ...(view.foundTasks?.length === 0 ? [h("p.note", "No task matches.")] : taskTable("Found tasks", view.foundTasks ?? [])),
   view.foundTasks?.length === MAX_FOUND_TASKS && h("p.note", `Only the latest ${number(MAX_FOUND_TASKS)} matches were read.`)];
 
-function errorGroupsView(groups, failed) {
+function errorGroupsView(groups, total, failed) {
   const grouped = sum(groups.map(group => group.tasks));
   const rows = visibleRows("task errors", groups, TASK_ROWS).map(group => h("tr",
     h("td", group.error, h("span.note", ` · ${arrows(group.route)}, latest ${group.latest}`)), countCell(group.tasks, true)));
   return groups.length ? [h("h3", "Errors of tasks", grouped < failed && h("span.note", ` for ${number(grouped)} of ${number(failed)} failed tasks`)),
-    table({error: "", tasks: "number"}, rows), showAll("task errors", groups, {count: TASK_ROWS})] : [];
+    table({error: "", tasks: "number"}, rows), showAll("task errors", groups, {count: TASK_ROWS, total, command: "palm tasks errors"})] : [];
 }
 
 function taskTable(key, tasks, total = tasks.length, command = "") {
@@ -52,7 +52,8 @@ function taskTable(key, tasks, total = tasks.length, command = "") {
     showAll(key, tasks, {count: TASK_ROWS, total, command})] : [];
 }
 
-function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], task_errors: groups = [], paused_tasks: paused = [], schedules = []}) {
+function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], task_errors: groups = [], task_error_count: groupCount,
+  paused_tasks: paused = [], schedules = []}) {
   const rows = counts.map(backlog => h("tr", {"data-key": backlog.server}, h("td", backlog.server),
     countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running),
     countCell(backlog.waiting), countCell(backlog.delayed, false, "wide"), countCell(backlog.running), countCell(backlog.done, false, "wide"),
@@ -67,7 +68,7 @@ function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed =
     h("td", h("code", schedule.cron), h("span.note", ` ${schedule.timezone}`)), h("td.number", dateTime(schedule.next_at))));
   return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
     ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
-    ...searchView(), ...errorGroupsView(groups, total("failed")), ...taskTable("Failed tasks", failed, total("failed"),
+    ...searchView(), ...errorGroupsView(groups, groupCount, total("failed")), ...taskTable("Failed tasks", failed, total("failed"),
       `palm tasks ls --state failed --limit ${total("failed", "cancelled")}`),
     ...taskTable("Latest tasks", tasks, taskCount, `palm tasks ls --limit ${taskCount}`),
     ...(schedules.length ? [h("h3", "Schedules"), table({name: "", when: "", next: "number"}, scheduleRows), showAll("schedules", schedules)] : [])];

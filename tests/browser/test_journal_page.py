@@ -53,7 +53,7 @@ def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(browser: B
     journal = f"sqlite:///{tmp_path}/journal.db"
     with cluster() as made, Client(made.endpoint, journal=journal) as client, browser.new_context() as context:
         made.serve("--journal", journal)
-        for task in client.enqueue_many("letters.fail", ["x"] * 93):
+        for task in client.enqueue_many("letters.fail", [f"x{number}" for number in range(93)]):
             with pytest.raises(HandlerFailed):
                 task.result()
         for task in client.enqueue_many("letters.echo", ["x"] * 7, delay=3600):
@@ -64,8 +64,8 @@ def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(browser: B
         link.click(timeout=30_000)
         expect(page.locator("#tasks h2")).to_be_in_viewport()
         expect(page.get_by_role("navigation")).not_to_contain_text("Named jobs")
-        expect(page.locator("#tasks .more")).to_have_text(["Show 50 of 93", "Show 50 of 100"])
-        page.get_by_role("button", name="Show 50 of 93").click()
+        expect(page.locator("#tasks .more")).to_have_text(["Show 50 of 93", "Show 50 of 93", "Show 50 of 100"])
+        page.get_by_role("button", name="Show 50 of 93").last.click()
         expect(page.locator("#tasks h3:text('Failed tasks') + div tbody .state")).to_have_text(["failed"] * 50)
         expect(page.locator("#tasks")).to_contain_text("Showing 50 of 93. To see all, run palm tasks ls --state failed")
         page.get_by_role("navigation").get_by_role("link", name="Servers").click()

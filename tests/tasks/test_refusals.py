@@ -122,3 +122,14 @@ def test_timeout_holds_in_the_simulator_while_another_process_locks_the_journal(
         with pytest.raises(palm.JournalError, match="locked"):
             sim.client(timeout=3).enqueue(Hog.lock, 0.0)
         assert sim.client().enqueue(Hog.lock, 0.0).result() is None
+
+
+def test_ls_says_if_it_leaves_tasks_out(tmp_path: Path, capsys) -> None:
+    tasks = ["tasks", "--journal", f"sqlite:///{tmp_path}/journal.db"]
+    for id in "ab":
+        assert main([*tasks, "enqueue", "shop.ship", "--id", id, "--delay", "0"]) == 0
+    capsys.readouterr()
+    assert main([*tasks, "ls", "--limit", "2"]) == 0 and capsys.readouterr().err == ""
+    assert main([*tasks, "ls", "--limit", "1"]) == 0
+    printed = capsys.readouterr()
+    assert [line.split()[0] for line in printed.out.splitlines()] == ["id", "b"] and "raise --limit" in printed.err
