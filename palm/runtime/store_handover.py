@@ -35,8 +35,8 @@ class StoreHandover:
 
     def __init__(self, host: Host, cluster: str, server: str, store: StoreNode) -> None:
         self._host = host
-        self._cluster = cluster
-        self._server = server
+        self._key = store_key(cluster, server)
+        self._instances_prefix = instances_prefix(cluster, server)
         self._store = store
         self.expect_successor: Callable[[], bool] = lambda: False
         """A callback that requests a replacement instance, and returns whether one is being started. The callback may
@@ -53,7 +53,7 @@ class StoreHandover:
         """Return the other instances of this server that are not shutting down, or None if the registry is
         unavailable.
         """
-        listing = await self._read(instances_prefix(self._cluster, self._server))
+        listing = await self._read(self._instances_prefix)
         if listing is None:
             return None
         instances = decode_instances(listing.records)
@@ -73,9 +73,8 @@ class StoreHandover:
         return True
 
     async def _is_needed(self) -> bool:
-        key = store_key(self._cluster, self._server)
-        listing = await self._read(key)
-        stored = None if listing is None else listing.find(key)
+        listing = await self._read(self._key)
+        stored = None if listing is None else listing.find(self._key)
         record = None if stored is None else decode_store(stored.value)
         if record is None or all(member.copy != self._store.replica.name for member in record.members):
             return False

@@ -4,6 +4,7 @@ disk.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Callable, Coroutine
 
 from palm.core.effect import Effect, LogWarning, Persist, ReadReplicaSet, WriteReplicaSet
@@ -14,6 +15,7 @@ from palm.errors import BadFrame, RegistryError, StorageError
 from palm.ports.host import Host, Task
 from palm.ports.registry import Compare, Put, Revision, age_ms
 from palm.ports.storage import Storage
+from palm.runtime.polling import retry_request
 from palm.runtime.registry.election import Election
 from palm.wire.store import DiskReader, decode_store, disk_changes, encode_store
 
@@ -54,7 +56,7 @@ class StoreIO:
         self._host = host
         self._post = post
         self._post_now = post_now
-        self._storage = storage
+        self.storage = storage
         self._log = log
         self._warn = warn
         self._revision = 0
@@ -71,10 +73,10 @@ class StoreIO:
         """Load the store's replica from disk, and return the replica's name and contents. If the replica is new, a
         random name is generated and saved. Raises StorageError if the data cannot be read.
         """
-        assert self._storage is not None, "a store in memory has nothing to load"
+        assert self.storage is not None, "a store in memory has nothing to load"
         name, store, reader = b"", StoreContent(), DiskReader()
         try:
-            async for chunk in self._storage.load():
+            async for chunk in self.storage.load():
                 records = dict(chunk)
                 name = records.pop(REPLICA_NAME_KEY, name)
                 store.load(reader.rows(records.items()))
@@ -83,7 +85,7 @@ class StoreIO:
         store.finish_loading()
         if not name:
             name = f"disk-{self._host.rng('store').getrandbits(96):024x}".encode()
-            self._storage.commit([(REPLICA_NAME_KEY, name)], lambda error: None)
+            self.storage.commit([(REPLICA_NAME_KEY, name)], lambda error: None)
         return name.decode("ascii", "replace"), store
 
     def perform(self, effect: Effect) -> None:
@@ -94,8 +96,8 @@ class StoreIO:
             case WriteReplicaSet():
                 self._spawn(self._write_replica_set(effect), "write the replica set")
             case Persist():
-                assert self._storage is not None, "only a durable replica persists rows"
-                self._storage.commit(
+                assert self.storage is not None, "only a durable replica persists rows"
+                self.storage.commit(
                     disk_changes(effect.rows), lambda error: self._post_now(Persisted(effect.write_id, error))
                 )
             case LogWarning():
@@ -113,21 +115,17 @@ class StoreIO:
     async def aclose(self) -> None:
         for task in self._tasks:
             task.cancel()
-        if self._storage is not None:
-            await self._storage.aclose()
+        if self.storage is not None:
+            await self.storage.aclose()
 
     def _spawn(self, coroutine: Coroutine[object, object, None], name: str) -> None:
         self._tasks = [task for task in self._tasks if not task.done]
         self._tasks.append(self._host.spawn(coroutine, name))
 
     async def _look_up(self, term: int) -> None:
-        while True:
-            try:
-                stored = (await self._host.registry.get(self.key)).find(self.key)
-                break
-            except RegistryError as error:
-                self._log(f"store: {error}")
-                await self._host.sleep(RETRY_DELAY_NS)
+        read = partial(self._host.registry.get, self.key)
+        listing = await retry_request(self._host, read, RETRY_DELAY_NS, lambda error: self._log(f"store: {error}"))
+        stored = listing.find(self.key)
         record, revision = (None, 0) if stored is None else (decode_store(stored.value), stored.mod_revision)
         if stored is not None and record is None:
             self._log(f"{self.key} is not a valid store record; ignoring it")

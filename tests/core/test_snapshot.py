@@ -35,14 +35,15 @@ def test_chunked_snapshot_reproduces_the_replica(make: Callable[[], StoreContent
         Replica("source-of-a-test-0", store, durable=False),
         Replica("target-of-a-test-0", StoreContent(), durable=False),
     )
-    whole, number = None, 0
-    while whole is None:
+    is_complete, number = False, 0
+    while not is_complete:
         image = source.chunk(7, number)
         assert len(image.rows) <= CHUNK_ROWS
         assert (
             sum(len(row.item.value) for row in image.rows[:-1] if isinstance(row, KeyRow) and row.item) <= BLOCK_BYTES
         )
-        whole, number = target.add_chunk(image), number + 1
+        is_complete, number = target.add_chunk(image), number + 1
+    whole = target.store
     assert list(SnapshotDifference(store, whole)) == []
     assert (whole.position, whole.bytes, whole.page("", "")) == (store.position, store.bytes, store.page("", ""))
 

@@ -273,7 +273,7 @@ class Stores(RuleBasedStateMachine):
             self.restart()
         self.settle()
         stores = [process.node.replica.store for process in self.world.processes.values()]
-        item = stores[0].get(KEY)
+        item = stores[0].items.get(KEY)
         value = b"" if item is None else bytes(item.value)
         written = [value[at : at + WORD_BYTES] for at in range(0, len(value), WORD_BYTES)]
         assert len(set(written)) == len(written), "a write was applied twice"

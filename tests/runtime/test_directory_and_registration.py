@@ -338,12 +338,12 @@ def test_record_with_a_lost_response_is_written_again() -> None:
     scene.do(one.start())
     moving = instance_of("one", 1, kind="RegisteredServer", moving=True)
     scene.registry.lose_write_responses(1, "none")
-    scene.do(one.update_claim("palm", moving, encode_instance(moving)))
+    scene.do(one.update(encode_instance(moving), claims=("palm", moving)))
     assert len(logged) == 1 and logged[0].startswith("registry: ")
     [record] = scene.do(scene.near.registry.get(one.key)).records
     assert record.value == encode_instance(moving)
     scene.registry.down()
-    scene.do(one.update_claim("palm", moving, encode_instance(moving)))
+    scene.do(one.update(encode_instance(moving), claims=("palm", moving)))
     assert logged[-1].startswith(f"record {one.key} was not updated: ")
 
 

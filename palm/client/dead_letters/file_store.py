@@ -122,11 +122,8 @@ _WRITER = _Writer()
 
 def default_folder() -> str:
     """Return PALM_DLQ if it is set, and otherwise `palm` in the user's state directory."""
-    folder = os.environ.get("PALM_DLQ")
-    if folder:
-        return folder
     state = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")
-    return os.path.join(state, "palm")
+    return os.environ.get("PALM_DLQ") or os.path.join(state, "palm")
 
 
 class DeadLetterStore:

@@ -187,13 +187,13 @@ class Callers:
         last_received = {**self._unconnected_since, **self._last_received_at}
         inactive = [peer for peer, received_at in last_received.items() if now - received_at >= FORGET_SILENT_CALLER_NS]
         for peer in inactive:
-            self._unreachable_leaders.pop(peer, None)
             for known in (
                 self._last_received_at,
                 self._unconnected_since,
                 self._disconnected,
                 self._departed,
                 self._paced,
+                self._unreachable_leaders,
             ):
                 known.pop(peer, None)
         self.deadline = None

@@ -10,6 +10,7 @@ from __future__ import annotations
 from bisect import insort
 from typing import Callable, Container, Iterable, Mapping
 
+from palm.core.bounded import put_bounded
 from palm.core.effect import Effect
 from palm.core.kinds import kind_named
 from palm.core.message import Control, Instance, Peer, Pong
@@ -253,9 +254,7 @@ class LinkPool:
                 link.used_at = now
                 self._open(link, now + CLOSE_REFERRED_AFTER_NS, now)
             else:
-                self._unknown_referrals[peer] = None
-                if len(self._unknown_referrals) > MAX_UNKNOWN_REFERRALS:
-                    del self._unknown_referrals[next(iter(self._unknown_referrals))]
+                put_bounded(self._unknown_referrals, peer, None, MAX_UNKNOWN_REFERRALS)
 
     def connect_for_job_end(self, servers: Container[str], since: int, now: int) -> None:
         """Stay briefly connected to the instances that may have state for a job that has just ended.

@@ -8,6 +8,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from typing import Iterable, Sequence
 
+from palm.core.bounded import put_bounded
 from palm.core.delivery.dedup import DedupTable
 from palm.core.message import Header, JobId, Payload, Peer
 from palm.core.route import branches_after
@@ -99,9 +100,7 @@ class DedupTables:
         """Record that the job has ended. The caller must also call `forget` to delete the job's deduplication
         tables.
         """
-        self.ended_jobs[job] = None
-        if len(self.ended_jobs) > MAX_ENDED_JOBS:
-            del self.ended_jobs[next(iter(self.ended_jobs))]
+        put_bounded(self.ended_jobs, job, None, MAX_ENDED_JOBS)
 
     def forget(self, job: JobId) -> list[TableKey]:
         """Delete the job's deduplication tables and return their keys. Messages of the job may arrive again later if

@@ -9,7 +9,7 @@ no messages and no connections.
 
 from __future__ import annotations
 
-from typing import Callable, Protocol
+from typing import Callable, Protocol, Sequence
 
 from palm.core.effect import Dial, Effect, HangUp, PublishRole, Resign, Send, WatchServer
 from palm.core.event import (
@@ -169,7 +169,6 @@ class StoreNode:
             case Bounced() if event.batch.header.route[0].function == COPY:
                 if self.primary is not None:
                     self.primary.on_bounced(event.peer)
-                return []
             case ControlReceived():
                 if isinstance(event.control, Hello):
                     self._highest_client_term = max(self._highest_client_term, event.control.term)
@@ -190,15 +189,12 @@ class StoreNode:
                         registry_lost_data=event.registry_lost_data,
                         registry_just_started=event.registry_just_started,
                     )
-                return []
             case ReplicaSetWritten():
                 if self.primary is not None:
                     self.primary.on_replica_set_written(event.term, event.record, event.revision)
-                return []
             case Persisted():
                 if not self.replica.on_written(event.write_id, event.error) and self.primary is not None:
                     self.primary.on_write_failed(event.error, now)
-                return []
             case InstanceUp() if event.instance.server == self._instance.server:
                 return self._on_sibling_up(event, now)
             case InstanceDown() if event.server == self._instance.server:
@@ -211,7 +207,9 @@ class StoreNode:
                 return self._on_elected(event, now) + self._forward(event, now)
             case Deposed():
                 return self._step_down() + self._forward(event, now)
-        return self._forward(event, now)
+            case _:
+                return self._forward(event, now)
+        return []
 
     @property
     def is_being_copied(self) -> bool:
@@ -333,9 +331,10 @@ class StoreNode:
         if primary is None:
             return []
         self._last_number, self._undecided = primary.backups.last_number, primary.undecided
-        unanswered, hang_ups = primary.close()
-        effects = self._filter_primary_effects(hang_ups)
-        effects += [self._send_response(Response(pending, None, Status.BUSY)) for pending in unanswered]
+        effects = self._filter_primary_effects([HangUp(peer) for peer in primary.backups.by_peer])
+        effects += [
+            self._send_response(Response(pending, None, Status.BUSY)) for pending in primary.requests.unanswered()
+        ]
         self._unreachable_primary = ""
         return effects + ([] if self._inner_publishes_role else [PublishRole("", 0)])
 
@@ -361,11 +360,10 @@ class StoreNode:
         return [item for item in effects if not (isinstance(item, HangUp) and item.peer in self._inner_dialed)]
 
     def _send_response(self, response: Response) -> Send:
-        pending = response.pending
-        header = pending.header.at_stage(len(pending.header.route))
-        payload: Payload = b"" if response.reply is None else self._codec.write_reply(response.reply)
-        statuses = None if response.status == Status.OK else [int(response.status)]
-        return Send(pending.header.job.client, Batch(header, 0, [pending.sequence], [payload], None, None, statuses))
+        pending, reply, status = response
+        return _reply(
+            pending.header, [pending.sequence], b"" if reply is None else self._codec.write_reply(reply), status
+        )
 
     def _is_for_store(self, header: Header) -> bool:
         first = header.route[0]
@@ -385,7 +383,7 @@ class StoreNode:
         if len(header.route) != 1 or header.parts or peer != header.job.client:
             return self._reject(batch, "a store must be called directly by a client; it cannot be a stage of a route")
         if self.primary is None:
-            return _reply_to_all(batch, b"", Status.BUSY)  # the client retries until it finds the primary
+            return [_reply(header, batch.sequences, b"", Status.BUSY)]  # the client retries until it finds the primary
         for index, sequence in enumerate(batch.sequences):
             payload = batch.payloads[index]
             try:
@@ -399,7 +397,7 @@ class StoreNode:
         failure: Payload = Failure(
             "BAD_REQUEST", "BadRequest", reason, "", self._instance.server, STORE, self._instance.peer
         )
-        return _reply_to_all(batch, failure, Status.FAILED)
+        return [_reply(batch.header, batch.sequences, failure, Status.FAILED)]
 
     def _on_command(self, peer: Peer, batch: Batch, index: int) -> list[Effect]:
         """Handle a replication command from a primary. A command from an earlier election term is not executed, and
@@ -455,6 +453,8 @@ class StoreNode:
         return []
 
 
-def _reply_to_all(batch: Batch, payload: Payload, status: int) -> list[Effect]:
-    header, count = batch.header.at_stage(len(batch.header.route)), len(batch)
-    return [Send(header.job.client, Batch(header, 0, batch.sequences, [payload] * count, statuses=[status] * count))]
+def _reply(header: Header, sequences: Sequence[int], payload: Payload, status: int) -> Send:
+    """Return the effect that gives a client the same answer to each of these requests."""
+    statuses = None if status == Status.OK else [int(status)] * len(sequences)
+    batch = Batch(header.at_stage(len(header.route)), 0, sequences, [payload] * len(sequences), statuses=statuses)
+    return Send(header.job.client, batch)

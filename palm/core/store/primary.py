@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from typing import Mapping, Sequence
 
-from palm.core.effect import Effect, HangUp, LogWarning, ReadReplicaSet, WriteReplicaSet
+from palm.core.effect import Effect, LogWarning, ReadReplicaSet, WriteReplicaSet
 from palm.core.message import Control, Instance, Peer
 from palm.core.node import NEVER_NS
 from palm.core.store.backups import REPLICA_LOST_AFTER_NS, Backups
@@ -234,12 +234,6 @@ class Primary:
         if not self.is_serving:
             self._recovery.on_write_failed(error, now)
         self.requests.on_rollback(text)
-
-    def close(self) -> tuple[list[PendingRequest], list[Effect]]:
-        """Stop being the primary. Return the unanswered client requests, and the actions that close the connections to
-        the backups.
-        """
-        return self.requests.unanswered(), [HangUp(peer) for peer in self.backups.by_peer]
 
     def update_siblings(self, siblings: Mapping[Peer, Instance], now: int) -> list[Effect]:
         """Connect to the other instances of this server that hold a replica of the store or should receive one."""

@@ -82,9 +82,7 @@ class Recovery:
         if peer != self._source or chunk.number != self._chunk_count:
             return
         self._chunk_count += 1
-        content = self._replica.add_chunk(chunk)
-        if content is not None:
-            self._replica.replace(content)
+        if self._replica.add_chunk(chunk):
             self._finish()
 
     def on_write_failed(self, error: str, now: int) -> None:
@@ -101,16 +99,10 @@ class Recovery:
         """Take the next step of recovery, in the normal case that the registry's list of in-sync replicas can be
         trusted.
         """
-        if record is None:
+        if record is None or record.closed:
             self._start_empty()
-            return []
-        if record.closed:
-            self._start_empty()
-            return [
-                LogWarning(
-                    f"the store of {self._server!r} starts empty: it was in memory, and its last instance exited"
-                )
-            ]
+            warning = f"the store of {self._server!r} starts empty: it was in memory, and its last instance exited"
+            return [] if record is None else [LogWarning(warning)]
         if any(member.copy == self._replica.name for member in record.members):
             self._finish()
             return []

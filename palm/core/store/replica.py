@@ -197,7 +197,7 @@ class Replica:
     @property
     def is_persisted(self) -> bool:
         """Whether all changes are on disk."""
-        return not self._undo_log or not self.durable
+        return not self._undo_log
 
     def apply_command(self, command: Append | SnapshotChunk) -> None:
         """Apply as much of a replication command from the primary as possible. Call `state()` afterwards to get the log
@@ -206,9 +206,7 @@ class Replica:
         if isinstance(command, Append):
             self._append(command.before, command.entries)
         else:
-            content = self.add_chunk(command)
-            if content is not None:
-                self.replace(content)
+            self.add_chunk(command)
 
     def _append(self, before: Position, entries: Sequence[LogEntry]) -> None:
         # A resent command may overlap with entries that were already applied.
@@ -217,20 +215,22 @@ class Replica:
             for entry in entries[positions.index(self.store.position) :]:
                 self.apply(entry)
 
-    def add_chunk(self, chunk: SnapshotChunk) -> StoreContent | None:
-        """Add the next chunk of a snapshot. Return the complete store after the last chunk, otherwise None."""
+    def add_chunk(self, chunk: SnapshotChunk) -> bool:
+        """Add a chunk of an incoming snapshot. If it completes the snapshot, replace the store and return True. A chunk
+        that is out of order is ignored.
+        """
         if chunk.number == 0:
             self._free_later(self._incoming)
             self._incoming, self._expected_chunk = StoreContent(), 0
         if chunk.number != self._expected_chunk:
-            return None
+            return False
         self._expected_chunk += 1
         self._incoming.load(chunk.rows)
-        if not chunk.last:
-            return None
-        content, self._incoming, self._expected_chunk = self._incoming, StoreContent(), -1
-        content.finish_loading()
-        return content
+        if chunk.last:
+            self._incoming.finish_loading()
+            self.replace(self._incoming)
+            self._incoming, self._expected_chunk = StoreContent(), -1
+        return chunk.last
 
     def chunk(self, term: int, number: int) -> SnapshotChunk:
         """Return one chunk of a snapshot. The snapshot is taken when chunk 0 is requested."""

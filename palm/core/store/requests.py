@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from typing import Callable, NamedTuple
 
+from palm.core.bounded import put_bounded
 from palm.core.message import Header, JobId, Peer, Status
 from palm.core.store.replica import Replica
 from palm.core.store_data.protocol import WRITES, Code, Op, Reply, Request, denial_reason, old_release_reason
@@ -200,9 +201,7 @@ class Requests:
     def _reject(self, pending: PendingRequest, text: str) -> Reply:
         """Reject a write and remember the rejection, so that a duplicate of the same request is rejected too."""
         reply = Reply(Code.REFUSED, text)
-        self._rejected[pending.header.job, pending.sequence] = reply
-        if len(self._rejected) > MAX_PENDING_REQUESTS:
-            del self._rejected[next(iter(self._rejected))]
+        put_bounded(self._rejected, (pending.header.job, pending.sequence), reply, MAX_PENDING_REQUESTS)
         return reply
 
     def _wake_watches(self) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from itertools import compress
 from typing import Any, Protocol
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from palm.core.delivery.quarantine import is_poison, needs_isolation, suspect_room
@@ -47,7 +48,7 @@ class Children(Protocol):
     def run(self, work: ChildBatch) -> None: ...
 
 
-class MessageGroup:
+class MessageGroup(Struct, eq=False):
     """A group of messages with the same history. The messages arrived in the same batch, have been run the same number
     of times (`tries`), and were involved in the same crashes of child processes.
 
@@ -55,18 +56,13 @@ class MessageGroup:
     cancellations are recorded by those indices.
     """
 
-    __slots__ = ("invocation", "indices", "tries", "deaths")
-
-    def __init__(
-        self, invocation: Invocation, indices: Sequence[int], tries: int = 0, deaths: tuple[str, ...] = ()
-    ) -> None:
-        self.invocation = invocation
-        self.indices = indices
-        """The index that each message of this group had in the incoming batch."""
-        self.tries = tries
-        """How many times the function has already run for these messages."""
-        self.deaths = deaths
-        """A description of each child process that died while running these messages."""
+    invocation: Invocation
+    indices: Sequence[int]
+    """The index that each message of this group had in the incoming batch."""
+    tries: int = 0
+    """How many times the function has already run for these messages."""
+    deaths: tuple[str, ...] = ()
+    """A description of each child process that died while running these messages."""
 
     def with_indices(self, indices: Sequence[int]) -> MessageGroup:
         return MessageGroup(self.invocation, indices, self.tries, self.deaths)
@@ -206,7 +202,8 @@ class ChildQueue:
             self._call_ns = min(took_ns // calls, self._call_ns + (self._call_ns >> 3))
             self._calls_per_batch = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._call_ns, 1)))
 
-    def on_batch_done(self) -> None:
+    def on_batch_done(self, was_isolated: bool) -> None:
+        self.isolated -= was_isolated
         """Record that a child process has finished its batch, and start more queued messages."""
         self._free_slots += 1
         self.pump()
@@ -384,7 +381,7 @@ class ChildBatch:
     def on_no_child(self) -> None:
         """Called if no child process can be started to run the calls."""
         self._queue.requeue_first(self._unfinished)
-        self._release()
+        self._queue.on_batch_done(self._is_isolated)
 
     def on_done(self, cause: str) -> None:
         """Called when the child process has finished the batch or has died. The `cause` argument describes how the
@@ -397,11 +394,7 @@ class ChildBatch:
             self._report(group, outcomes)
         for group in reversed(self._unfinished):  # the messages of the call that was running
             self._queue.on_child_died(group, cause)
-        self._release()
-
-    def _release(self) -> None:
-        self._queue.isolated -= self._is_isolated
-        self._queue.on_batch_done()
+        self._queue.on_batch_done(self._is_isolated)
 
     def is_cancelled(self) -> bool:
         """Whether clients have cancelled every message of this batch that is not yet finished."""

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from palm.core.bounded import put_bounded
 from palm.core.event import Event, InstanceDown
 from palm.core.message import DeadLetterPayload, Failure, Payload, Peer
 from palm.core.peers.link import Link
@@ -37,11 +38,12 @@ class GilDiagnosis:
         If the event says that an instance has left, this method first records whether that instance is still connected.
         The check must come first, because the state machine closes the connection when it handles the event.
         """
-        if isinstance(event, InstanceDown) and self._link_state(event.peer) == "up":
-            if any(link.instance.peer == event.peer and link.suspected for link in self._links()):
-                self._blocked[event.peer] = None
-            if len(self._blocked) > MAX_REMEMBERED:
-                del self._blocked[next(iter(self._blocked))]
+        if (
+            isinstance(event, InstanceDown)
+            and self._link_state(event.peer) == "up"
+            and any(link.instance.peer == event.peer and link.suspected for link in self._links())
+        ):
+            put_bounded(self._blocked, event.peer, None, MAX_REMEMBERED)
         self._post(event)
 
     def explain(self, payload: Payload) -> Payload:

@@ -7,6 +7,7 @@ replacement is serving, the old instance finishes its current work and exits.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from contextlib import suppress
 from typing import NamedTuple
 
 from palm.core.message import Instance, Leave, Peer
@@ -87,8 +88,8 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
     problem = "the registry is unavailable"
     while host.now() < until:
         engine.connect_to_all(old.server)
-        instances = await _instances(engine, old.server)
-        if instances is not None:
+        with suppress(RegistryError):
+            instances = {other.peer: other for other in await engine.instances(old.server)}
             if earlier is None:
                 # If `old` has already exited, its replacement may be among the registered instances.
                 earlier = {*excluded, *(instances if old.peer in instances else ())}
@@ -111,11 +112,3 @@ async def _restart_instance(engine: ClientEngine, old: Instance, leave: Leave, e
                 problem = "its replacement is still starting"
         await host.sleep(POLL_INTERVAL_NS)
     return Restart(old, error=f"gave up after {(until - started_at) / 1e9:g} s: {problem}")
-
-
-async def _instances(engine: ClientEngine, server: str) -> dict[Peer, Instance] | None:
-    """Return the registered instances of the server, or None if the registry is unavailable."""
-    try:
-        return {instance.peer: instance for instance in await engine.instances(server)}
-    except RegistryError:
-        return None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
+from palm.core.bounded import put_bounded
 from palm.errors import Compacted, LeaseLost
 from palm.ports.registry import (
     NO_LEASE,
@@ -144,9 +145,7 @@ class EtcdClient:
 
     def _remember_ttl(self, lease: LeaseId, ttl_s: int) -> None:
         self._ttl_s.pop(lease, None)  # makes it the newest entry
-        self._ttl_s[lease] = ttl_s
-        if len(self._ttl_s) > MAX_KNOWN_LEASES:
-            del self._ttl_s[next(iter(self._ttl_s))]
+        put_bounded(self._ttl_s, lease, ttl_s, MAX_KNOWN_LEASES)
 
     def _forget_watch(self, watch: EtcdWatch) -> None:
         self._watches.pop(watch, None)

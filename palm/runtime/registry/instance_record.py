@@ -71,7 +71,7 @@ class InstanceRecord:
         instance = replace(self._instance, address=address, moving=moving)
         if instance != self._instance:
             self._instance = instance
-            claim = self.registration.update_claim(self._cluster, instance, self._encode())
+            claim = self.registration.update(self._encode(), claims=(self._cluster, instance))
             self._host.spawn(claim, "publish a new address")
 
     def mark_draining(self) -> None:

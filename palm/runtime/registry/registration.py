@@ -166,25 +166,16 @@ class Registration:
         self._written = b""
         self._host.spawn(self.update(self.value), f"rewrite {self.key}")
 
-    async def update(self, value: bytes) -> None:
+    async def update(self, value: bytes, claims: tuple[str, Instance] | None = None) -> None:
         """Change the value of this process's registry record. If the registry is unavailable, the new value is written
         once the registry is available again.
-        """
-        self.value = value
-        if self._lease is not None:
-            try:
-                await self._write(self._lease)
-            except RegistryError as error:
-                self._log(f"record {self.key} was not updated: {error}")
 
-    async def update_claim(self, cluster: str, instance: Instance, value: bytes) -> None:
-        """Change the registry record of a server instance, and rewrite the key that stores the server's kind in the
-        same transaction.
+        With `claims`, the key that stores the server's kind is rewritten in the same transaction.
         """
-        self._claims, self.value = (cluster, instance), value
+        self.value, self._claims = value, claims or self._claims
         if self._lease is not None:
             try:
-                await self._claim(self._lease, cluster, instance)
+                await (self._write(self._lease) if claims is None else self._claim(self._lease, *claims))
             except RegistryError as error:
                 self._written = b""
                 self._log(f"record {self.key} was not updated: {error}")

@@ -6,10 +6,9 @@ from __future__ import annotations
 
 from typing import Callable
 
-from palm.errors import RegistryError
 from palm.ports.host import Host
 from palm.ports.transport import Address, GuardedTransport
-from palm.runtime.polling import wait_until
+from palm.runtime.polling import retry_request, wait_until
 from palm.runtime.security.membership import Membership
 from palm.wire.secure_record import State
 
@@ -72,7 +71,12 @@ class SecureListener:
         while reached != self.membership.state:
             reached = self.membership.state
             if self._is_guarded != self.membership.is_guarded:
-                await self._load_members()
+                await retry_request(
+                    self._host,
+                    self.membership.load_members,
+                    RETRY_DELAY_NS,
+                    lambda error: self._log(f"registry: {error}"),
+                )
                 self.on_move(self._configure_transport(), True)
             while self._transport.previous_links and reached == self.membership.state and reached not in _SETTLED:
                 await self._host.sleep(POLL_INTERVAL_NS)
@@ -83,12 +87,3 @@ class SecureListener:
                     await self._transport.close_previous_listener()
                 self.on_move(self._transport.bind(), False)
         self._is_changing = False
-
-    async def _load_members(self) -> None:
-        while True:
-            try:
-                await self.membership.load_members()
-                return
-            except RegistryError as error:
-                self._log(f"registry: {error}")
-                await self._host.sleep(RETRY_DELAY_NS)

@@ -82,7 +82,7 @@ class BuiltIns:
                 "counters": asdict(node.counters),
                 "transport": asdict(instance.host.transport.counters),
                 "functions": instance.invoker.stats(),
-                "executor": dict(instance.invoker.executor_state()),
+                "executor": dict(instance.invoker.executor.state()),
             }
         )
 
