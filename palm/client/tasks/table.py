@@ -6,7 +6,9 @@ import json
 import os
 import time
 from collections import Counter
-from typing import Any, Collection, ContextManager, NamedTuple, Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Collection, NamedTuple, Sequence
 
 import msgspec
 
@@ -99,9 +101,8 @@ class TaskTable:
         if request.after_ids is None:
             with self.journal.transaction() as raw:
                 return insert(raw, self.journal.dialect, self.namespace, request, tasks)
-        with self._transaction() as tx:
+        with self._locked_transaction() as tx:
             # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
-            tx.lock_namespace()
             [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
             ids = insert(tx.raw, tx.dialect, tx.namespace, request, tasks)
             sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
@@ -123,32 +124,26 @@ class TaskTable:
         return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
 
     def route(self, id: str) -> Route:
-        with self.journal.transaction(read_only=True) as tx:
-            return parse_queue(self._find(tx, id, "queue")[0]).route
+        return parse_queue(self._look_up(id, "queue")[0]).route
 
     def _read(self, id: str, columns: str) -> Row:
         """Return `columns`, which start with the row number, and then those of `TaskInfo`. If the task's time to start
         has passed, fail it first, because there may be no dispatcher to do that.
         """
         columns = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END, {columns}, {_INFO}"
-        with self.journal.transaction(read_only=True) as reading:
-            row = self._find(reading, id, columns)
+        row = self._look_up(id, columns)
         if row[0] is not None and row[0] <= time.time():
-            with self._transaction() as tx:
-                tx.lock_namespace()
+            with self._locked_transaction() as tx:
                 blocking.expire(tx, [row[1]])
-            with self.journal.transaction(read_only=True) as reading:
-                row = self._find(reading, id, columns)
+            row = self._look_up(id, columns)
         return row[1:]
 
     def payload(self, id: str) -> bytes:
-        with self.journal.transaction(read_only=True) as tx:
-            return bytes(self._find(tx, id, "payload")[0])
+        return bytes(self._look_up(id, "payload")[0])
 
     def cancel(self, id: str) -> bool:
         """Cancel the task with this id. Returns False if the task had already finished."""
-        with self._transaction() as tx:
-            tx.lock_namespace()
+        with self._locked_transaction() as tx:
             return _cancel(tx, self._find(tx.raw, id, "number")) > 0
 
     def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> int:
@@ -161,15 +156,13 @@ class TaskTable:
         states = [name for name in _stored_states(state) if not STATES[name].is_final]
         numbers, count = self._numbers(states, server, function)[::-1], 0
         for start in range(0, len(numbers), MAX_SWEEP_TASKS):
-            with self._transaction() as tx:
-                tx.lock_namespace()
+            with self._locked_transaction() as tx:
                 count += _cancel(tx, numbers[start : start + MAX_SWEEP_TASKS], states)
         return count
 
     def replay(self, id: str) -> None:
         """Queue a failed task again. Raises BadRequest if the task has not failed."""
-        with self._transaction() as tx:
-            tx.lock_namespace()
+        with self._locked_transaction() as tx:
             number, state = self._find(tx.raw, id, "number, state")
             if (public := state_named(state).public) != "failed":
                 raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
@@ -179,15 +172,13 @@ class TaskTable:
         """Queue the failed tasks that match again, except cancelled ones, and return how many there were."""
         numbers = self._numbers(["failed"], server, function)
         for start in range(0, len(numbers), MAX_SWEEP_TASKS):
-            with self._transaction() as tx:
-                tx.lock_namespace()
+            with self._locked_transaction() as tx:
                 blocking.replay(tx, numbers[start : start + MAX_SWEEP_TASKS])
         return len(numbers)
 
     def delete(self, id: str) -> None:
         """Delete a task, which also cancels it."""
-        with self._transaction() as tx:
-            tx.lock_namespace()
+        with self._locked_transaction() as tx:
             number, server, is_watched = self._find(tx.raw, id, "number, server, is_watched")
             tx.execute("DELETE FROM palm_tasks WHERE number = ?", [number])
             if is_watched:  # the trigger `palm_guard_delete` has kept the row
@@ -381,8 +372,15 @@ class TaskTable:
             f"`palm run FILE --journal {self.journal.url}{namespace}`"
         )
 
-    def _transaction(self) -> ContextManager[TaskTransaction]:
-        return task_transaction(self.journal, self.namespace)
+    @contextmanager
+    def _locked_transaction(self) -> Iterator[TaskTransaction]:
+        with task_transaction(self.journal, self.namespace) as tx:
+            tx.lock_namespace()
+            yield tx
+
+    def _look_up(self, id: str, columns: str) -> Row:
+        with self.journal.transaction(read_only=True) as tx:
+            return self._find(tx, id, columns)
 
     def _heartbeats(self, column: str) -> list[Row]:
         with self.journal.transaction(read_only=True) as tx:
