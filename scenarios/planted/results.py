@@ -108,7 +108,7 @@ BUGS = (
     ),
     Planted(
         "job-stays-at-the-old-sink",
-        "core.server.siblings:Siblings.job_moved_elsewhere",
+        "core.server.joining:JoinBuffers.has_job_moved",
         prepend("return False"),
         "a sink keeps a job that has moved to a new instance",
         {"flow/ordered-sink-moves": "latency"},
@@ -144,8 +144,8 @@ BUGS = (
     ),
     Planted(
         "expired-and-run",
-        "core.server.admission:_expiry_of",
-        replace_result("None"),
+        "core.server.admission:Admission._admit",
+        replace_name("expiry_of", "None"),
         "user code runs for messages whose deadline has passed",
     ),
     Planted(

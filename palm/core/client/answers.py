@@ -9,7 +9,7 @@ from typing import Sequence
 from palm.core.client.jobs import JobState
 from palm.core.client.part_buffer import NoResult, part_ends
 from palm.core.delivery.parts import PartRange, sibling_runs
-from palm.core.message import Batch, Payload, Status
+from palm.core.message import Batch, Payload, Status, select_outcomes
 
 REJECTED = (Status.BUSY, Status.AWAY)
 """The statuses with which a server instance rejects a message. A rejected message has not ended, and the client must
@@ -28,11 +28,8 @@ def new_outcomes(job: JobState, batch: Batch) -> tuple[Sequence[int], list[Paylo
         for i, sequence in enumerate(sequences):
             if sequence in job.open_messages:
                 first.setdefault(sequence, i)
-        indices = list(first.values())
-        job.counts.duplicates += len(sequences) - len(indices)
-        sequences = [sequences[i] for i in indices]
-        payloads = [payloads[i] for i in indices]
-        statuses = None if statuses is None else [statuses[i] for i in indices]
+        job.counts.duplicates += len(sequences) - len(first)
+        return select_outcomes(sequences, payloads, statuses, list(first.values()))
     return sequences, payloads, statuses
 
 

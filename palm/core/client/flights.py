@@ -8,6 +8,7 @@ resent or finishes separately from the rest of its range.
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from itertools import chain
 from typing import Iterator, Mapping, Sequence
 
@@ -130,6 +131,14 @@ class OpenMessages(Mapping[int, Flight]):
         resent.
         """
         return [sequence for sequence in flight.sequences if self.get(sequence) is flight]
+
+    def by_flight(self, sequences: Iterable[int]) -> dict[Flight, list[int]]:
+        """Group those of the messages that are unfinished by the `Flight` in which they were last sent."""
+        groups: dict[Flight, list[int]] = {}
+        for sequence in sequences:
+            if (flight := self.get(sequence)) is not None:
+                groups.setdefault(flight, []).append(sequence)
+        return groups
 
     def first_open(self, floor: int, stop: int) -> int:
         """Return the lowest unfinished sequence number in `range(floor, stop)`, or `stop` if there is none."""

@@ -26,7 +26,7 @@ class JobStarter:
         jobs: dict[int, JobState],
         links: Links,
         pipeline: ReductionPipeline,
-        request_input: Callable[[int, JobState, int], list[Effect]],
+        request_input: Callable[[JobState, int], list[Effect]],
     ) -> None:
         self._jobs = jobs
         self._links = links
@@ -39,14 +39,14 @@ class JobStarter:
         self._unready: dict[int, JobState] = {}
         """Jobs that cannot start yet, because a server on their route has no running instance."""
 
-    def open(self, number: int, job: JobState, now: int) -> list[Effect]:
-        self._jobs[number] = self._unready[number] = job
+    def open(self, job: JobState, now: int) -> list[Effect]:
+        self._jobs[job.id.number] = self._unready[job.id.number] = job
         effects: list[Effect] = []
         for stage in job.route:
             if stage.server not in self._watched:
                 self._watched.add(stage.server)
                 effects.append(WatchServer(stage.server))
-        return effects + self._try_start(number, job, now)
+        return effects + self._try_start(job, now)
 
     def on_listed(self, server: str, now: int) -> list[Effect]:
         self._listed.add(server)
@@ -57,10 +57,11 @@ class JobStarter:
 
     def start_ready_jobs(self, now: int) -> list[Effect]:
         """Start each waiting job if every server on its route has a running instance."""
-        return [effect for number, job in list(self._unready.items()) for effect in self._try_start(number, job, now)]
+        return [effect for job in list(self._unready.values()) for effect in self._try_start(job, now)]
 
-    def _try_start(self, number: int, job: JobState, now: int) -> list[Effect]:
+    def _try_start(self, job: JobState, now: int) -> list[Effect]:
         """Start the job if all servers on its route are available. Reject the job if its route is invalid."""
+        number = job.id.number
         if job.ended:
             del self._unready[number]
             return []
@@ -77,7 +78,7 @@ class JobStarter:
         del self._unready[number]
         job.progress_at = now
         self._pipeline.split_route(job)
-        return [Ready(number), *self._request_input(number, job, now)]
+        return [Ready(number), *self._request_input(job, now)]
 
     def apply_at_most_once(self, job: JobState) -> None:
         """Make the job at-most-once if any instance declares one of the route's functions to be at-most-once."""

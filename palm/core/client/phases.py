@@ -54,8 +54,6 @@ class Phase:
         """The number of reduction results delivered to the caller so far. This count is also the index of the next
         result.
         """
-        self.has_ended = False
-        """True once the reduction has been notified that the job has no more messages."""
         self.merge_job: int | None = None
         """The number of the internal job that sends partial results to the reduce server for merging. The job number is
         None until the first merge of partial results.

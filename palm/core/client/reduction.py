@@ -13,6 +13,7 @@ called a *round*, and is carried out by `palm.core.client.reduction_merge`.
 
 from __future__ import annotations
 
+from itertools import groupby
 from typing import Iterator, NamedTuple
 
 from palm.core.message import Payload
@@ -100,7 +101,7 @@ class Reduction:
         self.every = every
         self.partial_count = 0
         """The number of partial results that the client holds, including those that a merge is still computing."""
-        self._message_count: int | None = None
+        self.message_count: int | None = None
         """The total number of messages in the job, or None until the job's input is exhausted."""
         self._next = 0
         """The sequence number of the first input message that is not yet covered by a result that this reduction has
@@ -138,13 +139,13 @@ class Reduction:
         self._add(_Range(sequence, sequence + 1, 0, []))
 
     def on_source_ended(self, sent: int) -> None:
-        self._message_count = sent
+        self.message_count = sent
         self._changed.update(dict.fromkeys(self._starts.values()))
 
     @property
     def is_finished(self) -> bool:
         """Whether the reduction has returned all of its results, which together cover every message of the job."""
-        return self._message_count is not None and self._next >= self._message_count
+        return self.message_count is not None and self._next >= self.message_count
 
     # -- merges -------------------------------------------------------------------------------------------------------
 
@@ -155,7 +156,7 @@ class Reduction:
         rounds: list[Round] = []
         is_crowded = self.partial_count > MAX_PARTIALS
         for covered in list(self._starts.values()) if is_crowded else list(self._changed):
-            for start, stop in reversed(list(_mergeable(covered.partials, is_crowded or self._is_complete(covered)))):
+            for start, stop in reversed(_mergeable(covered.partials, is_crowded or self._is_complete(covered))):
                 rounds.append(self._start_round(covered, start, stop))
         self._changed.clear()
         return rounds
@@ -202,8 +203,8 @@ class Reduction:
         if self.every:
             if covered.first % self.every:
                 return False
-            return covered.stop == covered.first + self.every or covered.stop == self._message_count
-        return covered.first == 0 and covered.stop == self._message_count
+            return covered.stop == covered.first + self.every or covered.stop == self.message_count
+        return covered.first == 0 and covered.stop == self.message_count
 
     # -- ranges -------------------------------------------------------------------------------------------------------
 
@@ -241,33 +242,28 @@ class Reduction:
         return bool(self.every) and boundary % self.every == 0
 
 
-def _mergeable(partials: list[Partial], ignore_levels: bool) -> Iterator[tuple[int, int]]:
-    """Yield the index ranges of adjacent partial results that should be merged, in order."""
+def _mergeable(partials: list[Partial], ignore_levels: bool) -> list[tuple[int, int]]:
+    """Return the index ranges of adjacent partial results that should be merged, in order."""
     if len(partials) < (2 if ignore_levels else FAN_IN) or any(item.failure is not None for item in partials):
-        return
+        return []
     levels = sorted({item.level for item in partials})
     for level in levels[-1:] if ignore_levels else levels:
-        has_yielded = False
-        for start, stop in _idle_ranges(partials, level):
-            if ignore_levels or sum(item.level == level for item in partials[start:stop]) >= FAN_IN:
-                for pair in _split(start, stop):
-                    has_yielded = True
-                    yield pair
-        if has_yielded:
-            return
+        if ranges := _mergeable_at(partials, level, 0 if ignore_levels else FAN_IN):
+            return ranges
+    return []
 
 
-def _idle_ranges(partials: list[Partial], level: int) -> Iterator[tuple[int, int]]:
-    start: int | None = None
-    for index, item in enumerate(partials):
-        if item.is_busy or item.level > level:
-            if start is not None:
-                yield start, index
-            start = None
-        elif start is None:
-            start = index
-    if start is not None:
-        yield start, len(partials)
+def _mergeable_at(partials: list[Partial], level: int, min_count: int) -> list[tuple[int, int]]:
+    """Return the ranges to merge within each run of idle partial results up to `level`, if at least `min_count` of the
+    run have exactly that level.
+    """
+    ranges: list[tuple[int, int]] = []
+    stop = 0
+    for is_idle, run in groupby([not item.is_busy and item.level <= level for item in partials]):
+        start, stop = stop, stop + len(list(run))
+        if is_idle and [item.level for item in partials[start:stop]].count(level) >= min_count:
+            ranges += _split(start, stop)
+    return ranges
 
 
 def _split(start: int, stop: int) -> Iterator[tuple[int, int]]:

@@ -111,12 +111,9 @@ class Timeouts:
 
     def confirm_held(self, sequences: Iterable[int], now: int) -> None:
         """Restart the timeout of overdue messages, because an instance has confirmed that it still holds them."""
-        held_by_flight: dict[Flight, list[int]] = {}
-        for sequence in sequences:
-            flight = self._open.get(sequence)
-            if flight is not None and flight.queried_at is not None:
-                held_by_flight.setdefault(flight, []).append(sequence)
-        for flight, held in held_by_flight.items():
+        for flight, held in self._open.by_flight(sequences).items():
+            if flight.queried_at is None:
+                continue
             level = min(max(flight.timeout_period, flight.attempt), RETRY_LEVELS - 1)
             due = now + RESEND_AFTER.delay_ns(level + 1) - RECHECK_DELAY_NS
             rest = Flight(flight.link, held, flight.attempt, flight.sent_at, due, flight.expires, flight.window)

@@ -278,10 +278,11 @@ class DedupTable:
         outcomes = self._outcomes_with(items)
         return outcomes.keys() & items if outcomes else set()
 
-    def unmark_running(self, sequence: int) -> None:
-        """Remove a message that was marked as running and will not run after all."""
-        if self._outcomes.get(sequence, b"") is None:
-            del self._outcomes[sequence]
+    def unmark_running(self, sequence: int) -> bool:
+        """Remove a message that will not run after all. Returns False if it was not marked as running."""
+        if was_running := self._outcomes.get(sequence, b"") is None:
+            del self._outcome_by_id[sequence]
+        return was_running
 
     def cancel(self, sequences: Iterable[int]) -> dict[Peer, list[int]]:
         """Mark the messages as cancelled. Return the messages that were already forwarded, grouped by the instance that
@@ -304,7 +305,7 @@ class DedupTable:
 
     def forget(self, sequences: Sequence[int]) -> Sequence[int]:
         """Remove the messages, as if they had never arrived. Returns the indices of those that were running."""
-        whole = range(sequences[0], sequences[0] + len(sequences)) if sequences else range(0)
+        whole = range(sequences[0], int(sequences[0]) + len(sequences)) if sequences else range(0)
         if self._ranges.find(whole) and list(sequences) == list(whole):
             self._ranges.drop(whole)
             return range(len(sequences))

@@ -279,11 +279,6 @@ def _held_runs(
         yield group, sequences_of(items), items if group is None else positions_of(items), run
 
 
-def make_joiner(join: Join) -> Zip | JoinInOrder:
-    """Return the object that buffers one job's messages for a sink server with `join = "order"` or `join = "zip"`."""
-    return Zip() if join == "zip" else JoinInOrder()
-
-
 def denial_reason(join: Join, header: Header) -> str:
     """Return an error message if a sink server cannot use this join mode at the header's stage of the route, or "" if
     the mode is allowed.

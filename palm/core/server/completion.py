@@ -17,6 +17,7 @@ from palm.core.message import (
     Peer,
     Retry,
     Status,
+    select_outcomes,
 )
 from palm.core.server.dedup_tables import DedupTables, table_key
 from palm.core.server.done_reports import DoneReporter
@@ -80,8 +81,7 @@ class Completion:
                 final_indices = [
                     i for i, status in enumerate(statuses) if status not in (Status.CANCELLED, Status.BUSY)
                 ]
-                sequences = [sequences[i] for i in final_indices]
-                payloads, statuses = [payloads[i] for i in final_indices], [statuses[i] for i in final_indices]
+                sequences, payloads, statuses = select_outcomes(sequences, payloads, statuses, final_indices)
         header = accepted.header
         if sequences:
             self._in_flight.progress_at = now
@@ -187,9 +187,7 @@ class Completion:
             self._state.counters.expired += statuses.count(Status.EXPIRED)
         if len(needed_indices) < len(sequences) and not with_latest_sender(table, header).direction:
             self._state.counters.stale += len(sequences) - len(needed_indices)
-            sequences = [sequences[i] for i in needed_indices]
-            payloads = [payloads[i] for i in needed_indices]
-            statuses = None if statuses is None else [statuses[i] for i in needed_indices]
+            sequences, payloads, statuses = select_outcomes(sequences, payloads, statuses, needed_indices)
         if not sequences:
             return []
         return self._results.forward(table, header, sequences, payloads, statuses, expires, now, None)

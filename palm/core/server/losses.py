@@ -11,8 +11,8 @@ from palm.core.effect import Effect
 from palm.core.event import InstanceDown, InstanceUp
 from palm.core.message import JobId, Peer
 from palm.core.peers.callers import Callers
+from palm.core.peers.links import Links
 from palm.core.server.dedup_tables import DedupTables
-from palm.core.server.forwarder import Forwarder
 from palm.core.server.results import ResultSender
 
 
@@ -22,12 +22,12 @@ class LossReporter:
     """
 
     def __init__(
-        self, server: str, tables: DedupTables, callers: Callers, forwarder: Forwarder, results: ResultSender
+        self, server: str, tables: DedupTables, callers: Callers, next_stages: Links, results: ResultSender
     ) -> None:
         self._server = server
         self._tables = tables
         self._callers = callers
-        self._forwarder = forwarder
+        self._next_stages = next_stages
         self._results = results
 
     def on_leader_replaced(self, event: InstanceUp) -> list[Effect]:
@@ -37,10 +37,9 @@ class LossReporter:
         must not be resent. The client keeps waiting for the old leader to answer those messages.
         """
         effects: list[Effect] = []
-        for old_leader in self._forwarder.silenced_by(event.instance):
+        for old_leader in [link.instance.peer for link in self._next_stages.leaders_replaced_by(event.instance)]:
             for (job, *_), table in self._tables.by_key.items():
-                is_at_most_once = self._results.is_at_most_once(job)
-                if job.client in self._callers and not is_at_most_once:
+                if job.client in self._callers and not self._results.is_at_most_once(job):
                     effects += report_lost(
                         job, table.messages_at(old_leader), event.instance.server, old_leader, suspect=False
                     )
@@ -50,7 +49,7 @@ class LossReporter:
         """When an instance has left the registry, report the messages that were forwarded to that instance as possibly
         lost. Nothing is reported if the departed instance shut down gracefully.
         """
-        link = self._forwarder.link_to(event.peer)
+        link = self._next_stages.get(event.peer)
         if link is None or link.draining or link.instance.server != event.server:
             return []
         # An instance that was still responding has only lost its lease, unless its process is known to have exited.

@@ -119,9 +119,7 @@ class Rejections:
         if self._tables.by_key.get(table_key(accepted.header)) is not table:
             return []
         header = with_latest_sender(table, accepted.header)
-        running = list(filter(table.is_running, sequences))
-        for sequence in running:
-            table.unmark_running(sequence)
+        running = list(filter(table.unmark_running, sequences))
         if retry is None:
             self._state.counters.rejected += len(running)
         # A leader counts cancelled messages until it gets a reply.
@@ -157,9 +155,7 @@ class Rejections:
         table, header = accepted.table, accepted.header
         if self._tables.by_key.get(table_key(header)) is not table:
             return []  # the job was forgotten; if its client is back, it has resent them
-        running = list(filter(table.is_running, sequences))
-        for sequence in running:
-            table.unmark_running(sequence)
+        running = list(filter(table.unmark_running, sequences))
         if status is None or not running:
             return []
         self._state.counters.rejected += len(running)

@@ -11,6 +11,7 @@ from palm.core.event import Bounced, Yielded
 from palm.core.limits import QUEUED_BYTES, STALLED_QUEUE_BYTES
 from palm.core.message import Batch, JobId, Peer
 from palm.core.peers.callers import Callers
+from palm.core.server.outbox import buffered_bytes
 
 PAUSE_THRESHOLD_BYTES = STALLED_QUEUE_BYTES // 2
 """An instance stops running a client's messages while more than this many bytes of results are buffered for that
@@ -53,7 +54,7 @@ class Replies:
 
     def _buffer(self, client: Peer, batch: Batch, now: int) -> None:
         self._callers.record_client(client, now)
-        held_bytes = self._bytes.get(client, 0) + _bytes_of(batch)
+        held_bytes = self._bytes.get(client, 0) + buffered_bytes(batch)
         if self.count + len(batch) <= self._limit and held_bytes <= QUEUED_BYTES:
             self._buffered.setdefault(client, []).append(batch)
             self._bytes[client] = held_bytes
@@ -108,11 +109,4 @@ class Replies:
         if batches:
             other_batches = self._buffered[job.client] = [batch for batch in batches if batch.header.job != job]
             self.count -= sum(map(len, batches)) - sum(map(len, other_batches))
-            self._bytes[job.client] = sum(map(_bytes_of, other_batches))
-
-
-def _bytes_of(batch: Batch) -> int:
-    """Return the extra memory, in bytes, that is needed to buffer the batch. Results that are never evicted from the
-    deduplication table are already in memory, and count as 0 bytes.
-    """
-    return 0 if batch.header.at_most_once or batch.header.parts else sum(map(len, batch.payloads))
+            self._bytes[job.client] = sum(map(buffered_bytes, other_batches))

@@ -18,17 +18,16 @@ from weakref import ref
 from palm.core.effect import Invoke
 from palm.core.kinds import Traits
 from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
-from palm.core.message import Failure, Payload, PayloadForm, Status
+from palm.core.message import Failure, Payload, PayloadForm, Status, select_items
 from palm.core.reduction.folding import MAX_KEYS, Folding, PartialResult, Span, Table, UserCodeError, fold_tables
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
-from palm.core.server.spread import Columns
 from palm.errors import BadFrame
 from palm.observe.log_ring import RING
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_codec
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
-from palm.runtime.user_code.results.outcomes import Lost
+from palm.runtime.user_code.queues.reporter import finished
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_table
@@ -145,9 +144,13 @@ class RunningFold(Invocation, ABC):
 
     def _report(self, sequences: list[int], payloads: list[Payload], statuses: bytearray) -> None:
         """Report the batch's outcomes. The arguments describe the messages that were added to partial results."""
-        own = self._own_columns()
-        columns = [*own[0], *sequences], own[1] + payloads, bytearray(own[2]) + statuses
-        self._context.reporter.finish_fold(self, *columns, self.merge_failures.values())
+        if self._item_outcomes.count(None) != len(self.order):  # the other messages have outcomes of their own
+            outcomes = zip(select_items(self.effect.batch.sequences, self.order), self._item_outcomes, strict=True)
+            own = {Span(item, 1) if type(end) is bytes else item: end for item, end in outcomes if end is not None}
+            event = finished(self.effect, list(own), list(own.values()))
+            sequences, payloads = [*own, *sequences], event.payloads + payloads
+            statuses = bytearray(status or Status.FOLDED for status in event.statuses or bytes(len(own))) + statuses
+        self._context.reporter.finish_fold(self, sequences, payloads, statuses, self.merge_failures.values())
 
     def _encode_table(self, entries: Table, attempt: int) -> bytes | Failure:
         table = encode_table(entries)
@@ -164,31 +167,6 @@ class RunningFold(Invocation, ABC):
 
     def _failure(self, reason: str, kind: str, text: str, attempt: int) -> Failure:
         return self._context.outcomes.exception_failure(self._name, RefusedResult(reason, kind, text), attempt)
-
-    def _own_columns(self) -> Columns:
-        """Return the outcomes of the messages that were not added to a partial result."""
-        sequences: list[int] = []
-        payloads: list[Payload] = []
-        statuses: list[int] = []
-        if self._item_outcomes.count(None) == len(self.order):
-            return sequences, payloads, statuses
-        for index, outcome in zip(self.order, self._item_outcomes, strict=True):
-            if outcome is None:
-                continue
-            sequence = self.effect.batch.sequences[index]
-            if isinstance(outcome, bytes):
-                sequences.append(Span(sequence, 1))
-                payloads.append(outcome)
-                statuses.append(Status.FOLDED)
-            elif isinstance(outcome, Lost):
-                sequences.append(sequence)
-                payloads.append(outcome.evidence)
-                statuses.append(outcome.status)
-            else:
-                sequences.append(sequence)
-                payloads.append(outcome if isinstance(outcome, Failure) else b"")
-                statuses.append(Status.FAILED if isinstance(outcome, Failure) else outcome)
-        return sequences, payloads, statuses
 
     def _table_columns(
         self, partials: Sequence[PartialResult], start: int = 0
