@@ -45,8 +45,8 @@ class Transaction(Protocol):
     """An open transaction on the journal database. Only the thread that opened the transaction may use it.
 
     SQL statements use `?` as the placeholder for parameters. Each parameter, and each value in a returned row, is None,
-    int, float, str or bytes. Text must not contain NUL, which PostgreSQL cannot store. To continue after a statement
-    has failed, roll back to a `SAVEPOINT`.
+    int, float, str or bytes; a parameter may also be a bytearray. Text must not contain NUL, which PostgreSQL cannot
+    store. To continue after a statement has failed, roll back to a `SAVEPOINT`.
     """
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:

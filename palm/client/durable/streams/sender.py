@@ -79,7 +79,7 @@ class StreamSender:
         self._emit_closed_windows()
         while not self._is_finished or self._waiting:
             if not self._waiting:
-                self._take_inputs(self._idle_timeout_s())
+                self._take_inputs(self._size.limit, self._idle_timeout_s())
             batch, self._waiting = self._waiting[: self._size.limit], self._waiting[self._size.limit :]
             if self._retries != (retries := self._job.shared.retries):  # an operator has asked for something
                 self._retries = retries
@@ -106,10 +106,10 @@ class StreamSender:
         )
         return IDLE_CHECK_INTERVAL_S if can_idle else RESET_CHECK_INTERVAL_S
 
-    def _take_inputs(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until they fill a batch."""
+    def _take_inputs(self, count: int, timeout_s: float = 0) -> None:
+        """Wait up to `timeout_s` for inputs, and add the available ones to `_waiting` until it has `count` events."""
         size_bytes = _size_of(self._waiting)
-        while len(self._waiting) < self._size.limit and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
+        while len(self._waiting) < count and size_bytes < MAX_BATCH_BYTES and not self._is_finished:
             inputs = self._job.shared.next_inputs(timeout_s)
             self._is_finished = inputs is None
             if inputs is None or not inputs.payloads:
@@ -124,10 +124,11 @@ class StreamSender:
         """Fetch the keys of the next batch. They do not depend on any state, so the server can compute them while the
         client is busy with the current batch.
         """
-        self._take_inputs(0)
+        self._take_inputs(self._size.limit)
         if not isinstance(stage := self._stages[0], StatelessStages):
             events, first = self._waiting[: self._size.limit], self._next_sequence
             stage.classify([event for event in events if (event.sequence or 0) >= first])  # a retry may skip the stage
+            self._take_inputs(2 * self._size.limit)  # so that the next call can send its requests at once
 
     def _process_inputs(self, batch: list[Event]) -> bool:
         """Pass a batch through the route. Returns whether the batch had retried messages."""

@@ -32,6 +32,7 @@ from palm.wire.source_record import lines_later
 from palm.wire.streams import Description
 
 Value = TypeVar("Value")
+Values = list[bytes | None]
 
 STATE_OVERHEAD_BYTES = 100
 """The approximate memory overhead of holding one key's state, in addition to the size of the state's value."""
@@ -322,13 +323,9 @@ class _StatefulServer:
         self._sender.apply(events)
         if self._has_json_windows and self._job.shared.types.is_untyped_stage(self._index, is_windowed=True):
             _restore_window_digits(events, states, before)
-        changed = [
-            (state.window_end, state.key, state.value)
-            for state, value in zip(states, before, strict=True)
-            if state.value != value
-        ]
-        changes.writes.append(partial(self.table.save, rows=changed))
-        changes.size_bytes += sum([len(state.value or b"") for state in states]) + STATE_OVERHEAD_BYTES * len(states)
+        after = [state.value for state in states]
+        changes.writes.append(partial(self._save, states, before, after))
+        changes.size_bytes += sum(map(len, filter(None, after))) + STATE_OVERHEAD_BYTES * len(states)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:
         """Wait until every batch is committed, and then run `query`."""
@@ -354,13 +351,18 @@ class _StatefulServer:
         for state_key, state in states.items():
             state.value, state.is_loaded = values.get(state_key), True
 
+    def _save(self, states: list[State], before: Values, after: Values, tx: Transaction) -> None:
+        """Store the states that a batch has changed. The next batch may already have replaced `State.value`."""
+        values = zip(states, before, after, strict=True)
+        self.table.save(tx, [(state.window_end, state.key, new) for state, old, new in values if new != old])
+
     def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         if operation == "apply":
             self._job.shared.set_preparing(False)
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
 
 
-def _restore_window_digits(events: list[Event], states: list[State], before: list[bytes | None]) -> None:
+def _restore_window_digits(events: list[Event], states: list[State], before: Values) -> None:
     """Undo the rounding of numbers that each window has taken from its events or from its previous value."""
     originals = {state: [value] if value else [] for state, value in zip(states, before, strict=True)}
     for event in events:

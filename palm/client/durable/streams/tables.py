@@ -115,11 +115,16 @@ def _in_order(rows: Iterable[Row]) -> list[Row]:
     return sorted(sorted(rows, key=itemgetter(1)), key=itemgetter(0))
 
 
-def _groups(rows: Sequence[Sequence[object]], row_text: str) -> Iterable[tuple[str, list[object]]]:
-    """Yield the text of a `VALUES` clause and its parameters for each group of rows."""
+def _groups(rows: Sequence[Row], row_text: str) -> Iterable[tuple[str, list[object]]]:
+    """Yield the text of a `VALUES` clause and its parameters for each group of rows. Every column but the first must
+    be bytes.
+    """
     start = 0
     while start < len(rows):
         # Database drivers cache each distinct statement, and a long one takes much memory, so use only a few sizes.
         size = min(ROWS_PER_STATEMENT, 1 << (len(rows) - start).bit_length() - 1)
-        yield ", ".join([row_text] * size), list(chain.from_iterable(rows[start : start + size]))
+        parameters, width = list(chain.from_iterable(rows[start : start + size])), len(rows[0])
+        for column in range(1, width):  # `sqlite3` binds a bytearray directly, but searches for an adapter for bytes
+            parameters[column::width] = map(bytearray, parameters[column::width])
+        yield ", ".join([row_text] * size), parameters
         start += size
