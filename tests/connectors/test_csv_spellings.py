@@ -72,6 +72,21 @@ def test_an_integer_with_a_decimal_point_is_not_rounded(tmp_path):
     assert column(tmp_path, int, [f"{2**53 + 1}.0"]) == [2**53 + 1]
 
 
+@pytest.mark.parametrize(
+    ("cls", "cell"),
+    [
+        *((int, cell) for cell in ("1.00000000000000001", "4503599627370497.5", "1e-400", "3.0")),
+        *((Decimal, cell) for cell in ("-0", "sNaN", "1__0")),
+        *((float, cell) for cell in ("-0", "nan", "INF")),
+        (bool, "-0"),
+    ],
+)
+def test_a_cell_is_read_alike_in_a_block_and_on_its_own(cls, cell, tmp_path):
+    """With `spreadsheet`, each row is converted on its own."""
+    cells = ["1", cell, "0"]
+    assert repr(column(tmp_path, cls, cells)) == repr(column(tmp_path, cls, cells, spreadsheet=True))
+
+
 def test_header_names_match_regardless_of_case_and_spaces(tmp_path):
     types = {"order_id": int, "amount": float}
     assert records(tmp_path / "a.csv", "Order ID, AMOUNT ,Note\n1,2,x\n", types=types) == [

@@ -10,6 +10,7 @@ import io
 import re
 from collections import Counter, deque
 from contextlib import suppress
+from decimal import Decimal
 from functools import partial
 from itertools import islice, repeat
 from types import GenericAlias
@@ -31,6 +32,13 @@ _SAMPLE_ROWS = 50
 _SURVEY_ROWS = 1024
 _BLOCK_ROWS, _BLOCK_PARTS = 256, 16
 """The number of rows that are converted together, and of the parts into which a block with an unusual row is split."""
+_MISREAD = {
+    int: re.compile(r"e|E|\.(?:0*[1-9]|(?<=\d{16}\.))"),  # rounded to a float first
+    float: re.compile(r"(?m)n|N|-0$"),  # NaN and infinity become null, and -0 loses its sign
+    Decimal: re.compile(r"(?m)n|N|_|-0$"),  # Python's own spellings, such as sNaN and 1__0, are accepted
+    bool: re.compile("-"),
+}
+"""For each type, finds the cells, one on each line, that msgspec could convert differently from `CellParser`."""
 _EXCEL_DELIMITER_LINE = re.compile(r'"?sep=(.)"?\s*', re.IGNORECASE)
 _QUOTED_CELL = re.compile(rf'(?:^|(?<=[{_DELIMITERS}])) *"(?:[^"]|"")*"(?=[{_DELIMITERS}\r\n]|\Z)', re.MULTILINE)
 _HEADER_ADVICE = "pass skip_lines= to skip a title above the header, or name the columns with columns="
@@ -172,7 +180,7 @@ class CsvRows:
             return lambda rows, texts: None
         classes: dict[str, type] = {"bool": bool, **(NUMBER_KINDS if self._options.decimal != "," else {})}
         plain = {
-            index: GenericAlias(list, classes[kind])
+            index: (GenericAlias(list, classes[kind]), _MISREAD[classes[kind]])
             for index in self._parsers
             if (kind := kind_of(self.types[columns[index]])) in classes
             and self._options.types.get(columns[index]) in (None, classes[kind])
@@ -187,13 +195,13 @@ class CsvRows:
             if (has_nullable_text or others) and not all(map(all, rows)) or plain and self._may_be_ambiguous(texts):
                 return None
             values: list[Any] = list(zip(*rows, strict=True))
-            for index, list_class in plain.items():
+            for index, (list_class, misread) in plain.items():
+                if misread.search("\n".join(values[index])):
+                    return None
                 values[index] = msgspec.convert(values[index], list_class, strict=False)
             for index, parse in others:
                 values[index] = map(parse, values[index])
-            lines = encode_lines(map(record_class, *values))
-            # msgspec accepts NaN as a float, and encodes it as null. It also rounds the integer "9007199254740993.0".
-            return None if plain and (b"null" in lines or b"9007199254740992" in lines) else lines.splitlines()
+            return encode_lines(map(record_class, *values)).splitlines()
 
         return convert
 
