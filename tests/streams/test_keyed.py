@@ -13,6 +13,7 @@ import pytest
 
 import palm
 from palm import DeadLettered, HandlerFailed, KeyedServer, MessageFailed, ReduceServer, RegisteredServer, SourceServer
+from palm.client.durable import runner
 from palm.client.durable.streams.sender import MIN_BATCH
 from palm.errors import BadRequest
 from palm.testing import simulate
@@ -86,6 +87,26 @@ def test_keys_of_the_next_batch_are_fetched_ahead_and_only_once() -> None:
         assert results(run) == [[n] for n in range(1, 21)] + [[]] + [[n] for n in range(21, 61)]
     assert [call for call in calls if call[1] in words and calls.count(call) > 1] == []
     assert calls.index(("key", words[MIN_BATCH])) < calls.index(("update", words[MIN_BATCH - 1]))
+
+
+def test_commit_waits_until_the_next_batch_has_been_sent(monkeypatch) -> None:
+    """A commit while the sender is preparing means that the commit did not wait, or that its wait timed out."""
+
+    class Slow(Seen):
+        def key(self, word: str) -> str:
+            time.sleep(0.001)
+            return word
+
+    commit, was_preparing = runner._commit, []
+
+    def logged_commit(shared, claim) -> None:
+        was_preparing.append(shared.is_preparing)
+        commit(shared, claim)
+
+    monkeypatch.setattr(runner, "_commit", logged_commit)
+    with simulate(Slow, name="slow") as sim:
+        assert sim.client().run("words", [f"a{n}" for n in range(100)], "slow.update").ledger.delivered == 100
+    assert was_preparing and not any(was_preparing)
 
 
 def test_failing_event_fails_alone_and_leaves_the_state_unchanged() -> None:
