@@ -209,8 +209,8 @@ def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: li
     while rows := rounds.rows():
         failed += [sequence for sequence, _ in rounds.record_results(called(rows))]
     assert sorted(failed) == blamed
-    assert [(run.span, run.count, table_of(run)) for run in rounds.partials] == [
-        (run.span, run.count, table_of(run)) for run in serial.partials
+    assert [(run.span_from(0), run.count, table_of(run)) for run in rounds.partials] == [
+        (run.span_from(0), run.count, table_of(run)) for run in serial.partials
     ]
 
 

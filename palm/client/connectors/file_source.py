@@ -73,7 +73,6 @@ class FileSource:
         self._hinted_fields = hinted_fields
         self._location = location
         self._options = options
-        self._chunk = options.chunk
         self._partitions = Partitions([])
         self._constants: dict[str, Any] = {}
         """The partition columns of the current file."""
@@ -124,8 +123,8 @@ class FileSource:
             is_whole = self._format == "whole"
             if payloads and is_whole != bool(ids):
                 break
-            if self._chunk and not is_whole:
-                chunk = self._as_chunk(self._read_records(self._chunk, BATCH_BYTES)[0])
+            if self._options.chunk and not is_whole:
+                chunk = self._as_chunk(self._read_records(self._options.chunk, BATCH_BYTES)[0])
                 return RecordBatch(
                     chunk, self._position(), records=dict(islice(self._origins(0), 1)) if chunk else None
                 )

@@ -101,7 +101,6 @@ class Files(Connector):
             )
         self._url = absolute_url(os.fspath(path))
         self._is_directory = os.fspath(path).endswith("/")
-        self._chunk = chunk
         self._options = ReadOptions(
             format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
             types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX, decimal=decimal,
@@ -125,7 +124,7 @@ class Files(Connector):
         """Internal: identify the files. The description omits the parsing options, so that the user can correct these
         options and still resume the job.
         """
-        options = {"format": self._options.format, "chunk": self._chunk}
+        options = {"format": self._options.format, "chunk": self._options.chunk}
         arguments = "".join(f", {name}={value!r}" for name, value in options.items() if value)
         return f"Files({without_secrets(self._url)!r}{arguments})"
 
@@ -133,7 +132,7 @@ class Files(Connector):
         """Internal: prepare for a run of the job. A sink checks its output path."""
         self._types, self._sinks = job.types or JobTypes(), job.sinks
         if job.is_sink:
-            if self._is_directory or self._chunk:
+            if self._is_directory or self._options.chunk:
                 raise BadRequest(
                     f"{self} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl', without chunk="
                 )
@@ -161,7 +160,7 @@ class Files(Connector):
 
     def _hinted_fields(self) -> Mapping[str, Field]:
         hinted = self._types.payload()
-        if hinted is None and not (self._options.types or self._chunk):
+        if hinted is None and not (self._options.types or self._options.chunk):
             logging.getLogger("palm.client").warning(
                 "the CSV values of %s are sent as strings, because the server does not report its function's types: "
                 "if the function expects numbers, pass types=, as in types={'amount': float}",

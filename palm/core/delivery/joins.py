@@ -32,7 +32,16 @@ from palm.core.delivery.parts import (
     sibling_runs,
 )
 from palm.core.delivery.sequence_ranges import as_range, bounds_of
-from palm.core.message import Batch, Header, Instance, JobId, Payload, Status, select_items, select_messages
+from palm.core.message import (
+    Batch,
+    Header,
+    Instance,
+    JobId,
+    Payload,
+    Status,
+    partition_messages,
+    select_items,
+)
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Stage
 from palm.errors import did_you_mean
@@ -209,10 +218,9 @@ class JoinInOrder:
         self._next = max(self._next, table.floor)
         new_indices = table.mark_all_running(batch.sequences)
         if len(new_indices) < len(batch):
-            known = [batch.sequences[index] for index in sorted(set(range(len(batch))).difference(new_indices))]
-            joined.duplicates = [item for item in known if item >= table.floor]
+            batch, known = partition_messages(batch, new_indices)
+            joined.duplicates = [item for item in known.sequences if item >= table.floor]
             joined.stale = len(known) - len(joined.duplicates)
-            batch = select_messages(batch, new_indices)
         released: list[_Held] = []
         for group, sequences, positions, rows in _held_runs(batch, expires, self._parts):
             if bounds_of(sequences)[0] < self._next:

@@ -99,7 +99,10 @@ class TreeFold:
         """
         self._every = every
         self._limit_bytes = limit_bytes
-        self._groups = [[_Node(_leaf(sequence, dict(values)))] for sequence, values in messages]
+        self._groups = [
+            [_Node(PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size(values)))]
+            for sequence, values in messages
+        ]
         """The current nodes of the reduction tree. The nodes in each inner list are combined into one node in this
         round.
         """
@@ -191,10 +194,6 @@ def _by_key(group: Sequence[_Node]) -> dict[Key, Row]:
         for key, value in node.partial.values.items():
             rows.setdefault(key, []).append(value)
     return {key: tuple(row) for key, row in rows.items()}
-
-
-def _leaf(sequence: int, values: dict[Key, bytes]) -> PartialResult:
-    return PartialResult(sequence, 1, values, [sequence] * len(values), _size(values))
 
 
 def _parent(group: Sequence[_Node], values: dict[Key, bytes]) -> PartialResult:

@@ -118,10 +118,6 @@ class PartialResult:
     """For each key of `values`, the sequence number of its first message."""
     size_bytes: int = 0
 
-    @property
-    def span(self) -> Span:
-        return Span(self.first, self.count)
-
     def span_from(self, start: int) -> Span:
         """Return the span without the messages before `start`, which have already been reported as absorbed."""
         earlier = max(0, start - self.first)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import deque
 from heapq import heappop, heappush, heapreplace
+from itertools import filterfalse
 from typing import Callable, Generic, Hashable, Iterator, Sized, TypeVar
 
 from palm.core.message import Header
@@ -80,14 +81,12 @@ class FairQueue(Generic[Item]):
         if jobs is not None:
             jobs.charge((header.job, header.stage), cost)
 
-    def remove(self, should_remove: Callable[[Item], bool]) -> list[Item]:
-        """Remove and return the items for which `should_remove` is true."""
-        removed: list[Item] = []
+    def remove(self, should_remove: Callable[[Item], bool]) -> None:
+        """Remove the items for which `should_remove` is true."""
         for queue in self._queues():
-            for _ in range(len(queue)):
-                item = queue.popleft()
-                (removed if should_remove(item) else queue).append(item)
-        return removed
+            kept = list(filterfalse(should_remove, queue))
+            queue.clear()
+            queue.extend(kept)
 
     def _queues(self) -> Iterator[deque[Item]]:
         return (queue for clients in self._levels.values() for jobs in clients for queue in jobs)

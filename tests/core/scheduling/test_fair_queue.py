@@ -75,7 +75,9 @@ def test_skipped_turns_are_forgotten_when_a_level_is_emptied() -> None:
     low, high = header("a", 1), header("a", 2, effective_priority=2)
     queue = filled(low, high)
     serve(queue, MAX_SKIPPED_TURNS)
-    assert len(queue.remove(lambda item: item == low)) == 100
+    before = len(list(queue))
+    queue.remove(lambda item: item == low)
+    assert len(list(queue)) == before - 100
     serve(queue, 1)
     queue.queue_for(low).append(low)
     assert serve(queue, 1) == [high]
