@@ -25,6 +25,7 @@ from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.observe.ledger import Ledger
 from palm.testing.harness import NS, Harness, finished
+from palm.wire.fold import TABLE_CODEC
 
 CLIENT = Peer("client-000000000")
 OTHER_CLIENT = Peer("client-111111111")
@@ -141,7 +142,7 @@ class Client(WelcomingHarness):
     node: ClientNode
 
     def __init__(self) -> None:
-        super().__init__(ClientNode(peer=CLIENT, incarnation=7), now=BEGIN)
+        super().__init__(ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), now=BEGIN)
 
     def up(self, server: str = "one", index: int = 0, **more: object) -> Peer:
         peer = peer_of(server, index)

@@ -46,6 +46,7 @@ from palm.observe.ledger import Ledger
 from palm.testing.harness import NS, Harness
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
+from palm.wire.fold import TABLE_CODEC
 from tests.core.nodes import BEGIN, CLIENT, instance_of
 from tests.support.examples import scaled
 
@@ -83,7 +84,7 @@ class System(RuleBasedStateMachine):
         self.demanded = 0
         self.offered = 0
         self.ended = False
-        self.processes[CLIENT] = Process(ClientNode(peer=CLIENT, incarnation=7), self.now)
+        self.processes[CLIENT] = Process(ClientNode(peer=CLIENT, incarnation=7, table_codec=TABLE_CODEC), self.now)
 
     @initialize()
     def begin(self) -> None:

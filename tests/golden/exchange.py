@@ -44,6 +44,7 @@ from palm.core.server.node import ServerNode
 from palm.testing.harness import Harness, items
 from palm.wire.codec import Codec
 from palm.wire.control import encode_control
+from palm.wire.fold import TABLE_CODEC
 
 MS = 1_000_000
 ROUTE = ["one.clean", "two.count"]
@@ -72,7 +73,9 @@ class Exchange:
         self._queue: list[tuple[int, int, Callable[[], None]]] = []
         self._ordinal = 0
         self._codec = Codec()
-        self._nodes: dict[Peer, Harness] = {CLIENT: Harness(ClientNode(peer=CLIENT, incarnation=1))}
+        self._nodes: dict[Peer, Harness] = {
+            CLIENT: Harness(ClientNode(peer=CLIENT, incarnation=1, table_codec=TABLE_CODEC))
+        }
         for instance in INSTANCES.values():
             node = ServerNode(peer=instance.peer, server=instance.server, functions=instance.functions)
             self._nodes[instance.peer] = Harness(node)

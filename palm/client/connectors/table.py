@@ -98,17 +98,14 @@ class Table(Connector):
 
     def write_in(self, tx: Transaction, output: Output) -> None:
         """Internal: insert a batch of results as part of the journal's transaction."""
-        order = self._row_order()
-        self._insert(tx, output, order, tx, may_repeat=False)
-        order.save(tx)
+        self._insert(tx, output, journal_tx=tx).save(tx)
 
     def write(self, output: Output) -> None:
         """Internal: upsert a batch of results into a table outside the journal's database."""
-        assert self._database is not None and self._job is not None, "write_in writes to the journal's database"
-        order = self._row_order()
+        assert self._database is not None, "write_in writes to the journal's database"
         try:
             with self._database.transaction() as tx:
-                self._insert(tx, output, order, None, may_repeat=True)
+                order = self._insert(tx, output, journal_tx=None)
         except JournalError as error:
             error_class = ResultRejected if error.reason == "data" else ConnectorError
             raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
@@ -118,19 +115,16 @@ class Table(Connector):
     def _sql_name(self) -> str:
         return ".".join(map(quoted, self._name.split(".", 1) if self._dialect == "postgresql" else [self._name]))
 
-    def _row_order(self) -> RowOrder:
+    def _insert(self, tx: Transaction, output: Output, *, journal_tx: Transaction | None) -> RowOrder:
+        """Write the rows, and return their order, which the caller must save."""
         assert self._job is not None, "open() must be called first"
-        return RowOrder(self._job, self.describe())
-
-    def _insert(
-        self, tx: Transaction, output: Output, order: RowOrder, journal_tx: Transaction | None, *, may_repeat: bool
-    ) -> None:
+        order, may_repeat = RowOrder(self._job, self.describe()), journal_tx is None
         results = [decode_result(payload, output.form, output.types) for payload in output.payloads]
         values = [typed_value(result, output.types) for result in results]
         columns = self._columns(tx) or self._create(tx, values, output.types, with_id=may_repeat and not self._key)
         raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))
         columns = self._widen(tx, columns, rows, output.types)
-        if ID_COLUMN in columns and self._job is not None:
+        if ID_COLUMN in columns:
             # A source's own ids are unique only within one job, and several jobs may share the table.
             for id, raw_row, row in zip(output.ids, raw_rows, rows, strict=True):
                 raw_row[ID_COLUMN] = row[ID_COLUMN] = id if self._job.token in id else f"{self._job.token}:{id}"
@@ -147,6 +141,7 @@ class Table(Connector):
                 if number := re.search(r"portal parameter \$(\d+)", str(error)):
                     error.args = (f"{error}, which is column {names[int(number[1]) - 1]!r}",)
                 raise
+        return order
 
     def _cells(
         self, raw_rows: list[dict[str, Any]], rows: list[dict[str, Any]], columns: dict[str, _Column], key: list[str]

@@ -14,7 +14,7 @@ from msgspec import structs
 
 from palm.core.delivery.parts import concatenate_ids
 from palm.core.delivery.quarantine import is_poison
-from palm.core.message import Header, JobId, Peer, Recall, Retry, Status, TaskKind
+from palm.core.message import Header, JobId, Peer, Retry, Status, TaskKind
 from palm.core.parallel.assigner import Assigned, Assigner, Assignments
 from palm.core.parallel.unit_table import RemovedMessages, UnitTable
 from palm.core.parallel.work_queue import CONTINUATIONS, WorkUnit
@@ -46,7 +46,7 @@ class Dispatch:
         """Every worker that has asked for work, including the leader itself."""
         self.table = UnitTable()
         self._assigner = Assigner(self.table, self.workers, slots or {}, is_concurrent=is_concurrent)
-        self._balancer = self._assigner.balancer
+        self.balancer = self._assigner.balancer
 
     @property
     def queued(self) -> int:
@@ -60,8 +60,8 @@ class Dispatch:
 
     @property
     def deadline(self) -> int | None:
-        """The time at which `rebalance()` and `assign()` must next be called, or None if no timer is needed."""
-        deadlines = (self._balancer.deadline, self.table.delayed[0][0] if self.table.delayed else None)
+        """The time at which `balancer.review()` and `assign()` must next be called, or None if no timer is needed."""
+        deadlines = (self.balancer.deadline, self.table.delayed[0][0] if self.table.delayed else None)
         return min((due for due in deadlines if due is not None), default=None)
 
     @property
@@ -71,9 +71,6 @@ class Dispatch:
     def assign(self, now: int) -> Assignments:
         """Assign queued messages to the workers that have spare capacity."""
         return self._assigner.assign(now)
-
-    def rebalance(self, now: int) -> list[tuple[Peer, Recall]]:
-        return self._balancer.review(now)
 
     def assignments_to_resend(self, header: Header, sequences: Iterable[int], cutoff: int) -> list[Assigned]:
         """Handle messages that a client has resent: return the existing assignments that the leader must send to its
@@ -173,7 +170,7 @@ class Dispatch:
             ran = count - (statuses.count(Status.EXPIRED) + statuses.count(Status.CANCELLED) if statuses else 0)
             if ran > 0:
                 state.destination.windows[flow].record_finished(max(0, ran - failed), failed, now)
-            self._balancer.review_soon(now)
+            self.balancer.review_soon(now)
             if header.task in (TaskKind.SCATTER, TaskKind.PART) and header.is_call and not failed:
                 self._assigner.preferred_worker = worker
         if self.table.suspects.deaths:
@@ -226,7 +223,7 @@ class Dispatch:
             requeued.messages = structs.replace(requeued.messages, attempts=[sent + 1])
         state.remove_message(unit)
         window = state.destination.windows[unit.flow]
-        self._balancer.review_soon(now)
+        self.balancer.review_soon(now)
         if retry is None:
             window.record_rejection(now)
         else:
