@@ -354,7 +354,7 @@ class _StatefulServer:
     def _save(self, states: list[State], before: Values, after: Values, tx: Transaction) -> None:
         """Store the states that a batch has changed. The next batch may already have replaced `State.value`."""
         values = zip(states, before, after, strict=True)
-        self.table.save(tx, [(state.window_end, state.key, new) for state, old, new in values if new != old])
+        self.table.save(tx, ((state.window_end, state.key, new) for state, old, new in values if new != old))
 
     def _send(self, operation: Operation, ids: list[str], payloads: list[bytes]) -> Sequence[Ending]:
         if operation == "apply":

@@ -5,8 +5,7 @@ stage in the job's route.
 from __future__ import annotations
 
 from itertools import chain
-from operator import itemgetter
-from typing import Iterable, Sequence
+from typing import Any, Iterable, Sequence
 
 from palm.client.durable.records import pack, unpack
 from palm.ports.journal import Row, Transaction
@@ -34,7 +33,8 @@ class StateTable:
         """Return the stored state for each `(window_end, key)` pair in `state_keys`, omitting the pairs that have
         none."""
         states: dict[StateKey, bytes | None] = {}
-        for rows, parameters in _groups(_in_order(state_keys), "(?, ?)"):
+        ends, keys = _columns_of(state_keys, 2)
+        for rows, parameters in _groups("(?, ?)", range(len(keys)), ends, keys):
             # CROSS JOIN forces SQLite to look up each wanted row by key, regardless of its query planner's statistics.
             stored_rows = tx.execute(
                 f"WITH wanted (at, name) AS (VALUES {rows}) SELECT window_end, key, value FROM wanted "
@@ -44,16 +44,17 @@ class StateTable:
             states.update({(end, key): value for end, key, value in stored_rows})
         return states
 
-    def save(self, tx: Transaction, rows: Sequence[tuple[int, bytes, bytes | None]]) -> None:
+    def save(self, tx: Transaction, rows: Iterable[tuple[int, bytes, bytes | None]]) -> None:
         """Store rows of `(window_end, key, value)`. If a value is None, delete that key's row instead."""
-        changed = _in_order([row for row in rows if row[2] is not None])
-        for values, parameters in _groups(changed, f"({self._job}, {self._stage}, ?, ?, ?)"):
+        ends, keys, values = _columns_of(rows, 3)
+        kept = [index for index, value in enumerate(values) if value is not None]
+        for text, parameters in _groups(f"({self._job}, {self._stage}, ?, ?, ?)", kept, ends, keys, values):
             tx.execute(
-                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {values} "
+                f"INSERT INTO palm_stream_states (job, stage, window_end, key, value) VALUES {text} "
                 "ON CONFLICT (job, stage, window_end, key) DO UPDATE SET value = excluded.value",
                 parameters,
             )
-        if deleted := [row[:2] for row in rows if row[2] is None]:
+        if deleted := [(ends[index], keys[index]) for index, value in enumerate(values) if value is None]:
             tx.executemany(
                 f"DELETE FROM palm_stream_states WHERE {self._stage_filter} AND window_end = ? AND key = ?", deleted
             )
@@ -108,23 +109,25 @@ class StateTable:
         return None if end is None else int(end)
 
 
-def _in_order(rows: Iterable[Row]) -> list[Row]:
-    """Sort rows in the order of the table's index. Sorting twice, by one column at a time, is faster than sorting
-    once by comparing tuples.
-    """
-    return sorted(sorted(rows, key=itemgetter(1)), key=itemgetter(0))
+def _columns_of(rows: Iterable[Row], width: int) -> list[list[Any]]:
+    """Split rows into columns. Unlike `zip(*rows)`, this keeps no tuple per row to trigger garbage collections."""
+    cells = list(chain.from_iterable(rows))
+    return [cells[column::width] for column in range(width)]
 
 
-def _groups(rows: Sequence[Row], row_text: str) -> Iterable[tuple[str, list[object]]]:
-    """Yield the text of a `VALUES` clause and its parameters for each group of rows. Every column but the first must
-    be bytes.
+def _groups(
+    row_text: str, indexes: Iterable[int], ends: list[int], *binary_columns: list[bytes]
+) -> Iterable[tuple[str, list[object]]]:
+    """Yield the text of a `VALUES` clause and its parameters for each group of the rows at `indexes`. The rows are
+    sorted like the table's index: by `ends`, and then by the first binary column.
     """
-    start = 0
-    while start < len(rows):
+    order, start = sorted(sorted(indexes, key=binary_columns[0].__getitem__), key=ends.__getitem__), 0
+    while start < len(order):
         # Database drivers cache each distinct statement, and a long one takes much memory, so use only a few sizes.
-        size = min(ROWS_PER_STATEMENT, 1 << (len(rows) - start).bit_length() - 1)
-        parameters, width = list(chain.from_iterable(rows[start : start + size])), len(rows[0])
-        for column in range(1, width):  # `sqlite3` binds a bytearray directly, but searches for an adapter for bytes
-            parameters[column::width] = map(bytearray, parameters[column::width])
-        yield ", ".join([row_text] * size), parameters
+        size = min(ROWS_PER_STATEMENT, 1 << (len(order) - start).bit_length() - 1)
+        group = order[start : start + size]
+        # `sqlite3` binds a bytearray directly, but searches for an adapter for bytes.
+        arrays = [map(bytearray, map(column.__getitem__, group)) for column in binary_columns]
+        rows = zip(map(ends.__getitem__, group), *arrays, strict=True)
+        yield ", ".join([row_text] * size), list(chain.from_iterable(rows))
         start += size
