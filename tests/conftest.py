@@ -80,6 +80,7 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
     count = session.config.getoption("--workers", 1)
     if count == 1 or session.testsfailed or session.config.option.collectonly:
         return None
+    session.config.pluginmanager.getplugin("terminalreporter").showfspath = False  # the files are interleaved
     run_in_workers(session, count)
     return True
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
 
 from tests.support.cluster import cluster, palm
 
-pytest.importorskip("gevent")
-pytest.importorskip("eventlet")
+# Importing eventlet here would make it warn about every fork of the test process.
+pytestmark = pytest.mark.skipif(not all(map(find_spec, ("gevent", "eventlet"))), reason="needs gevent and eventlet")
 
 CLIENT = "import palm\nwith palm.Client({!r}) as client: print(client.instances())\n"
 SERVER = "import palm\nclass Green(palm.RegisteredServer):\n    def echo(self, message): return message\n"
