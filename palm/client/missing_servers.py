@@ -4,6 +4,8 @@ registry.
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from palm.client.steps import EngineHandle, Steps, Wake
 from palm.errors import NoSuchServer, PalmError, did_you_mean
 from palm.runtime.client.engine import ClientEngine
@@ -45,16 +47,35 @@ class MissingServerReporter:
             error = yield from self.build_error(wake, missing, WAIT_WARNING_S)
             self._handle.world.warn(f"waiting for {remaining_s:.0f} s more: {error}")
 
+    def find_missing(self, wake: Wake, engine: ClientEngine, job_number: int, waited_s: float) -> Steps[list[str]]:
+        """Return the job's servers that have no live instance.
+
+        A short timeout can pass before the client has first read a server's instances. In that case, ask the registry
+        whether the server exists.
+        """
+        is_listed = yield from self._handle.call_on_io_thread(
+            wake, lambda: {name: engine.directory.is_listed(name) for name in engine.node.missing_servers(job_number)}
+        )
+        registered: set[str] = set()
+        if waited_s < LIST_SERVERS_TIMEOUT_S and not all(is_listed.values()):
+            with suppress(PalmError):  # `build_error` reports it
+                registered = yield from self._registered_servers(wake)
+        return [name for name in is_listed if is_listed[name] or name not in registered]
+
+    def _registered_servers(self, wake: Wake) -> Steps[set[str]]:
+        instances = yield from self._handle.await_on_io_thread(wake, ClientEngine.instances, LIST_SERVERS_TIMEOUT_S)
+        return {instance.server for instance in instances}
+
     def build_error(self, wake: Wake, missing: list[str], waited_s: float) -> Steps[PalmError]:
         """Build the error for servers that did not appear. The message lists the existing servers and suggests
         similar names.
         """
         try:
-            instances = yield from self._handle.await_on_io_thread(wake, ClientEngine.instances, LIST_SERVERS_TIMEOUT_S)
+            servers = yield from self._registered_servers(wake)
         except PalmError as error:
             return NoSuchServer(f"no live instance of server {', '.join(missing)} after {waited_s:g} s; {error}")
         # A missing server can still be in the registry, if the client has found it unusable.
-        registered = sorted({instance.server for instance in instances} - set(missing))
+        registered = sorted(servers - set(missing))
         names = ", ".join(repr(name) + did_you_mean(name, registered) for name in missing)
         hint = f"registered servers: {', '.join(registered)}" if registered else "no server is registered"
         return NoSuchServer(

@@ -275,6 +275,8 @@ class Call:
             text = f"call to {route[0]}: its deadline passed before the registry had listed the servers"
             return with_definite(DeadlineExpired(text), self.sequence < 0)
         if missing:
+            missing = yield from self._caller.missing_servers.find_missing(wake, engine, number, waited_s)
+        if missing:
             error = yield from self._caller.missing_servers.build_error(wake, missing, waited_s)
             return with_definite(error, self.sequence < 0)  # an instance may have run the call before it died
         is_secure = engine.is_in_secure_cluster

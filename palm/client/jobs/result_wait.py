@@ -122,7 +122,7 @@ class ResultWait:
         waited_s = round(waited_s, 1)
         if number is None or engine is None:
             return WaitTimeout(f"no result within {waited_s:g} s: the client's I/O thread is not responding")
-        missing = yield from core.call_on_io_thread(wake, lambda: engine.node.missing_servers(number))
+        missing = yield from core.missing_servers.find_missing(wake, engine, number, waited_s)
         if missing and not job.is_ready:
             job.cancel()
             return (yield from core.missing_servers.build_error(wake, missing, waited_s))
