@@ -2,7 +2,29 @@
 
 from __future__ import annotations
 
+import sys
+from unittest.mock import MagicMock
+
+from palm import RegisteredServer
+from palm.client.jobs import progress
 from palm.client.jobs.progress import RATE_WINDOW_S, ProgressBar, ResultRate
+from palm.testing import simulate
+
+
+class Words(RegisteredServer):
+    def split(self, line):
+        yield from line.decode("ascii").encode().split()
+
+
+def test_bar_counts_each_message_once(monkeypatch) -> None:
+    """A message can have several results, an error or no result."""
+    display = MagicMock()
+    monkeypatch.setattr(progress, "_progress", lambda job: display)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    with simulate(Words, name="words") as sim:
+        lines = [b"a b c d e f", b"\xff", b"g", b""]
+        assert len(list(sim.client().map(lines, "words.split", errors="skip", ordered=True, progress=True))) == 7
+    assert [call.kwargs["completed"] for call in display.update.call_args_list] == [1] * 6 + [2, 3, 4]
 
 
 def test_rate_covers_only_the_last_seconds() -> None:

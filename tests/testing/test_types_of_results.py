@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import assert_type
+
+import pytest
 
 from palm import AsyncClient, HandlerFailed, Job, PalmError, RegisteredServer
 from palm.client.jobs.async_results import AsyncJob, AsyncResults
@@ -40,6 +43,19 @@ def test_skipped_result_of_the_wrong_type_counts_as_failed() -> None:
         results = sim.client().map([b"1", b"one", b"bad", b"2", b"two"], "picky.take", returns=int, errors="skip")
         assert sorted(results) == [1, 2]
         assert results.job.ledger == results.job.wait() == (5, 2, 3, 0, 0, 0)
+
+
+@pytest.mark.parametrize("errors", ["raise", "yield", "outcomes"])
+def test_reported_result_of_the_wrong_type_counts_as_failed(errors) -> None:
+    with simulate(Picky, name="picky") as sim:
+        results = sim.client().map(
+            [b"1", b"one", b"bad"], "picky.take", returns=int, errors="yield" if errors == "yield" else "raise"
+        )
+        reader = results.outcomes() if errors == "outcomes" else results
+        for _ in range(4):
+            with suppress(PalmError):
+                next(reader, None)
+        assert results.job.ledger == (3, 1, 2, 0, 0, 0)
 
 
 def of_coroutines(client: AsyncClient) -> None:

@@ -69,4 +69,6 @@ class OutcomeReader:
         if isinstance(ending, PalmError):
             return Outcome(sequence, payload, [], ending)
         outcome = Outcome(sequence, payload, [ending] if isinstance(ending, bytes) else list(ending), None)
-        return outcome if job.decoder is None else decode_outcome(outcome, job.decoder, job.route[-1])
+        if job.decoder is not None and decode_outcome(outcome, job.decoder, job.route[-1]).error is not None:
+            job.undecodable += 1
+        return outcome

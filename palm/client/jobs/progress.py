@@ -30,23 +30,30 @@ class ResultRate:
 
 
 class ProgressBar:
-    """A progress bar that counts results. The bar appears with the first result. If another result arrives after `stop`
-    was called, the bar appears again.
+    """A progress bar that counts finished messages, including failed ones. The bar appears with the first of them. If
+    another one finishes after `stop` was called, the bar appears again.
     """
 
     _progress: Progress | None = None  # a default for `__del__`, in case Ctrl-C interrupts `__init__`
 
     def __init__(self, job: JobRunner) -> None:
+        self._job = job
         self._count = 0
+        self._last_sequence: int | None = None
         self._progress = _progress(job) if sys.stderr.isatty() else None
 
     def __del__(self) -> None:
         self.stop()
 
-    def step(self) -> None:
+    def step(self, sequence: int | None) -> None:
+        """Update the bar, after reading a result or the error of the message `sequence`, if there is one."""
         if self._progress is None:
             return
-        self._count += 1
+        if sequence not in (None, self._last_sequence) and not self._job.reduces:
+            self._last_sequence = sequence  # the results of one message are consecutive
+            self._count += 1
+        ledger = self._job.ledger  # lags behind the reader, but includes the messages that have no result
+        self._count = max(self._count, ledger.sent - ledger.in_flight)
         self._progress.start()
         self._progress.update(self._progress.task_ids[0], completed=self._count)
 

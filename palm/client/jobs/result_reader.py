@@ -34,25 +34,27 @@ class ResultReader:
     def value_of(self, item: Any) -> Any:
         """Return the value to yield for an item, or `SKIPPED`. Raises the item's error if the job asks for that."""
         job, value = self.job, item
+        if self.bar is not None:
+            self.bar.step(item.sequence if type(item) is Outcome else item[0])
         if type(item) is not Outcome:
             sequence, value = item
             is_result = isinstance(value, bytes)
             if is_result and job.decoder is not None:
                 value, is_result = job.decoder.try_decode(sequence, value, job.route[-1])
+                if not is_result and sequence != self._last_undecodable:
+                    self._last_undecodable = sequence  # the results of one message are consecutive
+                    job.undecodable += 1
             if not is_result and job.errors == "raise":
                 raise value
             if not is_result and job.errors == "skip":
-                if isinstance(item[1], bytes) and sequence != self._last_undecodable:
-                    self._last_undecodable = sequence  # the results of one message are consecutive
-                    job.undecodable += 1
                 return SKIPPED
-        if self.bar is not None:
-            self.bar.step()
         return value
 
     async def leave(self, error: BaseException | None) -> BaseException | None:
         """Finish the job's middleware, because the iterator raises `error` or is closed. Returns any new exception."""
         if self.bar is not None:
+            if self.job.is_closed and not self.job.is_abandoned and error is not None:
+                self.bar.step(None)  # the last messages may have had no result
             self.bar.stop()  # free the terminal line for the traceback
         scope = self.job.take_scope()
         return None if scope is None else await scope.leave(error)

@@ -133,8 +133,8 @@ class JobRunner:
         self.buffer = self._new_buffer()
         self._last_ledger = Ledger()
         self.undecodable = 0
-        """The number of messages that the engine has delivered, but with a result that was skipped because it does not
-        fit `returns`. The ledger is the only report of these messages, so it counts them as failed.
+        """The number of messages that the engine has delivered, but with a result that does not fit `returns`. The
+        caller sees these messages fail, so the ledger counts them as failed.
         """
         self._emitted = 0
 
@@ -435,8 +435,8 @@ class JobRunner:
         """The job's current message counts. See `Job.ledger`."""
         self._refresh_ledger()
         ledger = self._last_ledger
-        skipped = min(self.undecodable, ledger.delivered)  # the others still count as in flight
-        return ledger._replace(delivered=ledger.delivered - skipped, failed=ledger.failed + skipped)
+        failed = min(self.undecodable, ledger.delivered)  # the others still count as in flight
+        return ledger._replace(delivered=ledger.delivered - failed, failed=ledger.failed + failed)
 
     @property
     def emitted(self) -> int:
