@@ -102,6 +102,7 @@ class TaskRoutes:
         return await self._client.use_tasks(lambda table: table.route(id))
 
     async def _list(self, request: web.Request) -> web.Response:
+        _refuse_repeated(request, "state", "server", "function", "id")
         state, limit = request.query.get("state"), request.query.get("limit", "100")
         if not re.fullmatch(r"[1-9][0-9]{0,3}", limit) or int(limit) > MAX_LISTED:
             raise BadRequest(f"limit is {limit!r:.80}; it must be a number from 1 to {MAX_LISTED}")
@@ -250,7 +251,15 @@ def _query(request: web.Request, *names: str) -> list[str]:
     for name in request.query:
         if name not in names:
             raise BadRequest(f"unknown query parameter {name!r:.80}; expected {', '.join(names)}")
+    _refuse_repeated(request, *names)
     return [request.query.get(name, "") for name in names]
+
+
+def _refuse_repeated(request: web.Request, *names: str) -> None:
+    """Raise BadRequest if a filter has several values, because all but the first would be ignored."""
+    for name in names:
+        if len(set(request.query.getall(name, ()))) > 1:
+            raise BadRequest(f"the query parameter {name} takes one value: send a request for each")
 
 
 def _task_options(request: web.Request, *conditions: str) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import sys
 from unittest.mock import MagicMock
 
 from palm import RegisteredServer
-from palm.client.jobs import progress
+from palm.client.jobs.job import progress
 from palm.client.jobs.progress import RATE_WINDOW_S, ProgressBar, ResultRate
 from palm.testing import simulate
 

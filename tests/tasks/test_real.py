@@ -198,6 +198,7 @@ def test_http_manages_schedules(site: Site) -> None:
         ("operator", "GET /tasks/logs", 200),
         ("operator", "GET /tasks/logs?wait=nan", 400),
         ("read", "GET /tasks?state=lost", 400),
+        ("read", "GET /tasks?state=failed&state=waiting", 400),
         ("call", "POST /enqueue/ledger.square?delay=soon", 400),
         ("call", "POST /enqueue/ledger.square?expire=5", 400),
         ("call", "POST /enqueue/ledger.square?after[]=logs", 400),

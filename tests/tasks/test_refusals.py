@@ -133,3 +133,24 @@ def test_ls_says_if_it_leaves_tasks_out(tmp_path: Path, capsys) -> None:
     assert main([*tasks, "ls", "--limit", "1"]) == 0
     printed = capsys.readouterr()
     assert [line.split()[0] for line in printed.out.splitlines()] == ["id", "b"] and "raise --limit" in printed.err
+
+
+def test_enqueue_many_names_an_unknown_option(tmp_path) -> None:
+    with palm.Client(journal=f"sqlite:///{tmp_path}/j.db") as client:
+        with pytest.raises(TypeError, match=r"enqueue_many\(\) got an unexpected keyword argument 'id'.*ids"):
+            client.enqueue_many("t.upper", ["x"], id="one")
+
+
+def test_resume_fails_while_a_wider_pause_holds(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("PALM_JOURNAL", f"sqlite:///{tmp_path}/j.db")
+    assert main(["tasks", "enqueue", "t.upper"]) == main(["tasks", "pause", "t"]) == 0
+    assert main(["tasks", "resume", "t.upper"]) == 1
+    assert "t.upper are still paused" in capsys.readouterr().err
+    assert main(["tasks", "resume", "u"]) == main(["tasks", "resume", "t"]) == 0
+
+
+def test_list_of_failed_tasks_says_how_many_were_cancelled(tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setenv("PALM_JOURNAL", f"sqlite:///{tmp_path}/j.db")
+    assert main(["tasks", "enqueue", "t.upper", "--id", "a"]) == main(["tasks", "cancel", "a"]) == 0
+    assert main(["tasks", "ls", "--state", "failed"]) == 0
+    assert "includes 1 cancelled" in capsys.readouterr().err

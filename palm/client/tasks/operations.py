@@ -23,10 +23,10 @@ from palm.client.remote import resolve
 from palm.client.steps import Steps, Wake
 from palm.client.tasks.checks import checked_tasks
 from palm.client.tasks.notices import FINISHED_CHANNEL
-from palm.client.tasks.requests import NewTask, Request, TaskId, check_id, in_chunks, request_for
+from palm.client.tasks.requests import NewTask, Request, TaskId, TaskOptions, check_id, in_chunks, request_for
 from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
-from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout
+from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
 from palm.wire.marks import remove_marks, tidy_if_json
 
@@ -119,6 +119,9 @@ class TaskOperations:
     ) -> PreparedTasks:
         if isinstance(payloads, (str, bytes)) or isinstance(ids, (str, bytes)):
             raise TypeError("enqueue_many takes a list of payloads and a list of ids: use enqueue for a single task")
+        if unknown := sorted(options.keys() - TaskOptions.__optional_keys__):
+            hint = did_you_mean(unknown[0], ["ids", *TaskOptions.__annotations__])
+            raise TypeError(f"enqueue_many() got an unexpected keyword argument {unknown[0]!r}{hint}")
         names, returns = resolve(route, None)
         request = request_for(names, **options)
         pairs = zip(repeat(None), payloads) if ids is None else _zip_ids(ids, payloads)
