@@ -6,7 +6,6 @@ import sys
 from unittest.mock import MagicMock
 
 from palm import RegisteredServer
-from palm.client.jobs.job import progress
 from palm.client.jobs.progress import RATE_WINDOW_S, ProgressBar, ResultRate
 from palm.testing import simulate
 
@@ -19,7 +18,7 @@ class Words(RegisteredServer):
 def test_bar_counts_each_message_once(monkeypatch) -> None:
     """A message can have several results, an error or no result."""
     display = MagicMock()
-    monkeypatch.setattr(progress, "_progress", lambda job: display)
+    monkeypatch.setattr("palm.client.jobs.progress._progress", lambda job: display)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     with simulate(Words, name="words") as sim:
         lines = [b"a b c d e f", b"\xff", b"g", b""]
