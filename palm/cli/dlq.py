@@ -15,6 +15,7 @@ from palm.cli.output import (
     escape_payload,
     format_time,
     print_notice,
+    print_outcome,
     print_text,
     write_payload,
 )
@@ -127,10 +128,7 @@ def _purge(args: argparse.Namespace) -> int:
     removed = store.remove(
         [stored.id for stored in (store.all_without_payloads() if args.all else store.get(args.ids))]
     )
-    if args.json:
-        print(json.dumps({"removed": removed}))
-    else:
-        print_notice("dlq", f"{removed} removed")
+    print_outcome("dlq", {"removed": removed}, f"{removed} removed", as_json=args.json)
     return 0
 
 

@@ -5,12 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
+from contextlib import closing
 from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from palm.cli.cluster import as_json
 from palm.cli.options import add_action_options
-from palm.cli.output import format_time, print_notice, print_table, print_text
+from palm.cli.output import format_time, print_notice, print_outcome, print_table, print_text
 from palm.cli.parser import CommandParser
 from palm.core.route import parse_route
 from palm.core.text.printable import one_line
@@ -55,15 +56,15 @@ def run(args: argparse.Namespace) -> int:
     used.
     """
     from palm.client.durable.jobs import NamedJobs  # imported late to keep `--help` fast
+    from palm.client.tasks.table import is_missing
     from palm.journal.urls import open_journal
 
     url = args.journal or os.environ.get("PALM_JOURNAL", "")
-    journal = open_journal(url)
-    if url and journal.dialect == "sqlite" and not os.path.exists(journal.url.removeprefix("sqlite:///")):
-        raise BadRequest(f"the journal {journal.url} does not exist")  # opening it would create it
-    args.journal = journal.url
-    args.action(NamedJobs(journal, args.namespace), args)
-    journal.close()
+    with closing(open_journal(url)) as journal:
+        if url and is_missing(journal):
+            raise BadRequest(f"the journal {journal.url} does not exist")
+        args.journal = journal.url
+        args.action(NamedJobs(journal, args.namespace), args)
     return 0
 
 
@@ -124,18 +125,17 @@ def _retry(jobs: NamedJobs, args: argparse.Namespace) -> None:
 
 def _reset_watermark(jobs: NamedJobs, args: argparse.Namespace) -> None:
     jobs.stream(args.name).reset_watermark(args.to, stage=args.stage)
-    if args.json:
-        print(json.dumps({"reset": args.name}))
-    else:
-        print_notice("jobs", "reset; to count the events that were late, use `palm jobs retry --late`")
+    print_outcome(
+        "jobs",
+        {"reset": args.name},
+        "reset; to count the events that were late, use `palm jobs retry --late`",
+        as_json=args.json,
+    )
 
 
 def _delete(jobs: NamedJobs, args: argparse.Namespace) -> None:
     jobs.delete(args.name)
-    if args.json:
-        print(json.dumps({"deleted": args.name}))
-    else:
-        print_notice("jobs", f"deleted {args.name!r}")
+    print_outcome("jobs", {"deleted": args.name}, f"deleted {args.name!r}", as_json=args.json)
 
 
 def _entry(job: JobInfo) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 import time
 from collections.abc import Sequence
@@ -20,6 +21,14 @@ def print_error(subcommand: str, error: Exception, *, debug: bool) -> None:
     print_notice(subcommand, error)
     if debug and isinstance(error, HandlerFailed):
         print(printable_lines(error.remote_traceback), file=sys.stderr)
+
+
+def print_outcome(subcommand: str, fields: object, text: str, *, as_json: bool) -> None:
+    """Print what an action did: `fields` to stdout with `--json`, and otherwise `text` to stderr."""
+    if as_json:
+        print(json.dumps(fields))
+    else:
+        print_notice(subcommand, text)
 
 
 def print_table(rows: Sequence[Sequence[object]]) -> None:

@@ -104,7 +104,10 @@ def _run_operation(store: Store, args: argparse.Namespace) -> int:
             value = store.get(args.at)
             if value is None:
                 return _report_missing(args)
-            _write_value(value, args.json)
+            if args.json:
+                print(json.dumps(as_json(value)))
+            else:
+                write_payload(value)
         case "put" | "set":
             key = store.set(_value(args.value), args.at, ttl=args.ttl)
             if args.operation == "set" or args.json:
@@ -140,13 +143,6 @@ def _run_operation(store: Store, args: argparse.Namespace) -> int:
 
 def _value(text: str) -> bytes:
     return sys.stdin.buffer.read() if text == "-" else os.fsencode(text)
-
-
-def _write_value(value: bytes, json_output: bool) -> None:
-    if json_output:
-        print(json.dumps(as_json(value)))
-        return
-    write_payload(value)
 
 
 def _print_value(args: argparse.Namespace, **fields: object) -> None:

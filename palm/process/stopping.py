@@ -8,6 +8,7 @@ import os
 import signal
 import socket
 import threading
+from itertools import count
 from typing import Callable
 
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -50,17 +51,18 @@ def exit_on_sigterm_as_init() -> None:
     threading.Thread(target=watch, name="palm-sigterm", daemon=True).start()
 
 
-def stop_signal_handler(drain: Callable[[], bool], stop_at_once: Callable[[], None]) -> Callable[[int], None]:
+def stop_signal_handler(drain: Callable[[], object], stop_at_once: Callable[[], object]) -> Callable[[int], None]:
     """Return a handler for stop signals. The first signal starts a graceful shutdown, and a second Ctrl-C exits
     immediately.
 
     A second SIGTERM does not force an exit, because one stop request can deliver SIGTERM twice. Systemd or `timeout`
-    sends it to every process, and the supervisor also forwards it to its workers. The `drain` callback starts the
-    shutdown, and returns False if the shutdown was already in progress.
+    sends it to every process, and the supervisor also forwards it to its workers.
     """
+    signals = count()
 
     def on_signal(number: int) -> None:
-        if not drain() and number == signal.SIGINT:
+        drain()
+        if next(signals) and number == signal.SIGINT:
             stop_at_once()
 
     return on_signal

@@ -7,7 +7,6 @@ depend on the gRPC library.
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
@@ -157,14 +156,6 @@ class Method(Generic[Q, A]):
     @property
     def path(self) -> str:
         return f"/{self.service}/{self.name}"
-
-    @property
-    def parse_request(self) -> Callable[[bytes], Q]:
-        return self.request.FromString
-
-    @property
-    def parse_response(self) -> Callable[[bytes], A]:
-        return self.response.FromString
 
     @staticmethod
     def serialize(message: Message) -> bytes:

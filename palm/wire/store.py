@@ -6,6 +6,7 @@ Every field is validated when it is decoded.
 from __future__ import annotations
 
 import json
+from hashlib import blake2b
 from typing import Any, Iterable, Iterator, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -465,7 +466,7 @@ def _block_key(key: str, number: int) -> bytes:
 
 def _shortened_key(key: str) -> bytes:
     raw = key.encode()
-    return raw if len(raw) <= _MAX_PLAIN_KEY_BYTES else b"\0" + _digest(raw)
+    return raw if len(raw) <= _MAX_PLAIN_KEY_BYTES else b"\0" + blake2b(raw, digest_size=32).digest()
 
 
 def _job_key(job: JobId) -> bytes:
@@ -473,12 +474,6 @@ def _job_key(job: JobId) -> bytes:
 
 
 _MAX_PLAIN_KEY_BYTES = 480
-
-
-def _digest(raw: bytes) -> bytes:
-    from hashlib import blake2b
-
-    return blake2b(raw, digest_size=32).digest()
 
 
 # -- the registry's record --------------------------------------------------------------------------------------------

@@ -228,12 +228,12 @@ def test_idle_watch_gets_one_progress_notification_per_interval() -> None:
     with etcd(flags=["--experimental-watch-progress-notify-interval=1s"]) as cluster:
         with grpc.insecure_channel(cluster.endpoints[0]) as channel:
             put = channel.unary_unary(
-                wire.PUT.path, request_serializer=wire.PUT.serialize, response_deserializer=wire.PUT.parse_response
+                wire.PUT.path, request_serializer=wire.PUT.serialize, response_deserializer=wire.PUT.response.FromString
             )
             watch = channel.stream_stream(
                 wire.WATCH.path,
                 request_serializer=wire.WATCH.serialize,
-                response_deserializer=wire.WATCH.parse_response,
+                response_deserializer=wire.WATCH.response.FromString,
             )
             creates = [
                 wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a", watch_id=5, progress_notify=True)),
@@ -291,7 +291,7 @@ def test_expired_lease_deletes_its_keys_in_one_revision(channel: grpc.Channel) -
     for key in (b"c", b"a", b"b"):
         pair.ask(wire.PUT, wire.PutRequest(key=key, lease=9))
     watch = channel.stream_stream(
-        wire.WATCH.path, request_serializer=wire.WATCH.serialize, response_deserializer=wire.WATCH.parse_response
+        wire.WATCH.path, request_serializer=wire.WATCH.serialize, response_deserializer=wire.WATCH.response.FromString
     )
     create = wire.WatchCreateRequest(key=b"a", range_end=b"d")
     answers = watch(iter([wire.WatchRequest(create_request=create)]), timeout=TIMEOUT_S)

@@ -256,7 +256,7 @@ def test_signal_stops_the_registry_cleanly_with_an_open_watch(number: signal.Sig
             stub = channel.stream_stream(
                 wire.WATCH.path,
                 request_serializer=wire.WATCH.serialize,
-                response_deserializer=wire.WATCH.parse_response,
+                response_deserializer=wire.WATCH.response.FromString,
             )
             answers = stub(iter([wire.WatchRequest(create_request=wire.WatchCreateRequest(key=b"a"))]))
             assert next(iter(answers)).created
@@ -332,7 +332,7 @@ async def test_close_leaves_no_tasks_from_open_calls() -> None:
             channel.stream_stream(
                 wire.WATCH.path,
                 request_serializer=wire.WATCH.serialize,
-                response_deserializer=wire.WATCH.parse_response,
+                response_deserializer=wire.WATCH.response.FromString,
             )(iter(asks))
             for _ in range(3)
         ]

@@ -97,7 +97,7 @@ def development_registry(data: bytes) -> None:
                 registry.watch_cancel(stream, request.cancel_request.watch_id, now)
             else:
                 method = CALLS[number // 2 % len(CALLS)]
-                registry.call(method.parse_request(body), now).SerializeToString()
+                registry.call(method.request.FromString(body), now).SerializeToString()
             registry.tick(now)
             for answer in registry.watch_read(stream):
                 answer.SerializeToString()

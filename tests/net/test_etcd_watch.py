@@ -182,8 +182,8 @@ class MuteServer:
         self._reads = reads
         self._server = grpc.aio.server()
         self.endpoint = f"127.0.0.1:{self._server.add_insecure_port('127.0.0.1:0')}"
-        kv = grpc.unary_unary_rpc_method_handler(self._range, wire.RANGE.parse_request, wire.RANGE.serialize)
-        watch = grpc.stream_stream_rpc_method_handler(self._watch, wire.WATCH.parse_request, wire.WATCH.serialize)
+        kv = grpc.unary_unary_rpc_method_handler(self._range, wire.RANGE.request.FromString, wire.RANGE.serialize)
+        watch = grpc.stream_stream_rpc_method_handler(self._watch, wire.WATCH.request.FromString, wire.WATCH.serialize)
         self._server.add_generic_rpc_handlers(
             (
                 grpc.method_handlers_generic_handler(wire.RANGE.service, {wire.RANGE.name: kv}),

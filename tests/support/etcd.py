@@ -251,7 +251,7 @@ def call(endpoint: str, method: wire.Method[wire.Q, wire.A], request: wire.Q) ->
     """Make one blocking call without the adapter, for methods that the port does not offer."""
     with grpc.insecure_channel(endpoint, options=[("grpc.enable_http_proxy", 0)]) as channel:
         ask = channel.unary_unary(
-            method.path, request_serializer=method.serialize, response_deserializer=method.parse_response
+            method.path, request_serializer=method.serialize, response_deserializer=method.response.FromString
         )
         answer: wire.A = ask(request, timeout=10, wait_for_ready=True)
         return answer

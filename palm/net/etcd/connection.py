@@ -107,7 +107,7 @@ class GrpcConnection:
                 async with _timeout_with_grace(timeout_s):
                     return await self._renew(method, request, token)
             async with _timeout_with_grace(timeout_s + DEADLINE_MARGIN_S):
-                send = self._channel.unary_unary(method.path, method.serialize, method.parse_response)
+                send = self._channel.unary_unary(method.path, method.serialize, method.response.FromString)
                 response: wire.A = await send(request, timeout=timeout_s, metadata=_metadata(token, require_leader))
                 return response
         except TimeoutError:
@@ -162,7 +162,7 @@ class GrpcConnection:
         return response
 
     def _open_stream(self, method: wire.Method[wire.Q, wire.A], token: str) -> Any:
-        open_stream = self._channel.stream_stream(method.path, method.serialize, method.parse_response)
+        open_stream = self._channel.stream_stream(method.path, method.serialize, method.response.FromString)
         return open_stream(metadata=_metadata(token, require_leader=True))
 
 
