@@ -99,7 +99,9 @@ async def test_grpc_requires_the_call_scope(served: Served) -> None:
         assert (await client.call(message(b"x", "letters.echo"), metadata=[*bearer("call").items()])).result == b"x"
         for name, route in (("read", "letters.echo"), ("operator", "letters.echo"), ("call", "letters._log_query")):
             request, metadata = message(b"", route), [*bearer(name).items()]
-            for call in (client.call(request, metadata=metadata), client.job([request], metadata=metadata)):
+            # The token is refused before a message is read, and gRPC reports a write after that as INTERNAL.
+            requests = [request] if name == "call" else []
+            for call in (client.call(request, metadata=metadata), client.job(requests, metadata=metadata)):
                 assert await call.code() == grpc.StatusCode.PERMISSION_DENIED
 
 

@@ -34,14 +34,14 @@ def invoke(task: TaskKind = TaskKind.RUN, route: Any = "one.f") -> Invoke:
         (invoke(TaskKind.PART), outcomes(), 9),
         (invoke(TaskKind.SCATTER), outcomes(), -1),
         (invoke(), outcomes(consume=True), -1),
-        (invoke(route=["one.f", [["two.f"], ["three.f"]]]), outcomes(), -1),
+        (invoke(route=["one.f", [["two.f"], ["three.f"]]]), outcomes(), 9),
     ],
     ids=["run", "part", "scatter", "consume", "branches"],
 )
 def test_result_is_passed_through_only_if_it_needs_no_processing(
     effect: Invoke, converter: Outcomes, limit: int
 ) -> None:
-    """In other cases it may become several results or none."""
+    """In other cases it may become several results or none. Copies for branches are made only when it is sent."""
     assert Invocation(effect, converter).max_plain_bytes == limit
 
 

@@ -340,7 +340,8 @@ class StoreNode:
 
     def _advance_primary(self, primary: Primary, now: int) -> list[Effect]:
         # Watch the other instances even while the store is unused: they report when this instance is unreachable.
-        effects = self._watch_siblings()
+        effects: list[Effect] = []
+        effects += self._watch_siblings()
         if primary.is_dormant:
             return effects
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._instance.peer}

@@ -177,7 +177,8 @@ class Registration:
             try:
                 await (self._write(self._lease) if claims is None else self._claim(self._lease, *claims))
             except RegistryError as error:
-                self._written = b""
+                if claims is not None:  # `_write` does this itself
+                    self._written = b""
                 self._log(f"record {self.key} was not updated: {error}")
 
     async def move(self, key: str) -> bool:
