@@ -93,7 +93,7 @@ class SharedState:
         self.changed = threading.Condition()
         self.error: BaseException | None = None
         self.is_stopping = False
-        self.on_stop: set[Callable[[], None]] = set()
+        self.on_stop: list[Callable[[], None]] = []
         self.threads = Counter[Role]()
         self.pending_opens = 1
         """The number of startup steps that have not finished: opening each sink, and finding the route's servers. The
