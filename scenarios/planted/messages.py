@@ -64,7 +64,7 @@ BUGS = (
         "core.client.resending:Resender.on_lost_downstream",
         remove_statements("requeue"),
         "the client does not resend messages that a later stage has lost",
-        {"reduce/reducer-restarts": "results"},
+        {"butterfly/stage-out-of-reach": "latency"},
     ),
     Planted(
         "dead-for-ever",

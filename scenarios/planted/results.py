@@ -132,7 +132,7 @@ BUGS = (
         "core.client.reduction:Reduction.pop_finished_groups",
         disable_condition("is_busy"),
         "a group is completed while a part of it is still being folded",
-        {"reduce/two-rounds": "results"},
+        {"reduce/two-rounds": "results", "reduce/reducer-restarts": "results"},
     ),
     # -- draining, deadlines and cancellation --------------------------------------------------------------------------
     Planted(
@@ -170,7 +170,7 @@ BUGS = (
     Planted(
         "no-second-try",
         "runtime.user_code.queues.retries:Retries.decide",
-        prepend("return failure"),
+        prepend("return raised.failure"),
         "a function with `retries` is not retried",
         {"functions/retries": "exactly-once"},
     ),

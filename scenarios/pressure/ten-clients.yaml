@@ -10,7 +10,7 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two], service: {lognormal: {p50: 4ms, p99: 15ms}}, options: {max_in_flight: 64}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two], service: {lognormal: {p50: 4ms, p99: 15ms}}, options: {max_in_flight: 32}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:

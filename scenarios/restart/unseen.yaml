@@ -1,6 +1,5 @@
 # An instance drains while it is cut off from the registry, and its server is on the route twice. Its senders learn of the
-# drain only from the messages that it returns. They must send those elsewhere at once, and no at-most-once message may run
-# twice.
+# drain only from the instance itself. They must send elsewhere at once, and no at-most-once message may run twice.
 palm: scenario/1
 name: unseen
 about: An instance drains while it is cut off from the registry, on a route that visits its server twice.
@@ -33,4 +32,4 @@ expect:
     - {check: drained, job: once}
     - {check: no-orphans}
   sometimes:
-    - {seen: busy, server: twice}
+    - {seen: stopped, server: twice}
