@@ -282,7 +282,7 @@ def test_last_instance_without_stored_data_drains_even_if_it_is_not_replaced(
     write_server(tmp_path, "broken", init="{}['weights']")
     assert all(one.left for one in client.drain("empty"))
     running.wait_for("empty drains")
-    assert running.output.index("was not replaced") < running.output.index("empty drains")
+    running.wait_for("was not replaced")  # the supervisor prints this, so the two lines may come in either order
 
 
 @pytest.mark.long
