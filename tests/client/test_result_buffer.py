@@ -20,7 +20,7 @@ def test_only_results_that_the_caller_read_count_as_consumed() -> None:
 
 
 def test_failures_are_never_prefetched() -> None:
-    """They must go through `pop`."""
+    """Only `pop` turns a failure into an exception, so `prefetch` must leave failures in the buffer."""
     buffer = ResultBuffer(FIRST, ordered=False, report_interval=4)
     buffer.put((range(2), [b"0", Failure("HANDLER_RAISED", "ValueError", "no")], [Status.OK, Status.FAILED]))
     assert buffer.pop() == (0, b"0")

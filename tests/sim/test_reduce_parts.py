@@ -93,7 +93,9 @@ class Uneven(RegisteredServer):
 
 
 def test_slow_message_does_not_reorder_the_messages_behind_it() -> None:
-    """They go back to the queue so that other jobs can run. Each one out of order would cost a reducer a table."""
+    """The messages behind a slow one return to the queue, so that other jobs can run. They must keep their order,
+    because a reducer starts a new partial result for each message that arrives out of order.
+    """
     messages = [b"%d" % n for n in range(200)]
     with simulate(Uneven, name="uneven", seed=1) as sim:
         assert list(sim.client().map(messages, "uneven.echo")) == messages

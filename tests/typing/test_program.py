@@ -14,7 +14,7 @@ WRONG = {number for number, line in enumerate(PROGRAM.read_text().splitlines(), 
 
 
 def test_mypy_reports_exactly_the_marked_lines() -> None:
-    """It also finds no unreachable branch, which a comment in the program asks it to report."""
+    """A comment in the program turns on mypy's warning for unreachable code, so no branch may be unreachable."""
     ended = run_mypy("--output=json", str(PROGRAM))
     assert ended.returncode == 1, ended.stderr + ended.stdout
     found = [json.loads(line) for line in ended.stdout.splitlines()]
