@@ -20,7 +20,7 @@ import psutil
 import pytest
 from hypothesis import Phase, settings
 
-from tests.support.cluster import fork_servers
+from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
     pgbouncer_url,
@@ -91,7 +91,7 @@ REPORT_THRESHOLD_S = 60.0
 
 def cpu_s() -> float:
     """Return the CPU time of this process, its finished children, and its fork server's children."""
-    others = [seconds for server in fork_servers for seconds in psutil.Process(server.pid).cpu_times()[:4]]
+    others = [seconds for server in fork_servers.values() for seconds in psutil.Process(server.pid).cpu_times()[:4]]
     return sum([*os.times()[:4], *others])
 
 

@@ -5,7 +5,6 @@ All processes are stopped at the end, however the test ends.
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -19,9 +18,11 @@ from typing import IO, Literal
 
 import psutil
 
-from palm.net.children.fork_server import ForkedProcess, ForkServer
+from palm.net.children.fork_server import ForkedProcess
 from palm.process.palm_command import command, environment
+from tests.support import forked
 from tests.support.etcd import Flavour, etcd
+from tests.support.forked import HostNamespace
 
 LETTERS = str(Path(__file__).with_name("letters.py"))
 START_S = 30.0
@@ -91,7 +92,8 @@ class Cluster:
             if not script:
                 return start_palm(argv, None, log, log)
             program = [sys.executable, script, *argv]
-            return subprocess.Popen(
+            module = subprocess if Path(script).with_name("palm").exists() else forked  # an older release's script
+            return module.Popen(
                 program, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )
 
@@ -121,10 +123,6 @@ class Cluster:
             wait_gone(workers)
 
 
-HostNamespace = tuple[str, str]
-"""A network namespace and the name of the host that it represents."""
-
-
 def palm(
     *arguments: str, stdin: bytes = b"", within_s: float = 60.0, host: HostNamespace | None = None
 ) -> subprocess.CompletedProcess[bytes]:
@@ -142,16 +140,6 @@ def palm(
         return subprocess.CompletedProcess(command(*arguments), code, out.read(), errors.read())
 
 
-fork_servers: list[ForkServer] = []
-"""This process's fork server, once it has started. `functools.cache` would lose it, because `explore` clears caches."""
-
-
-def fork_server() -> ForkServer:
-    if not fork_servers:
-        fork_servers.append(ForkServer([sys.executable, "-P", "-m", "tests.support.palm_process"]))
-    return fork_servers[0]
-
-
 def start_palm(
     arguments: Sequence[str],
     stdin: IO[bytes] | None,
@@ -160,11 +148,10 @@ def start_palm(
     host: HostNamespace | None = None,
 ) -> ForkedProcess:
     """Start `palm ARGUMENTS` in the current directory and environment."""
-    with tempfile.TemporaryFile("w+") as request, open(os.devnull) as nothing:
-        json.dump([arguments, os.getcwd(), environment(), host], request)
-        request.seek(0)
-        input_file = nothing if stdin is None else stdin
-        return fork_server().start([file.fileno() for file in (request, input_file, out, errors)])
+    with open(os.devnull) as nothing:
+        files = (nothing if stdin is None else stdin, out, errors)
+        fds = {number: file.fileno() for number, file in enumerate(files)}
+        return forked.fork(command(*arguments), fds, env=environment(), host=host)
 
 
 @contextmanager
