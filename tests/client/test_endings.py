@@ -108,7 +108,7 @@ def test_interrupt_cancels_jobs_that_are_awaited_at_exit(letters: Cluster, clien
     script = tmp_path / "script.py"
     script.write_text(SYNC.format(function="step").replace("3000", "10**9"))
     before = handled(client, "step")
-    program = letters.start(script=str(script))
+    program = letters.start(script=str(script), fresh=True)
     wait_until(lambda: handled(client, "step") > before, 30, lambda: program.output)
     program.process.send_signal(signal.SIGINT)
     assert program.wait() == -signal.SIGINT

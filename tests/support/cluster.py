@@ -84,15 +84,18 @@ class Cluster:
         ready = self.registry.wait_for("is ready on")
         self.endpoint = ready.partition("is ready on ")[2].split()[0]
 
-    def start(self, *arguments: str, script: str = "") -> Running:
-        """Start `palm ARGUMENTS`, or `python SCRIPT ARGUMENTS`, against this cluster's registry."""
+    def start(self, *arguments: str, script: str = "", fresh: bool = False) -> Running:
+        """Start `palm ARGUMENTS`, or `python SCRIPT ARGUMENTS`, against this cluster's registry.
+
+        A script gets a new interpreter if `fresh` is true, or if it is beside the `palm` package of an older release.
+        """
         argv = [*arguments, *(["--etcd", self.endpoint] if self.endpoint else [])]
 
         def start(log: IO[bytes]) -> ForkedProcess | subprocess.Popen[bytes]:
             if not script:
                 return start_palm(argv, None, log, log)
             program = [sys.executable, script, *argv]
-            module = subprocess if Path(script).with_name("palm").exists() else forked  # an older release's script
+            module = subprocess if fresh or Path(script).with_name("palm").exists() else forked
             return module.Popen(
                 program, env=environment(), stdin=subprocess.DEVNULL, stdout=log, stderr=log, start_new_session=True
             )

@@ -97,7 +97,8 @@ def exit_code_of(words: list[str]) -> int:
         return 1
     except BaseException as error:
         frames = error.__traceback__.tb_next.tb_next  # leave out the two frames of this module
-        sys.excepthook(type(error), error.with_traceback(frames), frames)
+        sys.last_type, sys.last_value, sys.last_traceback = type(error), error.with_traceback(frames), frames
+        sys.excepthook(sys.last_type, error, frames)
         return -signal.SIGINT if isinstance(error, KeyboardInterrupt) else 1
     return 0
 
