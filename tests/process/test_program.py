@@ -33,7 +33,8 @@ if __name__ == "__main__":
 def another_process(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Restore the interpreter state that running a program changes."""
     monkeypatch.setitem(sys.modules, "__main__", sys.modules["__main__"])
-    monkeypatch.setattr(sys, "path", list(sys.path))
+    # `python -c` puts "" on the path, which would follow these tests into each directory that they enter.
+    monkeypatch.setattr(sys, "path", [os.path.abspath(entry) for entry in sys.path])
     monkeypatch.setattr(sys, "argv", list(sys.argv))
     monkeypatch.chdir(tmp_path)
 
