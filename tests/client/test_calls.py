@@ -8,6 +8,8 @@ import signal
 import threading
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,15 +19,29 @@ from palm.errors import ClientClosed
 from palm.net.threads import blocking_call
 from palm.net.zmq.channel import ZmqChannel
 from palm.runtime.registry.registration import LEASE_TTL_S
-from tests.support.cluster import Cluster, cluster
+from tests.support.cluster import Cluster, cluster, wait_until
 
 CALL_S = 20.0
+SERVER = """
+import os, time
+from tests.support.letters import Letters
+
+class Holding(Letters):
+    def hold(self, path):
+        if path:
+            open(path, "w").close()
+            while os.path.exists(path):
+                time.sleep(0.01)
+        return path
+"""
 
 
 @pytest.fixture(scope="module")
-def letters() -> Iterator[Cluster]:
+def letters(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    script = tmp_path_factory.mktemp("calls") / "server.py"
+    script.write_text(SERVER)
     with cluster() as real_cluster:
-        real_cluster.serve()
+        real_cluster.serve("--name", "letters", script=str(script))
         yield real_cluster
 
 
@@ -150,13 +166,16 @@ def test_closing_the_client_fails_a_pending_call(letters: Cluster) -> None:
     assert isinstance(errors[0], JobCancelled | ClientClosed), errors
 
 
-def test_usually_quick_function_can_block_without_stalling_its_instance(client: Client) -> None:
+def test_usually_quick_function_can_block_without_stalling_its_instance(client: Client, tmp_path: Path) -> None:
     """Thousands of quick calls must not move a function onto the thread that handles heartbeats and the lease."""
     for _ in range(2000):
-        client.call("letters.nap", b"0")
-    long = threading.Thread(target=client.call, args=("letters.nap", b"3"))
-    long.start()
-    time.sleep(0.5)  # time for the function to start; if it has not, the test just passes
-    client.call("letters._ping", b"")
-    assert long.is_alive(), "a ping waited for the function"
-    long.join()
+        client.call("letters.hold", b"")
+    marker = tmp_path / "held"
+    with ThreadPoolExecutor() as threads:
+        held = threads.submit(client.call, "letters.hold", bytes(marker), timeout=3 * CALL_S)
+        wait_until(marker.exists, CALL_S, lambda: "the function has not started")
+        try:
+            client.call("letters._ping", b"")  # times out if it waits for the function
+        finally:
+            marker.unlink()
+        assert held.result() == bytes(marker)
