@@ -7,6 +7,7 @@ import pty
 import subprocess
 import sys
 from importlib.metadata import version
+from io import BytesIO, TextIOWrapper
 from pathlib import Path
 
 import pytest
@@ -15,6 +16,7 @@ from palm.cli.main import main
 from palm.lab.shrink import Target
 from palm.lab.shrink.saving import write_found
 from palm.process.palm_command import command, environment
+from tests.support import forked
 from tests.support.cluster import cluster, palm
 
 ESCAPING_SERVER = """
@@ -108,22 +110,20 @@ def test_output_to_a_full_disk_is_an_error() -> None:
     assert (completed.returncode, completed.stderr) == (1, b"palm: cannot write the output: No space left on device\n")
 
 
-def test_unencodable_file_name_is_escaped(tmp_path: Path) -> None:
+def test_unencodable_file_name_is_escaped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The output's encoding is ASCII."""
     (tmp_path / "größe.yaml").write_text(SCENARIO)
     (tmp_path / "rude.py").write_text(ESCAPING_SERVER)
-    ascii_only = {**environment(), "PYTHONIOENCODING": "ascii"}
-    completed = subprocess.run(
-        command("scenario", "check", str(tmp_path / "größe.yaml")), env=ascii_only, capture_output=True, check=True
-    )
-    assert rb"gr\xf6\xdfe.yaml: rude, 1 job" in completed.stdout
+    monkeypatch.setattr(sys, "stdout", TextIOWrapper(output := BytesIO(), "ascii"))
+    assert main(["scenario", "check", str(tmp_path / "größe.yaml")]) == 0
+    assert rb"gr\xf6\xdfe.yaml: rude, 1 job" in output.getvalue()
 
 
 def on_terminal(*arguments: str) -> bytes:
     """Run `palm` on a terminal, and return what it writes to stdout and stderr."""
     master_fd, terminal_fd = pty.openpty()
     wide = {**environment(), "COLUMNS": "200"}
-    process = subprocess.Popen(command(*arguments), env=wide, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd)
+    process = forked.Popen(command(*arguments), env=wide, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd)
     os.close(terminal_fd)
     output = b""
     try:

@@ -15,13 +15,12 @@ import pytest
 from palm.demo import work
 from palm.observe.ledger import Ledger
 from palm.process.palm_command import command, environment
+from tests.support import forked
 from tests.support.cluster import is_alive, palm, wait_gone, wait_until
 
 
 def demo() -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        command("demo", "--json"), env=environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE
-    )
+    return forked.Popen(command("demo", "--json"), env=environment(), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
 
 
 IN_A_SMALL_LIBRARY = """
@@ -37,7 +36,7 @@ def test_demo_processes_a_library_and_verifies_the_totals(tmp_path: Path) -> Non
     library = shutil.copytree(Path(json.__file__).parent, tmp_path / "json")
     (library / "old.py").write_text("print 'old'")
     program = [sys.executable, "-c", IN_A_SMALL_LIBRARY.format(str(tmp_path)), "demo", "--json"]
-    completed = subprocess.run(program, env=environment(), capture_output=True, timeout=170)
+    completed = forked.run(program, env=environment(), capture_output=True, timeout=170)
     assert completed.returncode == 0, completed.stderr
     value = json.loads(completed.stdout)
     assert list(value) == ["messages", "seconds", "messages_per_s", "totals_match", "ledger"]
@@ -120,9 +119,7 @@ def test_unparsable_file_is_recorded_by_error_type() -> None:
 def _children_of(process: subprocess.Popen[bytes]) -> list[psutil.Process]:
     """Return the registry and the two servers, once each has exec'd its program."""
     parent = psutil.Process(process.pid)
-    wait_until(
-        lambda: _runs(parent) == WANTED, 30, lambda: f"the demo has {parent.children()}, which run {_runs(parent)}"
-    )
+    wait_until(lambda: _runs(parent) == WANTED, 30, lambda: f"the demo's children run {_runs(parent)}", every_s=0.1)
     return parent.children()
 
 

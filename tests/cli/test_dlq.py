@@ -43,9 +43,7 @@ def sick(tmp_path: Path) -> Iterator[Cluster]:
     script = tmp_path / "sick.py"
     script.write_text(FRAGILE.format(mended=tmp_path / "mended"))
     with cluster() as real_cluster:
-        real_cluster.serve(script=CLEAN)
-        for _ in range(4):
-            real_cluster.serve(script=str(script))
+        real_cluster.serve(script=str(script))
         yield real_cluster
 
 
@@ -57,6 +55,9 @@ def test_dead_letter_is_listed_shown_and_replayed(sick: Cluster, folder: str, tm
     """This works from another process after the client has exited, even if a later stage crashed. A delivered letter is
     removed.
     """
+    sick.serve(script=CLEAN)
+    for _ in range(3):
+        sick.serve(script=str(tmp_path / "sick.py"))
     with Client(sick.endpoint, timeout=60, dead_letters=folder) as client:
         job = client.job([b"one", b"", b"three"], ["clean.line", "sick.measure"], errors="yield", headers={"a": "b"})
         results = list(client.submit(job))

@@ -11,16 +11,17 @@ import pytest
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.process.palm_command import command, environment
+from tests.support import forked
 from tests.support.cluster import Cluster, palm
 
 NUMBERS = b"".join(b"%d\n" % number for number in range(10))
 
 
-def piped(letters: Cluster, route: str) -> subprocess.Popen[bytes]:
-    """Start `palm job ROUTE` with pipes for stdin, stdout and stderr."""
+def piped(letters: Cluster, route: str, start=subprocess.Popen) -> subprocess.Popen[bytes]:
+    """Start `palm job ROUTE` with pipes for its streams, by default in a new interpreter, whose shutdown uses them."""
     argv = command("job", route, "--etcd", letters.endpoint)
     pipe = subprocess.PIPE
-    return subprocess.Popen(argv, env=environment(), stdin=pipe, stdout=pipe, stderr=pipe)
+    return start(argv, env=environment(), stdin=pipe, stdout=pipe, stderr=pipe)
 
 
 def test_job_reads_and_writes_files(letters: Cluster, tmp_path: Path) -> None:
@@ -40,7 +41,7 @@ def test_job_reads_stdin_and_writes_stdout(letters: Cluster) -> None:
 
 def test_results_stream_while_stdin_is_open(letters: Cluster) -> None:
     """Each typed line is answered before the next one is typed."""
-    with piped(letters, "letters.shout") as job:
+    with piped(letters, "letters.shout", forked.Popen) as job:
         assert job.stdin is not None and job.stdout is not None
         for word in (b"one", b"two"):
             job.stdin.write(word + b"\n")

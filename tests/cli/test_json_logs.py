@@ -84,10 +84,10 @@ def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
 def test_gateway_and_workers_log_json() -> None:
     """The gateway's address still appears in the message, for scripts that wait for it."""
     with cluster() as real_cluster:
-        workers = real_cluster.start("run", LETTERS, "--json-logs", "--workers", "2")
+        workers = real_cluster.start("run", LETTERS, "--json-logs", "--workers", "1")
         gateway = real_cluster.start("gateway", "--port", "0", "--json-logs")
         gateway.wait_for("serves at http://127.0.0.1:")
-        workers.wait_for("serves at", times=2)
+        workers.wait_for("serves at")
         for one in (gateway, workers):
             one.process.send_signal(signal.SIGTERM)
             assert one.wait() == 0

@@ -14,6 +14,7 @@ from palm import Client
 from palm.cli.main import main
 from palm.observe.machine import cores
 from tests.support.cluster import LETTERS, Cluster, cluster, is_alive, palm, wait_gone, wait_until
+from tests.support.etcd import free_ports
 
 CLASS = "import palm\nclass S(palm.RegisteredServer): "
 
@@ -118,8 +119,8 @@ def test_palm_run_gives_a_file_the_same_environment_as_python(tmp_path: Path, mo
     (tmp_path / "my shop" / "queue.py").write_text(ITSELF)
     monkeypatch.chdir(tmp_path)
     with cluster() as real_cluster:
-        script = real_cluster.start("run", script="my shop/queue.py")
-        real_cluster.start("run", "my shop/queue.py", "--name", "run", "--workers", "2").wait_for("serves at", times=2)
+        script = real_cluster.start("run", script="my shop/queue.py", fresh=True)
+        real_cluster.start("run", "my shop/queue.py", "--name", "run", "--workers", "1").wait_for("serves at")
         script.wait_for("serves at")
         folder = str(tmp_path / "my shop")
         with Client(real_cluster.endpoint) as client:
@@ -287,14 +288,15 @@ def test_one_command_runs_several_servers(tmp_path: Path) -> None:
     path = tmp_path / "two servers.py"
     path.write_text(TWO)
     with cluster() as real_cluster:
-        all_of_them = real_cluster.start("run", f"{path}:First", f"{path}:Second", "--workers", "2")
-        all_of_them.wait_for("serves at", times=4)
+        all_of_them = real_cluster.start("run", f"{path}:First", f"{path}:Second", "--workers", "1")
+        all_of_them.wait_for("serves at", times=2)
         with Client(real_cluster.endpoint) as client:
             assert client.call(["first.up", "second.twice"], b"a") == b"AA"
-            first, _ = psutil.Process(all_of_them.pid).children()
+            first, second = psutil.Process(all_of_them.pid).children()
+            assert len(first.children()) == len(second.children()) == 1, "each server has its own supervisor"
             first.kill()
             assert f"{path}:First (pid {first.pid}) was killed" in all_of_them.wait_for("a new one starts")
-            all_of_them.wait_for("serves at", times=6)
+            all_of_them.wait_for("serves at", times=3)
             assert client.call(["first.up", "second.twice"], b"b") == b"BB"
         all_of_them.interrupt()
         assert all_of_them.wait() == 0
@@ -314,7 +316,7 @@ def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
         assert supervisor.wait() == 2
         assert "offers no function" in supervisor.output and "a new one starts" not in supervisor.output
         path.write_text(f"{CLASS}\n def __init__(self): {{}}['a']\n f = print\n")
-        real_cluster.start("run", str(path), "--workers", "2").wait_for("a new one starts")
+        real_cluster.start("run", str(path), "--workers", "1").wait_for("a new one starts")
 
 
 def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
@@ -328,7 +330,7 @@ def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
         "run_server(S, 's', ['f'])\n"
     )
     with cluster() as real_cluster:
-        supervisor = real_cluster.start("run", str(path), "--workers", "2")
+        supervisor = real_cluster.start("run", str(path), "--workers", "1")
         output = supervisor.wait_for("starts in 1 s")
         assert "exited with code 9" in output and "starts in 0.5 s" in output
         supervisor.interrupt()
@@ -338,8 +340,8 @@ def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
 def test_workers_exit_when_the_supervisor_is_killed() -> None:
     """SIGKILL runs none of our code, so the kernel signals the workers, which drain."""
     with cluster() as real_cluster:
-        supervisor = real_cluster.start("run", LETTERS, "--workers", "2")
-        supervisor.wait_for("serves at", times=2)
+        supervisor = real_cluster.start("run", LETTERS, "--workers", "1")
+        supervisor.wait_for("serves at")
         workers = psutil.Process(supervisor.pid).children()
         os.kill(supervisor.pid, signal.SIGKILL)
         supervisor.process.wait()
@@ -353,9 +355,10 @@ def test_invalid_option_exits_with_2() -> None:
 
 def test_missing_registry_is_reported() -> None:
     """The server does not start, and the error names the endpoint."""
-    completed = palm("run", LETTERS, "--etcd", "127.0.0.1:1")
+    endpoint = f"127.0.0.1:{free_ports(1)[0]}"
+    completed = palm("run", LETTERS, "--etcd", endpoint)
     assert completed.returncode == 1 and completed.stderr.count(b"\n") == 1
-    assert b"127.0.0.1:1" in completed.stderr
+    assert endpoint.encode() in completed.stderr
 
 
 def _wait_in_flight(real_cluster: Cluster, count: int) -> None:

@@ -23,6 +23,10 @@ FILES = sorted(path for path in (ROOT / "scenarios").rglob("*.yaml") if "found" 
 VALIDATOR = Draft202012Validator(schema())
 
 
+def load(text: str) -> Any:
+    return yaml.load(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
+
+
 def test_every_scenario_in_the_repository_is_valid(capsys: pytest.CaptureFixture[str]) -> None:
     """The command prints one summary line per file."""
     assert main(["scenario", "check", *map(str, FILES)]) == 0
@@ -44,7 +48,7 @@ def test_bad_file_is_one_line_and_other_files_are_still_checked(
 @pytest.mark.parametrize("file", FILES, ids=[path.stem for path in FILES])
 def test_schema_accepts_the_repository_scenarios(file: Path) -> None:
     """A third-party validator does the checking."""
-    errors = list(Draft202012Validator(schema()).iter_errors(yaml.safe_load(file.read_text())))
+    errors = list(VALIDATOR.iter_errors(load(file.read_text())))
     assert not errors, errors[0].message
 
 
@@ -69,7 +73,7 @@ def test_schema_rejects_what_the_parser_rejects(old: str, new: str) -> None:
     """
     text = (ROOT / "scenarios" / "network" / "old-pipe.yaml").read_text().replace("rate: 80/s", "rate: 60/s")
     assert old in text
-    assert not Draft202012Validator(schema()).is_valid(yaml.safe_load(text.replace(old, new, 1)))
+    assert not VALIDATOR.is_valid(load(text.replace(old, new, 1)))
 
 
 WORDS = (
@@ -94,7 +98,7 @@ def test_schema_accepts_everything_that_the_parser_accepts(file: Path, word: str
         parse(text, str(file))
     except ScenarioError:
         return
-    assert VALIDATOR.is_valid(yaml.safe_load(text))
+    assert VALIDATOR.is_valid(load(text))
 
 
 def test_schema_descriptions_contain_no_python_reprs() -> None:

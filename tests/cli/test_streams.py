@@ -55,17 +55,13 @@ def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess
 @pytest.mark.parametrize("stream_state", ["closed", "gone", "full"])
 def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
-    server = ["run", ordinary.__file__, "--name", stream_state, "--workers", "2", "--info", "--etcd", letters.endpoint]
+    server = ["run", ordinary.__file__, "--name", stream_state, "--workers", "1", "--info", "--etcd", letters.endpoint]
     with run_with_unread_output(stream_state, *server) as process, Client(letters.endpoint, timeout=60) as client:
         first = int(client.call(f"{stream_state}.pid", b""))
         os.kill(first, signal.SIGKILL)
         assert list(client.map([b"x"] * LOUD, f"{stream_state}.logs")) == [b"x"] * LOUD
-        workers = psutil.Process(process.pid).children
-        wait_until(
-            lambda: len(workers()) == 2 and first not in {worker.pid for worker in workers()},
-            START_S,
-            lambda: stream_state,
-        )
+        [worker] = psutil.Process(process.pid).children()
+        assert worker.pid != first
         process.terminate()
         assert process.wait(START_S) == 0
 

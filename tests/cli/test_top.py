@@ -6,7 +6,6 @@ import os
 import pty
 import re
 import signal
-import subprocess
 
 from palm.cli.top import MAX_JOBS, MAX_PROBLEMS, screen
 from palm.core.message import Instance, Peer
@@ -14,6 +13,7 @@ from palm.process.palm_command import command, environment
 from palm.runtime.client.running_jobs import RunningJob
 from palm.runtime.client.survey import InstanceStatus
 from palm.wire.client_record import JobRecord
+from tests.support import forked
 from tests.support.cluster import Cluster
 
 
@@ -23,7 +23,7 @@ def test_top_refreshes_on_a_terminal_and_shows_running_functions(letters: Cluste
     master_fd, terminal_fd = pty.openpty()
     arguments = command("top", "--etcd", letters.endpoint)
     wide = {**environment(), "COLUMNS": "100", "LINES": "30"}
-    top = subprocess.Popen(arguments, env=wide, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd)
+    top = forked.Popen(arguments, env=wide, stdin=terminal_fd, stdout=terminal_fd, stderr=terminal_fd)
     os.close(terminal_fd)
     screen_bytes = b""
     while not re.search(rb"letters\.nap +1 ", screen_bytes):

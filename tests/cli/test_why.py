@@ -35,7 +35,7 @@ def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
         waits[-1].start()
         unread = client.map((b"%d" % number for number in range(100_000)), "letters.shout")
         next(unread)
-        wait_until(look, 30, lambda: f"there are only {found}")
+        wait_until(look, 30, lambda: f"there are only {found}", every_s=1)
         missing = found["elsewhere.echo -> letters.echo"]
         assert missing["waits"] == "no live instance of elsewhere" and missing["client"] == "nightly"
         assert "busy in doze" in found["letters.doze"]["waits"]

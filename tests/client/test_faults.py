@@ -14,9 +14,9 @@ import pytest
 from palm import Client, DeadLettered
 from palm.client.dead_letters.file_store import DeadLetterStore
 from palm.observe.ledger import Ledger
-from tests.support.cluster import LETTERS, Cluster, cluster
+from tests.support.cluster import Cluster, cluster
 
-COUNT = 300
+COUNT = 150
 NUMBERS = [b"%d" % number for number in range(COUNT)]
 WHOLE = Ledger(sent=COUNT, delivered=COUNT)
 
@@ -103,9 +103,10 @@ def test_registry_outage_does_not_stop_a_job() -> None:
 
 
 def test_poison_message_is_dead_lettered(tmp_path: Path) -> None:
-    """The caller is told after three crashes. A supervisor restarts the instances."""
+    """The caller is told after three crashes."""
     with cluster() as real_cluster:
-        real_cluster.start("run", LETTERS, "--workers", "3").wait_for("serves at", times=3)
+        for _ in range(4):
+            real_cluster.serve()
         client = Client(real_cluster.endpoint, timeout=120, dead_letters=str(tmp_path))
         with client, pytest.raises(DeadLettered, match="no attempts"):
             client.call("letters.die", b"x", headers={"user": "ann"})

@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from functools import partial
 from inspect import CO_GENERATOR
 from itertools import count, islice
-from traceback import format_stack, walk_stack
+from traceback import walk_stack
 
 import pytest
 
@@ -148,9 +148,12 @@ def signal_at(point, number, operation) -> str:
     def on_event(frame, event, argument) -> None:
         if event == "call" and frame.f_code.co_flags & CO_GENERATOR:
             return  # it may be closing, and Python runs no handler then
-        callers = {caller.f_code.co_name for caller, _ in walk_stack(frame)}
-        if event in ("call", "c_return") and callers.isdisjoint(FINALIZERS) and next(events) == point:
-            sent.extend(format_stack(frame, 5))
+        if event not in ("call", "c_return") or next(events) < point:
+            return
+        callers = [(caller.f_code.co_name, line) for caller, line in walk_stack(frame)]
+        if FINALIZERS.isdisjoint(name for name, _ in callers):
+            sys.setprofile(None)
+            sent.extend(f"{name}:{line}" for name, line in callers[:5])
             signal.raise_signal(number)
 
     gc.disable()
@@ -160,7 +163,7 @@ def signal_at(point, number, operation) -> str:
     finally:
         sys.setprofile(None)
         gc.enable()
-    return "".join(sent)
+    return " < ".join(sent)
 
 
 def interrupt_everywhere(number, expected, operation, check) -> None:

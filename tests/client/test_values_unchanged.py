@@ -112,21 +112,24 @@ def is_unrepresentable(cell, records):
 @example(("bytes", b"abcd"), "call", "rpc", "model", "model")
 @example(("bytes", b"\xff"), "remote", "constrained", "dict", "dict")
 @example(("bytes", b"\xff"), "map", "constrained", "struct", "dataclass")
-def test_value_arrives_unchanged_or_fails_with_its_field(typed_cell, way, hinting, sent_as, received_as):
+def check_values(client, typed_cell, way, hinting, sent_as, received_as):
     name, cell = typed_cell
     method = METHODS[f"{hinting}_{name}"]
     if way == "remote":
         sent_as = received_as = hinting if hinting in RECORDS else "dict"
-    server = type("Echo", (palm.RegisteredServer,), {method.__name__: method})
-    with simulate(server, name="echo", instances=1, seed=0) as sim:
-        try:
-            row = send(sim.client(), way, method, ROWS[sent_as, name](cell=cell), ROWS[received_as, name])
-        except (TypeError, palm.MessageFailed) as error:
-            assert is_unrepresentable(cell, (sent_as, hinting)) and "cell" in str(error), error
-            return
+    try:
+        row = send(client, way, method, ROWS[sent_as, name](cell=cell), ROWS[received_as, name])
+    except (TypeError, palm.MessageFailed) as error:
+        assert is_unrepresentable(cell, (sent_as, hinting)) and "cell" in str(error), error
+        return
     fields = row if received_as == "dict" else {"cell": row.cell, "count": row.count}
     assert fields["cell"] == cell and isinstance(cell, type(fields["cell"]))
     assert fields.get("count") == 1 or sent_as == hinting == received_as == "dict"
+
+
+def test_value_arrives_unchanged_or_fails_with_its_field():
+    with simulate(type("Echo", (palm.RegisteredServer,), METHODS), name="echo", instances=1, seed=0) as sim:
+        check_values(sim.client())
 
 
 def hashed(password):

@@ -8,7 +8,7 @@ import json
 import logging
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 
@@ -26,7 +26,7 @@ from palm.runtime.security.secure_mode import security
 from palm.wire.secure_record import MemberRecord
 from tests.conformance.ports.transport import Inbox
 from tests.gateway.conftest import gateway
-from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
+from tests.support.cluster import LETTERS, Cluster, Running, cluster, palm, wait_until
 from tests.support.etcd import ROOT_PASSWORD, etcd_with_auth, free_ports, wheel_program
 from tests.support.etcd import Cluster as Etcd
 
@@ -116,19 +116,26 @@ def users() -> Iterator[Etcd]:
         yield etcd
 
 
-@pytest.fixture
-def ledger(users: Etcd, tmp_path: Path) -> Iterator[Running]:
-    """A server of a secure cluster."""
-    made = Cluster(tmp_path, users.endpoints[0])
-    (tmp_path / "ledger.py").write_text(GUARDED)
+@pytest.fixture(scope="module")
+def start_ledger(users: Etcd, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[[], Running]]:
+    """A function that returns the server of a secure cluster, and starts one if the last one has exited."""
+    folder, servers = tmp_path_factory.mktemp("ledger"), list[Running]()
+    made = Cluster(folder, users.endpoints[0])
+    (folder / "ledger.py").write_text(GUARDED)
     users.etcdctl("put", "/palm/palm/secure", '{"state": "on"}', user=f"root:{ROOT_PASSWORD}")
-    try:
-        server = made.serve("--user", "ledger", script=str(tmp_path / "ledger.py"))
-        yield server
-        server.interrupt()  # stop gracefully, so that the record is removed
-        server.wait()
-    finally:
-        made.end()
+
+    def start() -> Running:
+        if not servers or servers[-1].process.poll() is not None:
+            servers.append(made.serve("--user", "ledger", script=str(folder / "ledger.py")))
+        return servers[-1]
+
+    yield start
+    made.end()
+
+
+@pytest.fixture
+def ledger(start_ledger: Callable[[], Running]) -> Running:
+    return start_ledger()
 
 
 def member(users: Etcd, user: str, **options: str) -> PlainClient:
@@ -210,7 +217,7 @@ def test_user_that_cannot_write_its_record_is_not_a_member(users: Etcd, ledger: 
         with pytest.raises(AuthRefused, match="permission denied"), member(users, "reader") as reader:
             reader.call("ledger.keep", b"stranger")
         made = Cluster(tmp_path, users.endpoints[0])
-        served = made.palm("run", str(tmp_path / "ledger.py"), "--name", "ledger", "--user", "caller")
+        served = made.palm("run", LETTERS, "--name", "ledger", "--user", "caller")
         assert served.returncode == 1 and b"permission denied" in served.stderr
         assert b"needs the role palm-palm-serve-ledger" in served.stderr
         assert caller.call("ledger.keep", b"value") == b"value"

@@ -61,6 +61,11 @@ def in_flight(client: Client) -> int:
     return sum(one.pong.in_flight for one in client.survey() if one.pong is not None)
 
 
+def start_unit(made: Cluster, script: str, workers: int) -> Running:
+    """Start a supervisor with that many workers, or a server without a supervisor if the number is 0."""
+    return made.start("run", script, *(["--workers", str(workers)] if workers else []))
+
+
 def stop(unit: Running) -> None:
     """Send SIGTERM to every process of the unit, and twice to the first, as systemd and `timeout` do."""
     first = psutil.Process(unit.pid)
@@ -68,14 +73,14 @@ def stop(unit: Running) -> None:
         process.send_signal(signal.SIGTERM)
 
 
-@pytest.mark.parametrize(("manager", "workers"), [("path", 1), ("abstract", 3)], indirect=["manager"])
+@pytest.mark.parametrize(("manager", "workers"), [("path", 0), ("abstract", 2)], indirect=["manager"])
 def test_unit_notifies_readiness_and_finishes_its_work_on_stop(
     made: Cluster, manager: socket.socket, script: str, workers: int, tmp_path: Path
 ) -> None:
     """Each notification is sent once, whatever the number of workers. Calls in child processes also finish."""
-    unit = made.start("run", script, "--workers", str(workers))
+    unit = start_unit(made, script, workers)
     assert manager.recv(100) == b"READY=1"
-    assert unit.output.count("serves at") == workers
+    assert unit.output.count("serves at") == max(workers, 1)
     calls = [made.start("call", f"unit.{function}", str(tmp_path / "go")) for function in ("here", "in_child")]
     with Client(made.endpoint) as client:
         wait_until(lambda: in_flight(client) == 2, 30, lambda: "the calls did not come")
@@ -89,10 +94,10 @@ def test_unit_notifies_readiness_and_finishes_its_work_on_stop(
         manager.recv(100)
 
 
-@pytest.mark.parametrize("workers", [1, 2])
+@pytest.mark.parametrize("workers", [0, 1])
 def test_server_drains_on_sighup(made: Cluster, script: str, workers: int, tmp_path: Path) -> None:
     """Closing a terminal window or an ssh connection sends SIGHUP."""
-    unit = made.start("run", script, "--workers", str(workers))
+    unit = start_unit(made, script, workers)
     unit.wait_for("serves at")
     call = made.start("call", "unit.here", str(tmp_path / "go"))
     with Client(made.endpoint) as client:

@@ -9,8 +9,12 @@ import palm
 
 class Ledger(palm.RegisteredServer):
     def square(self, number: int) -> int:
-        time.sleep(0.02)
-        with open(os.environ["LEDGER"], "a") as file:
+        """Wait while the ledger has as many lines as the number in the file `limit` beside it, if there is one."""
+        ledger = Path(os.environ["LEDGER"])
+        limit = ledger.with_name("limit")
+        while limit.exists() and len(ledger.read_text().split()) >= int(limit.read_text() or 0):
+            time.sleep(0.05)
+        with ledger.open("a") as file:
             file.write(f"{self.message.id}\n")
         return number * number
 

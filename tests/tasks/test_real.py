@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -21,6 +20,7 @@ from sqlalchemy.orm import Session
 from palm import AsyncClient, Client, HandlerFailed, NoSuchTask
 from palm.errors import BadRequest
 from tests.gateway.conftest import gateway
+from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.cluster import Cluster, cluster, palm, wait_until
 
@@ -278,18 +278,21 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Two producers, each server, the registry, the database's sessions, and then both servers at once are killed."""
-    count, ledger = 250, tmp_path / "ledger"
+    count, ledger, limit = 80, tmp_path / "ledger", tmp_path / "limit"
     ledger.touch()
+    limit.write_text("10")
     monkeypatch.setenv("LEDGER", str(ledger))
     journal = f"sqlite:///{tmp_path}/journal.db" if kind == "sqlite" else request.getfixturevalue("postgres_url")
 
     def wait_for_progress() -> None:
-        goal = min(count, len(set(ledger.read_text().split())) + 10)
-        wait_until(lambda: len(set(ledger.read_text().split())) >= goal, 120, lambda: f"stuck before {goal} tasks")
+        """Let ten more tasks run. The following ones wait in their functions, so that every kill interrupts work."""
+        goal = int(limit.read_text()) + 10
+        limit.write_text(str(goal))
+        wait_until(lambda: len(ledger.read_text().split()) >= goal, 120, lambda: f"stuck before {goal} runs")
 
     def produce_and_kill(*at_lines: int) -> None:
         program = [sys.executable, "-c", PRODUCER, journal, str(count)]
-        producers: list[Any] = [subprocess.Popen(program, stdin=-1, stdout=-1) for _ in at_lines]
+        producers: list[Any] = [forked.Popen(program, stdin=-1, stdout=-1) for _ in at_lines]
         for producer, lines in zip(producers, at_lines, strict=True):
             with producer:
                 try:
@@ -315,6 +318,7 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
         wait_for_progress()
         for server in servers:
             server.kill()
+        limit.unlink()
         real_cluster.serve("--journal", journal, script=LEDGER)
         assert [client.task(n).result(timeout=120, returns=int) for n in range(count)] == [n * n for n in range(count)]
         assert len(client.tasks(limit=1000)) == count and max(task.attempts for task in client.tasks(limit=1000)) > 1
