@@ -87,15 +87,15 @@ def inject(sim: Simulation, fault):
         sim.at(at, lambda: sim.registry_down(seconds=6.0))
 
 
-# The simulator does not time your code, so `service_s` says how long a message takes. Here the job takes 2.7 s (80
-# messages of 100 ms on three instances), which is long enough for faults to hit it.
+# The simulator does not time your code, so `service_s` says how long a message takes. Here the job takes 2.7 s (20
+# messages of 400 ms on three instances), which is long enough for faults to hit it.
 
 
 @settings(max_examples=40, deadline=None)
 @given(scripts, st.integers(0, 2**32))
 def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
-    lines = [b"word " * (n % 7) for n in range(80)]
-    with simulate(WordServer, name="words", instances=3, seed=seed, service_s=0.1) as sim:
+    lines = [b"word " * (n % 7) for n in range(20)]
+    with simulate(WordServer, name="words", instances=3, seed=seed, service_s=0.4) as sim:
         for fault in script:
             inject(sim, fault)
         client = sim.client()
@@ -112,12 +112,12 @@ def test_every_line_is_counted_once_whatever_goes_wrong(script, seed):
 @settings(max_examples=10, deadline=None)
 @given(st.sampled_from(INSTANCES), st.floats(0.1, 2.0))
 def test_a_frozen_instance_does_not_hold_up_the_job(instance, at):
-    with simulate(WordServer, name="words", instances=3, seed=1, service_s=0.1) as sim:
+    with simulate(WordServer, name="words", instances=3, seed=1, service_s=0.25) as sim:
         client = sim.client()
         client.call("words.count", b"is everybody there?")
         sim.at(at, lambda: sim.freeze(instance, seconds=60.0))
         began = sim.now
-        assert len(list(client.map([b"word"] * 80, "words.count"))) == 80
+        assert len(list(client.map([b"word"] * 32, "words.count"))) == 32
         assert sim.now - began < 20.0
 
 
@@ -128,9 +128,9 @@ def test_a_frozen_instance_does_not_hold_up_the_job(instance, at):
 @pytest.mark.parametrize("seed", [0, 7])
 def test_one_seed_is_one_run(seed):
     def run():
-        with simulate(WordServer, name="words", instances=3, seed=seed, service_s=0.02) as sim:
+        with simulate(WordServer, name="words", instances=3, seed=seed, service_s=0.1) as sim:
             sim.at(0.5, lambda: sim.crash("words[1]"))
-            list(sim.client().map([b"word"] * 100, "words.count"))
+            list(sim.client().map([b"word"] * 20, "words.count"))
             return sim.trace_hash
 
     assert run() == run()

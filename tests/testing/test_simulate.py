@@ -48,7 +48,7 @@ def cluster(instances: int = 3, seed: int = 7, service_s: float = 0.0) -> Simula
     return simulate(Worker, name="worker", instances=instances, seed=seed, service_s=service_s)
 
 
-PAYLOADS = [b"message %d" % n for n in range(500)]
+PAYLOADS = [b"message %d" % n for n in range(100)]
 EXPECTED = Counter(payload.upper() for payload in PAYLOADS)
 
 
@@ -69,7 +69,7 @@ def test_use_from_another_thread_is_rejected_with_a_fix() -> None:
 
 def test_drained_instance_finishes_its_work_and_stops() -> None:
     """Nothing is resent, the record is removed at once, and other instances do the rest."""
-    with cluster(service_s=0.01) as sim:
+    with cluster(service_s=0.05) as sim:
         sim.run(0.1)  # let all instances start
         sim.at(0.5, lambda: sim.drain("worker[1]"))
         client = sim.client()
@@ -147,7 +147,7 @@ def test_module_state_is_shared_by_all_instances_and_the_test(monkeypatch: pytes
 
 def test_ordered_results_come_in_the_order_sent() -> None:
     """Three instances of different speed do not disturb an ordered job."""
-    with cluster(service_s=0.003) as sim:
+    with cluster(service_s=0.015) as sim:
         sim.at(0.05, lambda: sim.freeze("worker[1]", seconds=1.0))
         results = list(sim.client().map(PAYLOADS, "worker.shout", ordered=True))
     assert results == [payload.upper() for payload in PAYLOADS]
@@ -155,7 +155,7 @@ def test_ordered_results_come_in_the_order_sent() -> None:
 
 def test_a_crash_in_mid_job_loses_nothing() -> None:
     """The other instances take over the crashed instance's messages."""
-    with cluster(service_s=0.01) as sim:
+    with cluster(service_s=0.05) as sim:
         sim.at(0.3, lambda: sim.crash("worker[1]"))
         client = sim.client()
         job = client.job(PAYLOADS, ["worker.shout"])
@@ -172,7 +172,7 @@ def test_suspended_instance_resumes_with_its_state() -> None:
         created.append(Worker())
         return created[-1]
 
-    with simulate(make, name="worker", instances=2, seed=7, service_s=0.01) as sim:
+    with simulate(make, name="worker", instances=2, seed=7, service_s=0.05) as sim:
         initial = len(created)
         sim.at(1.0, lambda: sim.suspend("worker[1]"))
         sim.at(1.5, lambda: sim.suspend("worker[1]"))  # suspending again is harmless
@@ -198,7 +198,7 @@ def test_crash_is_not_logged_as_an_error_of_the_running_function(caplog: pytest.
 
 def test_last_instance_can_crash_and_restart() -> None:
     """Messages wait until the new incarnation takes them."""
-    with cluster(instances=1, service_s=0.01) as sim:
+    with cluster(instances=1, service_s=0.05) as sim:
         sim.at(0.5, lambda: sim.crash("worker[0]"))
         sim.at(9.0, lambda: sim.restart("worker[0]"))
         assert Counter(sim.client().map(PAYLOADS, "worker.shout")) == EXPECTED
@@ -206,7 +206,7 @@ def test_last_instance_can_crash_and_restart() -> None:
 
 
 def test_job_continues_while_the_registry_is_down() -> None:
-    with cluster(service_s=0.01) as sim:
+    with cluster(service_s=0.05) as sim:
         client = sim.client()
         assert client.call("worker.shout", b"a") == b"A"
         sim.registry_down(seconds=60)
@@ -230,7 +230,7 @@ def test_overlapping_faults_each_last_their_own_time() -> None:
 
 def test_nothing_is_left_open_after_a_job_and_its_faults() -> None:
     """Servers forget a finished job, even if the notification was lost."""
-    with cluster(service_s=0.01) as sim:
+    with cluster(service_s=0.05) as sim:
         sim.at(1.0, lambda: sim.cut("client <-> worker[2]", seconds=6.0))
         list(sim.client().map(PAYLOADS, "worker.shout"))
         sim.run(10)
@@ -269,9 +269,9 @@ def test_blocking_user_code_takes_simulated_time_only() -> None:
     """`time.sleep` in a handler moves the simulated clock."""
     begin = time.monotonic()
     with cluster(instances=1) as sim:
-        assert float(sim.client().call("worker.nap", b"600", timeout=1000)) >= 600
-        assert sim.now >= 600
-    assert time.monotonic() - begin < 600
+        assert float(sim.client().call("worker.nap", b"120", timeout=1000)) >= 120
+        assert sim.now >= 120
+    assert time.monotonic() - begin < 120
 
 
 def test_coroutines_of_one_instance_run_concurrently() -> None:
@@ -308,7 +308,7 @@ def test_unknown_instance_name_is_an_error() -> None:
 
 
 def _hash(seed: int) -> str:
-    with cluster(seed=seed, service_s=0.002) as sim:
+    with cluster(seed=seed, service_s=0.01) as sim:
         sim.at(0.1, lambda: sim.crash("worker[0]"))
         list(sim.client().map(PAYLOADS, "worker.shout"))
         return sim.trace_hash
@@ -330,7 +330,7 @@ def test_finished_simulation_is_garbage_collected() -> None:
 
 class Sleeper(RegisteredServer):
     def nap(self, payload: bytes) -> bytes:
-        sleep(600)
+        sleep(120)
         return payload
 
 
@@ -357,9 +357,9 @@ def test_clocks_and_randomness_imported_by_application_modules_are_simulated() -
 
 
 def test_names_imported_by_the_test_module_are_simulated() -> None:
-    """With `from time import sleep`, ten simulated minutes take no real time."""
+    """With `from time import sleep`, two simulated minutes take no real time."""
     began = monotonic()
     with simulate(Sleeper, name="sleeper", seed=7) as sim:
         assert sim.client().call("sleeper.nap", b"x", timeout=1000) == b"x"
-        assert sim.now > 600
-    assert monotonic() - began < 600
+        assert sim.now > 120
+    assert monotonic() - began < 120

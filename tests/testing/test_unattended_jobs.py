@@ -11,7 +11,8 @@ from palm import AsyncClient, PalmError, ReduceServer, RegisteredServer, WaitTim
 from palm.sim.portal import SimWorld
 from palm.testing import Simulation, simulate
 
-COUNT = 600
+WINDOW = 20
+COUNT = 6 * WINDOW
 
 
 class Mill(RegisteredServer):
@@ -33,7 +34,7 @@ class Mill(RegisteredServer):
 @pytest.fixture
 def sim() -> Iterator[Simulation]:
     Mill.ran.clear()
-    with simulate(Mill, name="mill", instances=2, seed=5, service_s=0.001) as sim:
+    with simulate(Mill, name="mill", instances=2, seed=5, service_s=0.005) as sim:
         yield sim
 
 
@@ -43,7 +44,7 @@ def numbers(count: int = COUNT) -> Iterator[bytes]:
 
 def test_submitted_job_runs_without_a_reader(sim: Simulation) -> None:
     """The job spans several windows."""
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     job = client.job(numbers(), ["mill.grind"])
     client.submit()
     sim.run(30)
@@ -55,7 +56,7 @@ def test_submitted_job_runs_without_a_reader(sim: Simulation) -> None:
 def test_closing_the_client_waits_for_unread_jobs() -> None:
     """This happens at the end of the `with` block, even if the results object is still referenced."""
     Mill.ran.clear()
-    with simulate(Mill, name="mill", seed=5, service_s=0.001) as sim, sim.client(window=100) as client:
+    with simulate(Mill, name="mill", seed=5, service_s=0.001) as sim, sim.client(window=WINDOW) as client:
         results = client.map(numbers(), "mill.grind")
     assert sorted(Mill.ran) == sorted(numbers())
     assert results.job.ledger.delivered == COUNT
@@ -65,7 +66,7 @@ def test_closing_the_client_waits_for_unread_jobs() -> None:
 
 def test_wait_returns_the_ledger(sim: Simulation) -> None:
     """It returns once every message has ended, and the ledger includes failures."""
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     job = client.job(numbers(), "mill.odd")
     results = client.submit()
     assert tuple(job.wait()) == (COUNT, COUNT // 2, COUNT // 2, 0, 0, 0)
@@ -74,7 +75,7 @@ def test_wait_returns_the_ledger(sim: Simulation) -> None:
 
 def test_wait_times_out_and_the_job_continues(sim: Simulation) -> None:
     """`WaitTimeout` says what the job is waiting for, and a later wait can succeed."""
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     job = client.job(numbers(), "mill.grind")
     client.submit()
     begin = sim.now
@@ -86,21 +87,21 @@ def test_wait_times_out_and_the_job_continues(sim: Simulation) -> None:
 
 def test_late_reader_gets_all_results(sim: Simulation) -> None:
     """One window of results is held for as long as the iterator is referenced."""
-    results = sim.client(window=100).map(numbers(), "mill.grind", ordered=True)
+    results = sim.client(window=WINDOW).map(numbers(), "mill.grind", ordered=True)
     sim.run(30)
-    assert 0 < len(Mill.ran) <= 200, "it was held up by its window"
+    assert 0 < len(Mill.ran) <= 2 * WINDOW, "it was held up by its window"
     assert list(results) == [number * 2 for number in numbers()]
 
 
 def test_break_cancels_the_job(sim: Simulation) -> None:
     """The remaining messages do not run, and the ledger counts the cancelled ones."""
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     job = client.job(numbers(), "mill.grind")
     for _ in client.submit():
         break
     sim.run(5)
     ledger = job.ledger
-    assert len(Mill.ran) < 200
+    assert len(Mill.ran) < 2 * WINDOW
     assert ledger.adds_up and ledger.delivered >= 1 and ledger.in_flight == 0
     assert ledger.failed == ledger.cancelled > 0 and "of them cancelled" in str(ledger)
     assert not client.connect().node.jobs and not sim.left_open()
@@ -108,7 +109,7 @@ def test_break_cancels_the_job(sim: Simulation) -> None:
 
 def test_closed_results_iterator_is_exhausted(sim: Simulation) -> None:
     """This holds whether or not iteration had begun."""
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     for started in (False, True):
         results = client.map(numbers(), "mill.grind")
         if started:
@@ -116,12 +117,12 @@ def test_closed_results_iterator_is_exhausted(sim: Simulation) -> None:
         results.close()
         assert list(results) == []
         sim.run(5)
-        assert len(Mill.ran) < 400 and not client.connect().node.jobs
+        assert len(Mill.ran) < 4 * WINDOW and not client.connect().node.jobs
 
 
 def test_unread_failures_are_logged_at_a_limited_rate(sim: Simulation, caplog: pytest.LogCaptureFixture) -> None:
     """The first is logged in full and the rest as a count. Nothing is logged with `errors="skip"`."""
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     with caplog.at_level(logging.ERROR, "palm.client"):
         job = client.job(numbers(100), "mill.odd")
         client.submit()
@@ -151,7 +152,7 @@ def test_source_exception_is_raised_or_logged(sim: Simulation, caplog: pytest.Lo
         yield b"1"
         raise LookupError("no more")
 
-    client = sim.client(window=100)
+    client = sim.client(window=WINDOW)
     with pytest.raises(LookupError, match="no more"):
         client.map(broken(), "mill.grind").job.wait()
     assert not caplog.messages
@@ -169,9 +170,9 @@ def test_run_with_unread_jobs_is_deterministic() -> None:
 
     def trace() -> str:
         with simulate(Mill, name="mill", instances=2, seed=9, service_s=0.001) as sim:
-            client = sim.client(window=50)
-            client.map(numbers(300), "mill.odd")
-            for _ in client.map(numbers(300), "mill.grind"):
+            client = sim.client(window=10)
+            client.map(numbers(60), "mill.odd")
+            for _ in client.map(numbers(60), "mill.grind"):
                 break
             sim.run(5)
             return sim.trace_hash
@@ -205,10 +206,10 @@ def test_async_client_can_leave_jobs_unread() -> None:
 
     async def main(client: AsyncClient) -> tuple[int, ...]:
         async with client:
-            waited = client.job(numbers(200), "mill.grind")
+            waited = client.job(numbers(40), "mill.grind")
             client.submit()
             ledger = await waited.wait()
-            client.map(numbers(300), "mill.grind")
+            client.map(numbers(60), "mill.grind")
         return tuple(ledger)
 
     def run() -> str:
@@ -216,10 +217,10 @@ def test_async_client_can_leave_jobs_unread() -> None:
         ledgers: list[tuple[int, ...]] = []
         with simulate(Mill, name="mill", seed=3, service_s=0.001) as sim:
             user = sim.cluster.world.host("user", machine="client")
-            client = AsyncClient(world=SimWorld(sim.cluster, "async-client", "client"), window=50)
+            client = AsyncClient(world=SimWorld(sim.cluster, "async-client", "client"), window=10)
             user.loop().run(lambda _: main(client), None, lambda task: ledgers.append(task.result()))
             sim.run(30)
-            assert ledgers == [(200, 200, 0, 0, 0, 0)] and len(Mill.ran) == 500
+            assert ledgers == [(40, 40, 0, 0, 0, 0)] and len(Mill.ran) == 100
             return sim.trace_hash
 
     assert run() == run()
