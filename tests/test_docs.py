@@ -6,9 +6,9 @@ import argparse
 import ast
 import re
 import shlex
-import subprocess
 import sys
 import tokenize
+from functools import cache
 from io import StringIO
 from pathlib import Path
 from types import ModuleType
@@ -24,6 +24,7 @@ from palm.runtime.user_code.declarations.signatures import default_name
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import parse, schema
 from palm.testing import Simulation
+from tests.support import forked
 from tests.support.cluster import cluster
 from tools import api
 
@@ -51,6 +52,7 @@ def prose(page: Path) -> str:
     return _BLOCK.sub("", page.read_text(encoding="utf-8"))
 
 
+@cache
 def anchors(page: Path) -> set[str]:
     """Return a page's heading anchors as GitHub generates them."""
     return {re.sub(r"[^\w\- ]", "", title.lower()).replace(" ", "-") for title in _HEADING.findall(prose(page))}
@@ -153,7 +155,7 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
         made.serve("--journal", journal, script=str(tmp_path / "server.py"))
         client = [sys.executable, str(tmp_path / "client.py")]
         variables = {**environment(), "PALM_ETCD": made.endpoint, "PALM_JOURNAL": journal}
-        done = subprocess.run(client, env=variables, capture_output=True, text=True)
+        done = forked.run(client, env=variables, capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\nLATER\n", "")
 
 
@@ -210,6 +212,7 @@ def test_example_of_the_scenarios_page_passes() -> None:
 # -- the command line -------------------------------------------------------------------------------------------------
 
 
+@pytest.fixture(scope="module")
 def parser() -> argparse.ArgumentParser:
     return make_parser(SUBCOMMANDS)
 
@@ -235,23 +238,33 @@ def unknown_names(line: str, at: argparse.ArgumentParser) -> list[str]:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_quoted_subcommands_and_options_exist(page: Path) -> None:
+def test_quoted_subcommands_and_options_exist(page: Path, parser: argparse.ArgumentParser) -> None:
     """This covers every `palm ...` in the text and in shell blocks."""
     lines = [re.split(r"[;|&>]", line)[0] for text in blocks(page, "sh") for line in text.splitlines()]
     commands = [line for line in lines if line.startswith("palm ")] + _CODE.findall(prose(page))
-    whole = parser()
-    assert {line: wrong for line in commands if (wrong := unknown_names(line, whole))} == {}
+    assert {line: wrong for line in commands if (wrong := unknown_names(line, parser))} == {}
 
 
 # -- error messages ---------------------------------------------------------------------------------------------------
 
 
+@cache
+def strings_in(source: str) -> str:
+    """Return the constants of a module, without its docstrings."""
+    nodes = list(ast.walk(ast.parse(source)))
+    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
+    return "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+
+
+def is_in_a_string(fragment: str, sources: list[str]) -> bool:
+    """Return whether a module has `fragment` in a string. Only the modules that have all of its words are parsed."""
+    words = re.findall(r"\w+", fragment)
+    return any(all(word in source for word in words) and fragment in strings_in(source) for source in sources)
+
+
 def test_troubleshooting_quotes_messages_that_exist() -> None:
     """The text around each `<placeholder>` must occur in a string of PALM's source code."""
-    trees = (ast.parse(path.read_text(encoding="utf-8")) for path in (ROOT / "palm").rglob("*.py"))
-    nodes = [node for tree in trees for node in ast.walk(tree) if isinstance(node, ast.Constant | ast.Expr)]
-    docstrings = {node.value for node in nodes if isinstance(node, ast.Expr)}
-    strings = "\n".join(str(node.value) for node in nodes if isinstance(node, ast.Constant) and node not in docstrings)
+    sources = [path.read_text(encoding="utf-8") for path in (ROOT / "palm").rglob("*.py")]
     quotes = blocks(ROOT / "docs" / "troubleshooting.md", "text")
     fragments = [fragment for quote in quotes for fragment in re.split(r"<\w+>", quote.strip())]
-    assert quotes and [fragment for fragment in fragments if fragment not in strings] == []
+    assert quotes and [fragment for fragment in fragments if not is_in_a_string(fragment, sources)] == []
