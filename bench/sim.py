@@ -19,7 +19,7 @@ MIN_HOPS_PER_S = 60_000
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
-    messages = 1_000 if smoke else 50_000
+    messages = 200 if smoke else 50_000
     hops_per_s = [ask("bench.sim:stream", messages=messages) for _ in range(rounds)]
     return Figure(
         bench="sim",

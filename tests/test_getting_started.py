@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 
 from palm.process.palm_command import environment
+from tests.support import forked
 from tests.support.cluster import Cluster, Running, cluster, wait_until
 
 PAGE = Path(__file__).parents[1] / "docs" / "getting-started.md"
@@ -56,7 +57,7 @@ def serve(running: Cluster, folder: Path, command: str, instances: int) -> Runni
 def start(command: str, folder: Path, running: Cluster) -> subprocess.Popen[str]:
     program, *arguments = shlex.split(command)
     module = [] if program == "python" else ["-m", program]
-    return subprocess.Popen(
+    return forked.Popen(
         [sys.executable, *module, *arguments],
         cwd=folder,
         env={**environment(), "PALM_ETCD": running.endpoint},

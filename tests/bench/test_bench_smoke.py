@@ -5,22 +5,37 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from bench import table
-from bench.__main__ import NAMES
+from bench.__main__ import NAMES, main
+from tests.support import forked
 
 QUICK = ("echo", "csv_job", "sim")
-CASES = [pytest.param(name, marks=[] if name in QUICK else pytest.mark.long) for name in NAMES]
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", QUICK)
+def test_quick_benchmark_gives_the_figures_of_its_rows(name: str, monkeypatch, capsys) -> None:
+    """Its processes are forked, because new interpreters would take most of the time."""
+    monkeypatch.setattr("bench.processes.subprocess", SimpleNamespace(**vars(subprocess) | {"Popen": forked.Popen}))
+    monkeypatch.setattr(sys, "argv", ["bench", name, "--smoke", "--json"])
+    assert main() == 0
+    assert_has_its_figures(name, capsys.readouterr().out)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", NAMES)
 def test_benchmark_gives_the_figures_of_its_rows(name: str) -> None:
     command = [sys.executable, "-m", "bench", name, "--smoke", "--json"]
     ended = subprocess.run(command, cwd=table.ROOT, capture_output=True, text=True, timeout=280)
     assert ended.returncode == 0, ended.stderr
-    printed = json.loads(ended.stdout)
+    assert_has_its_figures(name, ended.stdout)
+
+
+def assert_has_its_figures(name: str, output: str) -> None:
+    printed = json.loads(output)
     figures = printed if isinstance(printed, list) else [printed]
     rows = {figure for figure, row in table.ROWS.items() if row.benchmark == name}
     assert figures and rows <= {figure["bench"] for figure in figures}

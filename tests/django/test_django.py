@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import json
 import os
-import subprocess
 import sys
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import pytest
 
+from tests.support import forked
 from tests.support.users_project import PYTEST
 
 pytest.importorskip("pytest_django")
@@ -21,9 +21,8 @@ EXAMPLE = Path(__file__).parents[2] / "examples/django_shop"
 
 def run_pytest(folder: Path, *options: str, **variables: str) -> None:
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("PYTEST_", "PALM_"))}
-    environment |= variables | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
-    command = [sys.executable, "-c", PYTEST, "-q", "-p", "pytest_django.plugin", "-p", "no:cacheprovider", *options]
-    ended = subprocess.run(command, cwd=folder, env=environment, capture_output=True, text=True)
+    command = [sys.executable, "-c", PYTEST, "-q", "-p", "pytest_django.plugin", *options]
+    ended = forked.run(command, cwd=folder, env=environment | variables, capture_output=True, text=True)
     assert ended.returncode == 0, ended.stdout + ended.stderr
 
 
@@ -33,12 +32,12 @@ def test_example_passes_its_tests() -> None:
 
 def test_bank_example_and_simulated_services_work_under_pytest_django() -> None:
     more = str(Path(__file__).with_name("simulated_services.py"))
-    run_pytest(EXAMPLE.parent / "testing/django_bank", "-p", "palm.pytest_plugin", "-c", "pytest.ini", "bank", more)
+    run_pytest(EXAMPLE.parent / "testing/django_bank", "-c", "pytest.ini", "bank", more)
 
 
 def test_explore_works_with_the_django_db_mark(postgres_url: str) -> None:
     url, tests = urlsplit(postgres_url), str(Path(__file__).with_name("marked_tests.py"))
-    options = "-p", "palm.pytest_plugin", "-c", "pytest.ini", tests
+    options = "-c", "pytest.ini", tests
     run_pytest(EXAMPLE.parent / "testing/django_bank", *options, PGPORT=str(url.port), PGUSER=str(url.username))
 
 

@@ -9,22 +9,39 @@ import sys
 from importlib.metadata import entry_points
 from pathlib import Path
 
+from tests.support import forked
+
 ROOT = Path(__file__).parents[2]
 
-# An installed PALM loads its plugin through the entry point, but one that is only on the path does not.
-PLUGIN = [] if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else ["-p", "palm.testing.plugin"]
+# An installed PALM has an entry point for its plugin, but one that is only on the path does not.
+PLUGIN = "palm" if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else "palm.testing.plugin"
 
-PYTEST = "import gc; gc.set_threshold(50_000); import pytest; code = pytest.main(); gc.freeze(); raise SystemExit(code)"
-"""A program that does what `-m pytest` does, without the garbage collections that take a quarter of a short run."""
+PYTEST = f"""
+import gc, os
+import pytest
+
+gc.set_threshold(50_000)
+os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+os.environ["PYTEST_ADDOPTS"] = "-p {PLUGIN} -p no:cacheprovider -W ignore::pytest.PytestAssertRewriteWarning"
+raise SystemExit(pytest.main())
+"""
+"""A program that runs pytest with only PALM's plugin, and without most garbage collections, which take a quarter of a
+short run. The warning would say that PALM was imported before pytest could rewrite its assertions.
+"""
 
 
 def command(folder: Path, line: str, stdin: str = "") -> subprocess.CompletedProcess[str]:
     program, *arguments = shlex.split(line)
-    start = ["-c", PYTEST, *PLUGIN, "-p", "no:cacheprovider"] if program == "pytest" else ["-m", program]
-    return subprocess.run(
-        [sys.executable, *start, *arguments],
+    variables = {
+        "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}",
+        "COLUMNS": "200",
+        # In a new folder, Hypothesis would parse all of PALM again to collect its constants.
+        "HYPOTHESIS_STORAGE_DIRECTORY": str(ROOT / ".hypothesis"),
+    }
+    return forked.run(
+        [sys.executable, *(["-c", PYTEST] if program == "pytest" else ["-m", program]), *arguments],
         cwd=folder,
-        env={**os.environ, "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}", "COLUMNS": "200"},
+        env=os.environ | variables,
         input=stdin,
         capture_output=True,
         text=True,

@@ -107,7 +107,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def output(folder: Path) -> str:
-    return command(folder, "pytest --tb=short").stdout
+    return command(folder, "pytest -p hypothesispytest --tb=short").stdout
 
 
 def replay_of(test: str, output: str) -> str:
@@ -191,5 +191,5 @@ def test_nap(sim):
 
 def test_coverage_includes_the_lines_after_a_function_has_blocked(tmp_path: Path) -> None:
     (tmp_path / "test_nap.py").write_text(SLEEPER)
-    output = command(tmp_path, "pytest --cov=test_nap").stdout
+    output = command(tmp_path, "pytest -p pytest_cov --cov=test_nap").stdout
     assert re.search(r"test_nap.py +\d+ +0 +100%", output), output
