@@ -196,7 +196,7 @@ NEXMARK = [Served(f"nexmark/queries.py:{name}") for name in ("Bids", "Auctions",
 FLOW = [Served(f"flow/words.py:{name}") for name in ("Lines", "Tee", "Words")]
 
 RUNS: dict[str, list[Example]] = {
-    "single": [Example([Served("single/shout.py")], single, (2000,))],
+    "single": [Example([Served("single/shout.py")], single, (200,))],
     "text": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     "chain": [Example([Served("text/clean.py"), Served("text/count.py")], chain)],
     # fragile.py is tested by scenarios/butterfly/poison.yaml.

@@ -7,7 +7,9 @@ import os
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+import tokenize
+from collections.abc import Iterable
+from functools import cache
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -37,22 +39,26 @@ BROAD_EXCEPT = re.compile(r"except(?:\s+\(?(?:.*\W)?(?:Base)?Exception\b[^#]*)?:
 SUPPRESSION_WITHOUT_REASON = re.compile(r"#\s*(?:type:\s*ignore(?:\[[\w, -]+\])?|noqa(?::\s*[A-Z0-9, ]+)?)\s*$")
 
 
-def own_files() -> Iterator[Path]:
-    """Yield the project's own files, without build output, caches, virtual environments or git's files."""
+@cache
+def own_files() -> list[Path]:
+    """Return the project's own files, without build output, caches, virtual environments or git's files."""
+    files = []
     for at, folders, names in os.walk(ROOT):
         folders[:] = sorted(name for name in folders if name == ".ci" or not GENERATED_FOLDER.fullmatch(name))
-        yield from (Path(at, name) for name in sorted(names) if not name.endswith(".pyc") and name != ".git")
+        files += [Path(at, name) for name in sorted(names) if not name.endswith(".pyc") and name != ".git"]
+    return files
 
 
 def python_files(folder: str) -> list[Path]:
-    return [path for path in own_files() if path.suffix == ".py" and path.is_relative_to(ROOT / folder)]
+    prefix = f"{ROOT / folder}/"
+    return [path for path in own_files() if path.suffix == ".py" and str(path).startswith(prefix)]
 
 
 def written_by_hand(path: Path) -> bool:
     return not path.name.endswith("_pb2.py")
 
 
-def matching_lines(pattern: re.Pattern[str], paths: Iterator[Path] | list[Path]) -> list[str]:
+def matching_lines(pattern: re.Pattern[str], paths: Iterable[Path]) -> list[str]:
     """Return `file:line: text` for each line that matches `pattern`, skipping binary files."""
     found = []
     for path in paths:
@@ -97,7 +103,8 @@ def test_sans_io_packages_import_only_the_random_type() -> None:
     """core, ports and runtime get their randomness from the host."""
     wrong = []
     for path in (path for package in SANS_IO_PACKAGES for path in python_files(f"palm/{package}")):
-        for node in ast.walk(ast.parse(path.read_text())):
+        text = path.read_text()
+        for node in ast.walk(ast.parse(text)) if "random" in text else ():
             if isinstance(node, ast.Import) and any(alias.name == "random" for alias in node.names):
                 wrong.append(f"{path.relative_to(ROOT)}:{node.lineno}")
             if isinstance(node, ast.ImportFrom) and node.module == "random":
@@ -124,14 +131,18 @@ def test_types_are_strict() -> None:
     assert linux and checked.returncode == 0, checked.stdout
 
 
+def lacks_docstring(path: Path) -> bool:
+    with path.open() as file:
+        tokens = tokenize.generate_tokens(file.readline)
+        code = (token for token in tokens if token.type not in (tokenize.COMMENT, tokenize.NL))
+        first = next(code)
+        is_docstring = first.string.startswith(('"', 'r"')) and next(code).type == tokenize.NEWLINE
+        return not is_docstring and first.type != tokenize.ENDMARKER
+
+
 def test_modules_begin_with_a_docstring() -> None:
     """Empty modules are exempt."""
-    silent = []
-    for path in filter(written_by_hand, python_files("palm")):
-        tree = ast.parse(path.read_text())
-        if tree.body and ast.get_docstring(tree) is None:
-            silent.append(str(path.relative_to(ROOT)))
-    assert silent == []
+    assert [str(path) for path in python_files("palm") if written_by_hand(path) and lacks_docstring(path)] == []
 
 
 def test_files_hold_no_machine_path_and_no_package_host() -> None:
