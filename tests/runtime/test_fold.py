@@ -336,3 +336,19 @@ def test_batch_folded_in_chunks_has_the_same_outcomes(monkeypatch: pytest.Monkey
         with monkeypatch.context() as patch:
             patch.setattr(type(scene.invoker.executor), "execute", execute)
             assert copy_context().run(scene.outcomes, *batch) == expected
+
+
+@both
+def test_message_after_a_rejected_first_value_starts_a_new_table(
+    kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The function here rejects a bad value on either side. A second bad message still fails."""
+    join = Joins.both
+    monkeypatch.setattr(Joins, "both", lambda self, one, other: join(self, b"", one + other))
+    assert Scene(kind).outcomes({0: b"b0", 1: b"a!", 2: b"a2", 3: b"a3", 4: b"a!"}) == {
+        0: {b"b": (b"b0", 0), b"a": (b"a!", 1)},
+        1: Status.ABSORBED,
+        2: {b"a": (b"a2a3", 2)},
+        3: Status.ABSORBED,
+        4: "both: not that",
+    }

@@ -271,3 +271,28 @@ def test_server_limit_applies_to_each_key() -> None:
         assert list(sim.client().map(numbers * 2, "keys.both", ordered=True)) == [number * 2 for number in numbers]
         [error] = sim.client().map([b"1" * 1200] * 2, "keys.both", errors="yield")
         assert isinstance(error, HandlerFailed) and "over the limit of 2000" in str(error)
+
+
+class Positive(ReduceServer):
+    def key(self, number):
+        return "odd" if int(number) % 2 else "even"
+
+    def add(self, one, other):
+        if (least := min(int(one), int(other))) < 0:
+            raise ValueError(f"negative: {least}")
+        return b"%d" % (int(one) + int(other))
+
+
+class PositiveInChild(Positive):
+    @palm.function(process=True)
+    def add(self, one, other):
+        return super().add(one, other)
+
+
+@pytest.mark.parametrize("server", [Positive, PositiveInChild])
+def test_rejected_first_payload_fails_its_key_and_no_other_message(server) -> None:
+    with simulate(server, name="positive") as sim:
+        results = sim.client().map([-2, 2, 1, 3], "positive.add", returns=int, errors="yield")
+        total, error = sorted(results, key=lambda result: isinstance(result, Exception))
+    assert total == 4 and "key b'even'" in str(error) and "negative: -2" in str(error)
+    assert results.job.ledger.failed == 1 and results.job.ledger.adds_up

@@ -99,6 +99,8 @@ class TreeFold:
         """
         self._every = every
         self._limit_bytes = limit_bytes
+        self._boundaries: set[int] = set()
+        """The messages that start a partial result, because the reduce function rejects a value before them."""
         self._groups = [
             [_Node(PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size(values)))]
             for sequence, values in messages
@@ -125,8 +127,9 @@ class TreeFold:
     def record_results(self, results: Sequence[object]) -> list[tuple[int, object]]:
         """Record one result for each group of values that `rows()` last returned.
 
-        A result of any type other than `bytes` means that the reduce function failed for that group. Returns the
-        sequence number and the error of each message that was found to cause a failure.
+        A result of any type other than `bytes` means that the reduce function failed for that group. None stands
+        for a failure that the first of two values caused. Returns the sequence number and the error of each message
+        that was found to cause a failure.
         """
         outcomes = iter(results)
         failed: list[tuple[int, object]] = []
@@ -147,8 +150,11 @@ class TreeFold:
                 nodes.append(_Node(_parent(group, values), group, group[0].fan_in))
                 continue
             first, *others = group
-            if len(others) == 1 and not others[0].children:
-                failed.append((others[0].partial.first, failures[0]))
+            errors = [failure for failure in failures if failure is not None]
+            if len(others) == 1 and not errors:
+                self._boundaries.add(others[0].partial.first)
+            elif len(others) == 1 and not others[0].children:
+                failed.append((others[0].partial.first, errors[0]))
                 others = []
             elif len(others) == 1:
                 others = list(others[0].children)
@@ -183,6 +189,7 @@ class TreeFold:
         last, partial = group[-1].partial, node.partial
         return (
             last.first + last.count == partial.first
+            and partial.first not in self._boundaries
             and not (self._every and partial.first % self._every == 0)
             and partial.first + partial.count - group[0].partial.first <= MAX_SPAN
         )

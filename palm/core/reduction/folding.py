@@ -165,14 +165,18 @@ class Folding:
         self._limit_bytes = limit_bytes
         self._check = check
 
-    def add(self, messages: Iterable[tuple[int, Sequence[bytes]]]) -> None:
+    def add(self, messages: Iterable[tuple[int, Sequence[bytes]]], *, starts_partial: bool = False) -> None:
         """Add messages, each given as its sequence number and all of its payloads.
 
         If the user's reduce or key function raises an exception, this method raises `UserCodeError` without reading
         further messages. The earlier messages have then been added, and none of the payloads of the last one.
+
+        A key's first payload enters a partial result without passing through the reduce function. If the function
+        later rejects that value, the message at hand does not fail but starts a new partial result, as the first
+        message does if `starts_partial` is set. The key then fails when the partial results are merged.
         """
         key_of, function, limit_bytes = self._key, self._function, self._limit_bytes
-        partial = self.partials[-1] if self.partials else PartialResult(-1)
+        partial = self.partials[-1] if self.partials and not starts_partial else PartialResult(-1)
         values, stop = partial.values, self._stop(partial)
         for sequence, payloads in messages:
             size_bytes = partial.size_bytes
@@ -206,7 +210,12 @@ class Folding:
                 raise
             except BaseException as error:  # anything that user code raises fails these payloads
                 partial.roll_back(replaced, key_count)
-                raise UserCodeError(key) from error
+                if key is None or key not in values or not self._rejects(values[key]) or self._rejects(payload):
+                    raise UserCodeError(key) from error
+                self.add([(sequence, payloads)], starts_partial=True)
+                partial = self.partials[-1]
+                values, stop = partial.values, self._stop(partial)
+                continue
             partial.size_bytes = size_bytes
             if not partial.count:
                 self.partials.append(partial)
@@ -218,6 +227,19 @@ class Folding:
             return 0
         [partial] = self.partials
         return len(partial.values) if partial.first + partial.count == sequence < self._stop(partial) else 0
+
+    def _rejects(self, value: bytes) -> bool:
+        """Return whether the reduce function raises for this value alone, by combining the value with itself.
+
+        This is only evidence after a failure, because some functions reject any two equal values.
+        """
+        try:
+            self._function(value, value)
+        except KeyboardInterrupt:  # as in `add`
+            raise
+        except BaseException:  # only the exception of the original call is reported
+            return True
+        return False
 
     def _stop(self, partial: PartialResult) -> int:
         """Return the first sequence number that is too high for this partial result."""

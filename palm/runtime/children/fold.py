@@ -149,7 +149,14 @@ class FoldInChildren(RunningFold):
             limit_bytes=self._partial_bytes,
         )
         while rows := tree.rows():
-            for sequence, reason in tree.record_results((yield from self._fold_rows(rows))):
+            results = yield from self._fold_rows(rows)
+            for index, row in enumerate(rows):
+                if len(row) == 2 and isinstance(results[index], Failure):
+                    # Find out which value the function rejects, as `Folding.add` does.
+                    earlier, later = yield from self._fold_rows([(value, value) for value in row])
+                    if isinstance(earlier, Failure) and isinstance(later, bytes):
+                        results[index] = None
+            for sequence, reason in tree.record_results(results):
                 self._item_outcomes[position_of[sequence]] = reason
         self._partials = tree.partials
 
