@@ -191,12 +191,10 @@ class Pipe(Generic[T]):
         for _ in range(fate.copies):
             self.in_flight += 1
             self.in_flight_bytes += fate.size
-            if fate.held_by is not None:
+            if self._oldest_hold() is not None:
                 kernel.trace.record(self.src, self.dst, "held", *parts)
                 self._notify_observer("held", kernel.now, parts)
-                fate.held_by._held.append(partial(self._transmit, item, parts, fate.delay, fate))
-            else:
-                self._transmit(item, parts, fate.delay, fate)
+            self._transmit(item, parts, fate.delay, fate)
             if fate.copies > 1:
                 fate.delay += self._displacement(ordinal, fate.delay)
         return True
@@ -228,8 +226,6 @@ class Pipe(Generic[T]):
                 key = self._rule_keys[rule.name] = DrawKey(self._network.kernel.seed, f"{self.name}/{rule.name}")
             if rule.action.apply(fate, key.unit(ordinal)):
                 rule.hits += 1
-                if type(rule.action) is Hold:
-                    fate.held_by = rule
             if fate.lost:
                 return
 
@@ -244,7 +240,15 @@ class Pipe(Generic[T]):
     def _displacement(self, ordinal: int, delay: int) -> int:
         return int(self._key.unit(ordinal | _SECOND_DRAW) * max(2 * delay, _MIN_DISPLACEMENT_NS))
 
+    def _oldest_hold(self) -> Rule | None:
+        """Return the rule that holds this pipe's frames. The oldest has them all, so that they stay in order."""
+        self.path.refresh()
+        return next((rule for rule in self.path.rules if type(rule.action) is Hold), None)
+
     def _transmit(self, item: T, parts: tuple[bytes, ...], delay: int, fate: FrameFate) -> None:
+        if (hold := self._oldest_hold()) is not None:
+            hold._held.append(partial(self._transmit, item, parts, delay, fate))
+            return
         if self.closed:
             return
         kernel = self._network.kernel

@@ -89,7 +89,7 @@ class FrameFate:
     faults.
     """
 
-    __slots__ = ("copies", "delay", "held_by", "lost", "rate", "shuffled", "size")
+    __slots__ = ("copies", "delay", "lost", "rate", "shuffled", "size")
 
     def __init__(self, delay: int, rate: int | None) -> None:
         self.delay = delay
@@ -98,7 +98,6 @@ class FrameFate:
         self.copies = 1
         self.shuffled = False
         self.lost = ""
-        self.held_by: Rule | None = None
 
 
 class Action(Protocol):
@@ -138,7 +137,7 @@ class Hold:
     """A network fault that holds frames back, and releases them in order when the fault ends."""
 
     def apply(self, fate: FrameFate, draw: float) -> bool:
-        return True  # `Pipe.send` stores the frame in the rule
+        return True  # the `Pipe` stores the frame in the rule
 
 
 @dataclass(frozen=True, slots=True)

@@ -151,6 +151,21 @@ def test_held_frames_arrive_in_order_once_the_rule_is_lifted() -> None:
     assert wire.items == [0, 1, 2, 3, 4, 5] and rule.hits == 5 and wire.arrived[0][0] == 1_001_000
 
 
+@pytest.mark.parametrize("lifted_first", [0, 1])
+def test_overlapping_holds_last_until_both_are_lifted(lifted_first: int) -> None:
+    wire, rules = Wire(), []
+    for item in range(2):
+        rules.append(wire.network.add_rule(Ends("a", "b"), Hold()))
+        wire.pipe.send(item, (b"",))
+    wire.network.remove_rule(rules.pop(lifted_first))
+    wire.pipe.send(2, (b"",))
+    wire.kernel.run()
+    assert not wire.arrived
+    wire.network.remove_rule(rules.pop())
+    wire.kernel.run()
+    assert wire.items == [0, 1, 2]
+
+
 @pytest.mark.parametrize(
     ("action", "arrived", "affected"),
     [
