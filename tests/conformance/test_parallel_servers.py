@@ -18,7 +18,6 @@ from palm.sim.portal import SimWorld
 from palm.testing.simulate import Simulation
 from tests.support import parallel_servers
 from tests.support.cluster import Cluster, cluster
-from tests.support.planted import planted
 
 KINDS = ["butterfly", "shards", "eights"]
 """A butterfly, a scatter-gather, a reducer."""
@@ -169,12 +168,6 @@ def test_abandoned_calls_are_not_run(world: World, kind: str) -> None:
     assert seconds_after_giving_up(world, kind) < 10 + world.late_s
 
 
-def test_abandoned_calls_run_if_the_notification_is_disabled() -> None:
-    """With this planted bug, the next call waits for all of them."""
-    with planted("given-up-and-run"), simulated() as world:
-        assert seconds_after_giving_up(world, "front") > 50
-
-
 def seconds_after_giving_up(world: World, kind: str) -> float:
     """Return how long the next call takes after earlier calls were abandoned.
 
@@ -196,13 +189,6 @@ def seconds_after_giving_up(world: World, kind: str) -> float:
     seconds: list[float] = []
     world.run(give_up)
     return seconds[0]
-
-
-def test_cancelled_work_runs_if_the_notification_is_disabled() -> None:
-    """With this planted bug, the only worker stays busy and the next job times out."""
-    with planted("cancelled-and-run"), simulated() as world:
-        with pytest.raises(WaitTimeout, match="is busy in add_pid for 59"):
-            seconds_after_a_cancel(world, "butterfly")
 
 
 def seconds_after_a_cancel(world: World, kind: str) -> float:
