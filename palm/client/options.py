@@ -96,7 +96,7 @@ def check_seconds(name: str, value: float | None) -> float | None:
     except TypeError:  # a string (from an environment variable, say) or a timedelta
         is_valid = False
     if not is_valid:
-        raise BadRequest(f"{name} is {value!r:.80}; it must be a number of seconds above 0, or None")
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a number of seconds above 0 and below 1e9, or None")
     return value
 
 
