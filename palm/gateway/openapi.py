@@ -51,7 +51,7 @@ _SCHEMAS = {
         "properties": {
             "id": _STRING,
             "url": _STRING | {"description": "The path of the task's status"},
-            "warning": _STRING | {"description": "Why the task may never run"},
+            "warning": _STRING | {"description": "Why the task may never run, or ignored query parameters"},
         },
     },
     "Task": {

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 import re
 from contextlib import suppress
 from dataclasses import asdict
 from datetime import datetime
 from difflib import get_close_matches
+from functools import lru_cache
 from http import HTTPStatus
 from typing import Any
 from urllib.parse import quote
@@ -42,6 +44,8 @@ _CONDITIONS = ("expires", "key", "after", "overlap")
 _PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 NO_JOURNAL = "the gateway was started without --journal, so the task is in a file that servers do not read by default"
+
+_warn_once = lru_cache(maxsize=256)(logging.getLogger("palm.gateway").warning)
 
 
 class TaskRoutes:
@@ -96,7 +100,8 @@ class TaskRoutes:
             if id is not None and await self._route_of(id) != parse_route(route):
                 text = f"the id {id!r:.200} belongs to a task for another route: use a new id or Idempotency-Key"
                 raise RequestRejected(HTTPStatus.UNPROCESSABLE_ENTITY, text)
-        return _accepted(request, {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL}))
+        body = {"id": task.id} | ({} if self._client.has_journal else {"warning": NO_JOURNAL})
+        return _accepted(request, body, "id", "delay", "at", "expires", "key", "after", "keep")
 
     async def _route_of(self, id: str) -> Route:
         return await self._client.use_tasks(lambda table: table.route(id))
@@ -112,7 +117,9 @@ class TaskRoutes:
         else:
             with suppress(NoSuchTask):
                 tasks = [await self._client.task(request.query["id"]).info()]
-        return web.json_response(visible_to(request, list(map(as_dict, tasks))))
+        return _respond(
+            request, visible_to(request, list(map(as_dict, tasks))), "id", "state", "server", "function", "limit"
+        )
 
     async def _pause(self, request: web.Request) -> web.Response:
         await self._client.use_tasks(lambda table: table.pause(*_query(request, "target")))
@@ -136,13 +143,13 @@ class TaskRoutes:
             status["detail"] = await self._client.use_tasks(lambda table: table.explain(info))
         elif info.error is None and sum(map(len, results)) <= MAX_INLINE_BYTES:
             status["results"] = list(map(as_json, results))
-        return web.json_response(status)
+        return _respond(request, status, "wait")
 
     async def _result(self, request: web.Request) -> web.StreamResponse:
         with self._memory.reservation() as reservation:
             info, results = await self._wait(request)
             if info.finished_at is None:
-                return _accepted(request, as_dict(info))
+                return _accepted(request, as_dict(info), "wait")
             if info.error is not None:
                 raise RequestRejected(HTTPStatus.GONE, str(info.error)) if info.is_cancelled else info.error
             if not results:
@@ -189,7 +196,7 @@ class TaskRoutes:
                 payload = await read_payload(request, reservation)
             name = request.match_info["name"]
             schedule = await self._client.every(request.query["cron"], route, payload, name=name, **options)
-        return web.json_response(asdict(schedule))
+        return _respond(request, asdict(schedule), "cron", "route", "timezone", "overlap", "keep")
 
     async def _unschedule(self, request: web.Request) -> web.Response:
         _require_call_or_operate(request)
@@ -235,9 +242,25 @@ def _require_call_or_operate(request: web.Request) -> None:
         require_scope(granted_scopes(request), Scope.CALL, f"{request.method} {request.path:.200}")
 
 
-def _accepted(request: web.Request, task: dict[str, Any]) -> web.Response:
+def _accepted(request: web.Request, task: dict[str, Any], *parameters: str) -> web.Response:
     url = _url(request, task["id"])
-    return web.json_response(task | {"url": url}, status=202, headers={"Location": url})
+    return _respond(request, task | {"url": url}, *parameters, status=202, headers={"Location": url})
+
+
+def _respond(
+    request: web.Request, body: Any, *parameters: str, status: int = 200, headers: dict[str, str] | None = None
+) -> web.Response:
+    """Return a JSON response, with a warning if the query has other names than the route's `parameters`.
+
+    Such a request is not refused, because programs written for earlier releases may add parameters of their own.
+    """
+    if unknown := sorted(request.query.keys() - parameters):
+        text = f"ignored unknown query parameters {unknown!a:.200}; expected {', '.join(parameters) or 'none'}"
+        _warn_once(text)
+        headers = (headers or {}) | {"Palm-Warning": text}
+        if isinstance(body, dict):
+            body = {"warning": text} | body
+    return web.json_response(body, status=status, headers=headers)
 
 
 def _url(request: web.Request, id: str) -> str:
