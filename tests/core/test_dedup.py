@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -18,6 +19,19 @@ def test_message_is_new_only_once() -> None:
     assert table.is_running(3) and table.cached_answer(3) is None
     assert table.record_answer(3, b"r", Status.OK)
     assert not table.mark_running(3) and table.cached_answer(3) == Answer(b"r", Status.OK)
+
+
+@pytest.mark.parametrize("items", [range(4, 24), [4, 9, 5], divide(4, 0, 9, 3), divide(4, 0, 9, 20)])
+def test_forgotten_messages_and_parts_can_run_again(items) -> None:
+    """The other messages stay, and only those that were running are reported."""
+    table = DedupTable(HEADER)
+    table.mark_all_running(range(4))
+    table.mark_all_running(items)
+    assert list(table.forget(items)) == list(range(len(items)))
+    assert not table.forget(items) and not table.forget([]) and table.running() == [0, 1, 2, 3]
+    assert len(table.mark_all_running(items)) == len(items)
+    table.record_answer(items[0], b"r", Status.OK)
+    assert list(table.forget(items)) == list(range(1, len(items))) and table.cached_answer(items[0]) is None
 
 
 def test_outcome_is_cached_once() -> None:

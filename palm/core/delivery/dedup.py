@@ -41,6 +41,9 @@ class DedupTable:
 
     The table drops all messages below the client's lowest unfinished sequence number (its watermark). The client's
     limit on unfinished messages therefore also limits the size of the table.
+
+    Each form in which a batch holds consecutive ids has its own index of ranges: `_ranges` for a `range`,
+    `_branch_ranges` for a `BranchRange`, and `_part_ranges` for `PartRanges`.
     """
 
     __slots__ = (

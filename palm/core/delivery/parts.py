@@ -338,6 +338,9 @@ class PartTree(Generic[Value]):
     or been split completely. Parts from different executions of a splitting function are never combined: the first
     complete execution wins.
 
+    Unlike a sink's `PartCollector`, which works across messages, the tree takes a range of one message's parts at once.
+    It also remembers completed splits, so that the client counts a resent part as a duplicate and not as more bytes.
+
     The values must not be lists.
     """
 
