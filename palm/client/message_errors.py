@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any, Sequence
+from typing import Any, Mapping, Sequence
 
+from palm import errors
 from palm.client.dead_letters.file_store import DeadLetter
 from palm.core.client.side_effects import NeverStarted, Repeated
 from palm.core.message import DeadLetterPayload, Failure, Payload, Status
@@ -130,3 +131,15 @@ def with_reduction_key(payload: Payload, key: bytes | None) -> Payload:
         return payload
     failure = payload if isinstance(payload, Failure) else decode_failure(payload)
     return failure._replace(text=f"{failure.text} (the result of a reduction for key {key!r:.200})")
+
+
+def rebuild_error(class_name: str, text: str, attributes: Mapping[str, Any]) -> PalmError:
+    """Rebuild an error that a task or a named job has stored. An unknown class, written by a later release, becomes
+    `MessageFailed`.
+    """
+    error_class = getattr(errors, class_name, None)
+    if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):
+        error_class = MessageFailed
+    error: PalmError = error_class.__new__(error_class, text)
+    vars(error).update(attributes)
+    return error

@@ -69,14 +69,6 @@ class DeterminismResult:
     difference: Difference | None
 
 
-def check_determinism(path: str | Path, seed: int) -> DeterminismResult:
-    """Run one seed of a scenario file in two processes, and compare the two event traces. Raises HarnessError if the
-    processes cannot run the scenario.
-    """
-    with DeterminismChecker() as checker:
-        return checker.compare(path, seed)
-
-
 class DeterminismChecker:
     """A reusable pair of child processes (`palm.lab.trace_logger`) that run the same simulation for comparison.
 

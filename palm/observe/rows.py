@@ -32,10 +32,6 @@ class Rows(Generic[Row]):
                 fields[index] = string_ids.setdefault(fields[index], len(string_ids))
             self._numbers.extend(fields)
 
-    @property
-    def bytes(self) -> int:
-        return len(self._numbers) * self._numbers.itemsize
-
     def __len__(self) -> int:
         return len(self._numbers) // self._width
 

@@ -10,6 +10,8 @@ import json
 import math
 from typing import Any, Mapping, NamedTuple, Sequence
 
+from palm.core.text.printable import encodable
+
 MAX_TEXT_LENGTH = 2_000
 MAX_TOTAL_TEXT_LENGTH = 60_000
 """The limit on the combined length of the descriptions of all jobs in a client's record. The size of the record is
@@ -175,7 +177,7 @@ def _route_counts(counts: Any) -> RouteCounts:
 
 def _clean_text(value: object) -> str:
     """Truncate a text field and escape lone surrogates, which JSON allows but UTF-8 cannot encode."""
-    return str(value)[:MAX_TEXT_LENGTH].encode(errors="backslashreplace").decode()
+    return encodable(str(value)[:MAX_TEXT_LENGTH])
 
 
 def _checked_count(value: Any) -> int:

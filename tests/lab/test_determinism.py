@@ -11,7 +11,7 @@ import pytest
 
 from palm.cli.main import main
 from palm.errors import HarnessError
-from palm.lab.determinism import DeterminismChecker, check_determinism
+from palm.lab.determinism import DeterminismChecker
 from palm.lab.trace_logger import Inspection, TraceLogger, stable_repr
 
 SERVERS = """
@@ -131,8 +131,8 @@ def test_file_that_cannot_run_is_an_error(folder: Path) -> None:
     """Two runs that fail in the same way prove nothing."""
     path = scenario(folder, "address")
     (folder / "words.py").write_text(f"{SERVERS}\nraise RuntimeError('broken')")
-    with pytest.raises(HarnessError, match="both runs of seed 7 failed: .*broken"):
-        check_determinism(path, 7)
+    with pytest.raises(HarnessError, match="both runs of seed 7 failed: .*broken"), DeterminismChecker() as checker:
+        checker.compare(path, 7)
 
 
 def test_guard_traces_both_arguments_of_a_reducer() -> None:

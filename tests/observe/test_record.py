@@ -75,7 +75,7 @@ def test_a_recording_takes_less_memory_than_its_file() -> None:
     assert list(one.sent) == sent and len(one.sent) == 999
     assert [each.function for each in one.handled][:3] == ["f0", "f1", "f0"]
     assert isinstance(one.sent, Rows) and isinstance(one.handled, Rows)
-    assert one.sent.bytes + one.handled.bytes < len(line)
+    assert len(bytes(one.sent._numbers)) + len(bytes(one.handled._numbers)) < len(line)
 
 
 def test_an_invalid_file_is_rejected_with_its_line_number() -> None:

@@ -24,6 +24,7 @@ from palm.client.durable.connector import Batch, RecordBatch
 from palm.client.durable.job_types import JobTypes
 from palm.client.durable.row_values import as_text
 from palm.client.durable.unreadable import Unreadable
+from palm.core.text.printable import encodable
 from palm.errors import BadRequest, ConnectorError, JobChanged
 from palm.wire.column_types import Field
 from palm.wire.source_record import Record
@@ -135,7 +136,7 @@ class FileSource:
             )
             origins.update(self._origins(len(payloads)))
             payloads += records
-            ids += [_printable(self._current.file)] if is_whole else []
+            ids += [encodable(self._current.file)] if is_whole else []
             free_bytes -= size
             if free_bytes <= 0 or len(payloads) >= BATCH_RECORDS:
                 break
@@ -166,7 +167,7 @@ class FileSource:
 
     def _origins(self, first_index: int) -> Iterator[tuple[int, Record]]:
         """Yield the entries of `RecordBatch.records` for the records that were read last."""
-        name = _printable(self._current.file)
+        name = encodable(self._current.file)
         return ((first_index + index, Record(file=name, line=line)) for index, line in self._line_jumps.items())
 
     def _as_chunk(self, records: list[bytes | Unreadable]) -> list[bytes | Unreadable]:
@@ -295,7 +296,3 @@ def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:
     for file in files:
         checksum = zlib.crc32(ascii((file.name, file.size)).encode(), checksum)
     return checksum
-
-
-def _printable(name: str) -> str:
-    return name.encode(errors="backslashreplace").decode()

@@ -15,8 +15,10 @@ from palm import errors
 from palm.client.durable.progress import Ending, Inputs
 from palm.client.durable.source_records import Records, select_records
 from palm.client.durable.unreadable import Unreadable
+from palm.client.message_errors import rebuild_error
 from palm.client.payloads import encoded_payload
-from palm.errors import DeadLettered, DeadlineExpired, MessageFailed, PalmError, PayloadTooLarge
+from palm.core.text.printable import encodable
+from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarge
 from palm.ports.journal import Transaction
 from palm.wire.declared import StringForm
 from palm.wire.payloads import form_of_value
@@ -181,13 +183,7 @@ def pack_error(error: PalmError) -> bytes:
 
 
 def unpack_error(data: bytes) -> PalmError:
-    name, text, attributes = unpack(data)
-    error_class: Any = getattr(errors, name, None)
-    if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):  # written by a later release
-        error_class = MessageFailed
-    error: PalmError = error_class.__new__(error_class, text)
-    vars(error).update(attributes)
-    return error
+    return rebuild_error(*unpack(data))
 
 
 def ledger_column_for(error: PalmError) -> str:
@@ -199,4 +195,4 @@ def ledger_column_for(error: PalmError) -> str:
 
 def escape_for_storage(text: str) -> str:
     """Escape the characters that a database cannot store."""
-    return text.encode(errors="backslashreplace").decode().replace("\0", "\\0")
+    return encodable(text).replace("\0", "\\0")

@@ -11,10 +11,11 @@ from typing import Any, Callable, NamedTuple
 
 from palm import errors
 from palm.client.dead_letters.file_store import route_as_json
+from palm.client.message_errors import rebuild_error
 from palm.client.tasks.states import TaskState
 from palm.core.route import Route, RouteText, parse_route
 from palm.core.text.names import check_name
-from palm.errors import MessageFailed, PalmError
+from palm.errors import PalmError
 from palm.runtime.client.route_text import route_text
 from palm.wire.failure import shorten
 
@@ -177,12 +178,7 @@ def decode_error(text: str) -> PalmError:
 
 
 def _error_from(fields: dict[str, Any]) -> PalmError:
-    error_class = getattr(errors, fields.pop("error"), None)
-    if not (isinstance(error_class, type) and issubclass(error_class, PalmError)):
-        error_class = MessageFailed
-    error: PalmError = error_class.__new__(error_class, fields.pop("detail"))
-    vars(error).update(fields)
-    return error
+    return rebuild_error(fields.pop("error"), fields.pop("detail"), fields)
 
 
 def _error_fields(error: PalmError) -> dict[str, Any]:

@@ -25,3 +25,8 @@ def one_line(text: object) -> str:
 def printable_lines(text: object) -> str:
     """Escape control characters, but keep newlines and tabs."""
     return printable(str(text).replace("\r\n", "\n"), keep="\n\t")
+
+
+def encodable(text: str) -> str:
+    """Escape lone surrogates, which file names and text from user code may contain but UTF-8 cannot encode."""
+    return text.encode(errors="backslashreplace").decode()

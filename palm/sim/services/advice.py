@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import sys
-from types import FrameType
-
 from palm.sim.services.service import Directory
 from palm.sim.user_code.refusals import DATABASE, NO_NETWORK, POSTGRES
+from palm.sim.user_code.user_files import calling_packages
 
 _KINDS_BY_CLIENT = {
     **dict.fromkeys(("aiohttp", "http", "httpcore", "httpx", "requests", "urllib", "urllib3"), "http"),
@@ -22,7 +20,8 @@ def no_service_at(host: str, port: int, directory: Directory | None) -> str:
     """Return the error message for connecting to an address where no simulated service listens, with advice that
     depends on the client library in use.
     """
-    kind = _calling_client() or _KINDS_BY_PORT.get(port)
+    client_kinds = (_KINDS_BY_CLIENT[package] for package in calling_packages() if package in _KINDS_BY_CLIENT)
+    kind = next(client_kinds, _KINDS_BY_PORT.get(port))
     if kind in ("sql", "postgres"):
         return DATABASE if kind == "sql" else POSTGRES
     known = [] if directory is None else [service.name for service in directory.services.values()]
@@ -44,13 +43,3 @@ def no_service_at(host: str, port: int, directory: Directory | None) -> str:
         f"{problem}; add `{call}` to the test, or the service to `world.services` in the scenario file; "
         "or put the outside world behind a server of its own"
     )
-
-
-def _calling_client() -> str | None:
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package in _KINDS_BY_CLIENT:
-            return _KINDS_BY_CLIENT[package]
-        frame = frame.f_back
-    return None

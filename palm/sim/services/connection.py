@@ -8,13 +8,13 @@ import sys
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from types import FrameType
 
 from palm.sim.draws import DrawKey, Uniform
 from palm.sim.services.service import Request, Service
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, Effect, LoseReply, Refuse, current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
+from palm.sim.user_code.user_files import calling_packages
 
 LATENCY = Uniform(100_000, 1_000_000)
 """The distribution of the one-way latency (ns) between user code and a simulated service."""
@@ -209,11 +209,4 @@ def _refusal() -> Exception:
     returns httpcore's own `ConnectError`.
     """
     error = _error(errno.ECONNREFUSED)
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
-        package = frame.f_globals.get("__name__", "").partition(".")[0]
-        if package == "httpcore":
-            refused: Exception = sys.modules[package].ConnectError(error)
-            return refused
-        frame = frame.f_back
-    return error
+    return sys.modules["httpcore"].ConnectError(error) if "httpcore" in calling_packages() else error

@@ -21,6 +21,11 @@ def package_of(kind: type) -> str:
     return str(kind.__module__).partition(".")[0]
 
 
+def calling_packages() -> list[str]:
+    """Return the top-level package of each frame on the caller's stack, innermost first."""
+    return [frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in traceback.walk_stack(sys._getframe())]
+
+
 def is_palm_file(file: str) -> bool:
     return file.startswith(_PALM)
 
