@@ -85,6 +85,9 @@ class Parent(Protocol):
         ...
 
 
+MarkCallback = Callable[[str, Header | None, int], None]
+"""Receives the name that user code passed to `self.mark`, and the current message's header and sequence number."""
+
 CallEnded = Callable[[Sequence[Any], int], None]
 """Called when a concurrent call has finished, with one outcome per message and the call's run time (ns)."""
 

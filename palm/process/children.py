@@ -19,7 +19,7 @@ from palm.net.children.process import ChildProcess
 from palm.net.children.python import PythonAdapter
 from palm.net.client_world import NetWorld
 from palm.observe.machine import thread_limit_env
-from palm.ports.child import Child, ChildConfig, Parent
+from palm.ports.child import Child, ChildConfig, MarkCallback, Parent
 from palm.process.options import ServerOptions
 from palm.process.palm_command import environment
 from palm.process.parent import PARENT
@@ -27,7 +27,7 @@ from palm.process.program import Program
 from palm.process.stopping import SIGNALS
 from palm.process.user_errors import make_server
 from palm.runtime.user_code.declarations.options import options_of
-from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
+from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.server.answers import execute_request
 
 log = logging.getLogger("palm.server")
@@ -41,9 +41,12 @@ def set_db_attribute(server: object, db: str) -> None:
         object.__setattr__(server, "db", db)
 
 
-def process_context(options: ServerOptions) -> ProcessContext:
+def process_context(
+    options: ServerOptions, on_mark: MarkCallback = lambda name, header, sequence: None
+) -> ProcessContext:
     settings = options.etcd_settings()
     return ProcessContext(
+        options.name,
         lambda name: NetWorld(
             settings,
             cluster=options.namespace,
@@ -51,6 +54,7 @@ def process_context(options: ServerOptions) -> ProcessContext:
             log=log.info,
             on_behalf=options.name,
         ),
+        on_mark,
         options.namespace,
         options.journal,
     )
@@ -94,10 +98,7 @@ def run_as_child(run: Callable[[Program, Callable[[Callable[[], object]], int]],
     def make(server_class: Callable[[], object]) -> object:
         server = make_server(server_class)
         set_db_attribute(server, options.db)
-        context = process_context(options)
-        context.server = options.name
-        context.marks = bind_marks(partial(child.channel.send_event, "marked"))
-        bind(server, context)
+        bind(server, process_context(options, partial(child.channel.send_event, "marked")))
         return server
 
     try:

@@ -15,7 +15,7 @@ import signal
 import sys
 import threading
 from contextlib import suppress
-from typing import NoReturn
+from typing import Callable, NoReturn
 
 import msgspec
 
@@ -161,8 +161,8 @@ def _supervise_successor() -> int:
     if state.python_path is not None:
         environment["PYTHONPATH"] = state.python_path
 
-    def adopt() -> Worker:
-        worker = Worker(state.pid, Channel(state.fd), lambda: _wait_for(state.pid))
+    def adopt(on_change: Callable[[], None]) -> Worker:
+        worker = Worker(state.pid, Channel(state.fd), lambda: _wait_for(state.pid), on_change)
         worker.server, worker.is_ready, worker.is_healthy = state.server, True, True
         return worker
 

@@ -22,7 +22,7 @@ from palm.ports.child import ChildConfig, Parent
 from palm.real.host import CallPadding
 from palm.real.mark_faults import MarkFaults
 from palm.runtime.user_code.loading.packages import enter_package
-from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
+from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.scenario.actions.processes import MarkFault
 from palm.sim.history import Entry, EntryKind
 from palm.sim.user_code.server_files import as_script
@@ -87,9 +87,10 @@ def _main() -> int:
     def make() -> object:
         server = class_of(settings.file, settings.class_name)()
         context = ProcessContext(
-            lambda name: NetWorld(settings.registry, cluster="palm", name=name, log=lambda text: None)
+            settings.server,
+            lambda name: NetWorld(settings.registry, cluster="palm", name=name, log=lambda text: None),
+            marked,
         )
-        context.server, context.marks = settings.server, bind_marks(marked)
         bind(server, context)
         return server
 

@@ -10,7 +10,6 @@ from palm.errors import RegistryError
 from palm.real.agent import Agent
 from palm.real.config import ClientSpec, clients_on
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.security.membership import Membership
 from palm.scenario.checks.evaluate import jobs_with_checked_results
 from palm.scenario.jobs import JobBlock
 from palm.scenario.run.job_load import JobLoad
@@ -64,7 +63,7 @@ class ClientProcess:
                 ttl_s=lease.ttl_ns // 1_000_000_000,
                 renew=lease.renew_ns,
                 instrument=agent.with_recorder(instrument),
-                membership=Membership(host, "palm") if agent.scenario.can_be_secure else None,
+                can_be_secure=agent.scenario.can_be_secure,
             )
             try:
                 await engine.start()

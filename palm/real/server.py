@@ -22,7 +22,6 @@ from palm.real.host import CallPadding
 from palm.real.mark_faults import MarkFaults
 from palm.real.program import Program
 from palm.runtime.client.world import ClientWorld
-from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.envelope import CURRENT
@@ -69,7 +68,8 @@ class ServerProcess:
         self._arm_mark_faults()
         storage = self._open_disk() if block.memory == "durable" else None
         host = agent.host(Peer(config.peers[0]), port=0 if block.port is None else block.port + config.index)
-        context = ProcessContext(self._nested_world)
+        instrument = agent.with_recorder(ServerInstrument(agent.outbox, config.server, config.name, config.peers[0]))
+        context = ProcessContext(config.server, self._nested_world, instrument.marks)
         instance = self._instance = ServerInstance(
             host,
             config.server,
@@ -81,14 +81,14 @@ class ServerProcess:
                 pid=os.getpid(),
                 **options,
             ),
-            instrument=agent.with_recorder(ServerInstrument(agent.outbox, config.server, config.name, config.peers[0])),
+            instrument=instrument,
             storage=storage,
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
             on_retire=self._start_drain,
             context=context,
             start_child=self._child_starter(context),
-            secure_listener=SecureListener(host, host.transport, "palm") if agent.scenario.can_be_secure else None,
+            guarded_transport=host.transport if agent.scenario.can_be_secure else None,
         )
         bind(server, context)
         agent.directories.append(instance.directory)
@@ -131,7 +131,7 @@ class ServerProcess:
             on_entry = MarkFaults(faults, submit=self._loop.call_soon_threadsafe, die=self._die).on_entry
             # Skip `self.mark` calls that a child process reports, which have no current message here. The child has
             # already injected the faults for those calls.
-            agent.outbox.notice = lambda entry: None if CURRENT.get() is None else on_entry(entry)
+            agent.outbox.listeners.append(lambda entry: None if CURRENT.get() is None else on_entry(entry))
 
     def _die(self) -> None:
         """Flush the event log, then kill this process with SIGKILL."""
@@ -165,9 +165,7 @@ class ServerProcess:
 
     async def _drain(self) -> None:
         self._agent.channel.send(draining=True)
-        while self._instance is None or not (
-            self._instance.registration is not None and self._instance.registration.registrations
-        ):
+        while self._instance is None or not self._instance.registration.registrations:
             await asyncio.sleep(0.05)  # if it is still starting, drain once it has registered
         await self._instance.drain()
         await self._instance.aclose()

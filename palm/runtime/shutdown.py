@@ -43,10 +43,7 @@ MAX_LINGER_NS = 3_000_000_000
 
 
 class Shutdown:
-    """Shuts down one server instance gracefully.
-
-    The `election` callback returns the instance's `Election`, or None if the instance is not registered yet.
-    """
+    """Shuts down one server instance gracefully."""
 
     def __init__(
         self,
@@ -56,8 +53,7 @@ class Shutdown:
         store: StoreNode,
         store_io: StoreIO,
         handover: StoreHandover,
-        *,
-        election: Callable[[], Election | None],
+        election: Election,
         warn: Callable[[str], None],
     ) -> None:
         self.is_drained = False
@@ -83,8 +79,7 @@ class Shutdown:
         True.
         """
         host = self._host
-        if (election := self._election()) is not None:
-            election.retire()
+        self._election.retire()
         if record is not None:
             record.mark_draining()
             await self.run_request(record.write())
@@ -99,11 +94,10 @@ class Shutdown:
                     break
                 must_lead = isinstance(self._node, ButterflyNode) and self._node.must_keep_leading
                 should_resign = host.now() >= started_at + HANDOVER_TIMEOUT_NS and not must_lead
-                if should_resign and (election := self._election()) is not None and election.is_leader:
-                    await self.run_request(self._resign(election))
+                if should_resign and self._election.is_leader:
+                    await self.run_request(self._resign())
             await host.sleep(POLL_INTERVAL_NS)
-        if (election := self._election()) is not None:
-            await self.run_request(self._resign(election))
+        await self.run_request(self._resign())
         if not await self._handover.wait(until):
             self._warn(
                 f"{self._server_node.server} exits before another instance has a replica of its store (raise --drain)"
@@ -143,7 +137,7 @@ class Shutdown:
         task.cancel()
         self._request_time_left_ns -= self._host.now() - started_at
 
-    async def _resign(self, election: Election) -> None:
+    async def _resign(self) -> None:
         """Give up the leadership. If this instance has the last copy of the key-value store, first record in the
         registry that the data will be lost.
         """
@@ -156,4 +150,4 @@ class Shutdown:
             term = self._store.leadership.term
             self._driver.post_now(Deposed())
             await self._store_io.close_record(last, term)
-        await election.resign()
+        await self._election.resign()

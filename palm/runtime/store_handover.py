@@ -33,12 +33,14 @@ class StoreHandover:
     still needed.
     """
 
-    def __init__(self, host: Host, cluster: str, server: str, store: StoreNode) -> None:
+    def __init__(
+        self, host: Host, cluster: str, server: str, store: StoreNode, expect_successor: Callable[[], bool]
+    ) -> None:
         self._host = host
         self._key = store_key(cluster, server)
         self._instances_prefix = instances_prefix(cluster, server)
         self._store = store
-        self.expect_successor: Callable[[], bool] = lambda: False
+        self._expect_successor = expect_successor
         """A callback that requests a replacement instance, and returns whether one is being started. The callback may
         be called many times.
         """
@@ -47,7 +49,7 @@ class StoreHandover:
         """Return whether this instance holds the only copy of an in-memory store, and a new instance is being started
         to take over the data.
         """
-        return self._store.closing_record() is not None and self.expect_successor()
+        return self._store.closing_record() is not None and self._expect_successor()
 
     async def other_instances(self) -> list[Instance] | None:
         """Return the other instances of this server that are not shutting down, or None if the registry is
@@ -81,7 +83,7 @@ class StoreHandover:
         others = await self.other_instances()
         if others is None or {instance.peer for instance in others} & {member.peer for member in record.members}:
             return False
-        return bool(others) or self.expect_successor()
+        return bool(others) or self._expect_successor()
 
     async def _read(self, prefix: str) -> Listing | None:
         listing: Listing | None = None

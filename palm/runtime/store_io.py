@@ -34,9 +34,8 @@ store.
 class StoreIO:
     """Performs the registry and disk operations that a `StoreNode` requests, and posts the results as events.
 
-    `key` is the registry key that lists the store's replicas. `leader_key` is the registry key used for the server's
-    leader election. The `post_now` callback passes an event to the state machine immediately, and is used to report
-    that a disk write has finished.
+    `key` is the registry key that lists the store's replicas. The `post_now` callback passes an event to the state
+    machine immediately, and is used to report that a disk write has finished.
     """
 
     def __init__(
@@ -46,8 +45,9 @@ class StoreIO:
         post: Callable[[Event], None],
         *,
         post_now: Callable[[Event], None],
-        election: Callable[[], Election | None],
+        election: Election,
         storage: Storage | None = None,
+        on_replicas_written: Callable[[], None] = lambda: None,
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
     ) -> None:
@@ -64,7 +64,7 @@ class StoreIO:
         if that record does not exist.
         """
         self._tasks: list[Task] = []
-        self.on_replicas_written: Callable[[], None] = lambda: None
+        self._on_replicas_written = on_replicas_written
         """Called each time that this instance, as the store's primary, has written the list of replicas to the
         registry. The callback runs only if the list includes this instance's own replica.
         """
@@ -130,8 +130,7 @@ class StoreIO:
         if stored is not None and record is None:
             self._log(f"{self.key} is not a valid store record; ignoring it")
         self._revision = revision
-        election = self._election()
-        assert election is not None, "only a leader looks up the record"
+        election = self._election
         registry_lost_data = revision < election.term_record.loss_revision
         registry_just_started = age_ms(election.leader.lease, self._host.wall() // 1_000_000) < YOUNG_REGISTRY_MS
         self._post(
@@ -150,7 +149,7 @@ class StoreIO:
             await self._host.sleep(RETRY_DELAY_NS)
         else:
             self._revision = revision
-            self.on_replicas_written()
+            self._on_replicas_written()
         self._post(ReplicaSetWritten(effect.term, effect.record, revision))
 
     async def _write(self, record: StoreRecord, term: int, revision: int) -> Revision | None:
@@ -158,8 +157,8 @@ class StoreIO:
         instance is no longer the leader in `term`, or if the list has changed since `revision`.
         """
         is_unchanged = Compare(key=self.key, target="mod", value=revision)
-        election = self._election()
-        if election is None or election.leader.term != term:
+        election = self._election
+        if election.leader.term != term:
             return None
         is_leader = Compare(key=election.key, target="create", value=election.leader.created)
         answer = await self._host.registry.transact(

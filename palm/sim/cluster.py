@@ -18,13 +18,12 @@ from palm.ports.child import ChildConfig, Parent
 from palm.runtime.children.server import ChildServer
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import ClientWorld
+from palm.runtime.polling import wait_until
 from palm.runtime.registry.registration import LEASE_TTL_S, RENEW_INTERVAL_NS
-from palm.runtime.security.membership import Membership
-from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import InstanceSettings, ServerInstance
 from palm.runtime.user_code.declarations.functions import Function, default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.lifecycle.hooks import lifecycle_of
-from palm.runtime.user_code.process_context import ProcessContext, bind, bind_marks
+from palm.runtime.user_code.process_context import ProcessContext, bind
 from palm.sim.draws import ZERO, Distribution, DrawKey
 from palm.sim.history import EntryKind
 from palm.sim.host import Host
@@ -153,19 +152,26 @@ class Cluster:
         registry: RegistryShape = RegistryShape(),
         can_be_secure: bool = False,
         start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None,
+        trace: Callable[[str], None] | None = None,
     ) -> None:
-        self.world = World(seed, registry_members=registry.members)
-        self.world.kernel.on_stop = sandbox.restore_test_globals
+        etcd = ObservedEtcd(
+            instances_prefix(namespace),
+            self._on_registry_change,
+            progress_interval=registry.progress_ns or PROGRESS_INTERVAL_NS,
+        )
+        self.world = World(
+            seed,
+            registry_members=registry.members,
+            etcd=etcd,
+            on_watch=self._on_watch_events,
+            on_stop=sandbox.restore_test_globals,
+            trace=trace,
+        )
         self.can_be_secure = can_be_secure
         """Whether each new process queries the registry to find out if the cluster requires encrypted connections.
         Processes in production make this query too. Checking for encryption adds one registry watch per process.
         """
         self._credentials = registry.set_up(self.world.registry)
-        self.world.registry.etcd = ObservedEtcd(
-            instances_prefix(namespace),
-            self._on_registry_change,
-            progress_interval=registry.progress_ns or PROGRESS_INTERVAL_NS,
-        )
         self.recorder = Recorder(self.world.kernel)
         self.instances: dict[str, list[SimInstance]] = {}
         self.engines: dict[str, ClientEngine] = {}
@@ -201,7 +207,6 @@ class Cluster:
         self.disks: dict[str, Disk] = {}
         """The simulated disks of the instances that persist their data, by instance name."""
         self._by_label: dict[str, SimInstance] = {}
-        self.world.registry.on_watch = self._on_watch_events
 
     @property
     def registry(self) -> RegistryServer:
@@ -281,14 +286,15 @@ class Cluster:
             host.crash()
             return
         peer = host.transport.peer
-        context = ProcessContext(lambda name: self.client_world(f"{instance.name}/{name}", host, spec.name))
-        instance.context = context
+        instrument = ServerInstrument(self.recorder, spec.name, instance.name, peer)
+        context = instance.context = ProcessContext(
+            spec.name, partial(self._nested_world, host, spec.name), instrument.marks
+        )
         functions = functions_of(server, spec.functions or default_function_names(server))
         host.stacks.at_close(lambda: None if host.state.exits_cleanly else disable_finalizers(server))
         self._by_peer[peer] = instance
         disk = self.disks.setdefault(instance.name, Disk()) if spec.durable else None
-        if disk is not None:
-            disk.on_commit = partial(self._record, EntryKind.COMMITTING, instance, peer)
+        on_commit = partial(self._record, EntryKind.COMMITTING, instance, peer)
         self._by_label[host.label] = instance
         serving = instance.serving = ServerInstance(
             host,
@@ -301,14 +307,14 @@ class Cluster:
                 traits=traits_of(server),
                 **spec.options,
             ),
-            instrument=ServerInstrument(self.recorder, spec.name, instance.name, peer),
-            storage=None if disk is None else SimStorage(host, disk),
+            instrument=instrument,
+            storage=None if disk is None else SimStorage(host, disk, on_commit),
             lifecycle=lifecycle_of(server),
             hooks={name: self.wrap(instance.name, hook) for name, hook in hooks_of(server).items()},
             on_retire=lambda: self.drain(instance),
             context=context,
             start_child=partial(self._start_child, instance, host),
-            secure_listener=SecureListener(host, host.transport, self.namespace) if self.can_be_secure else None,
+            guarded_transport=host.transport if self.can_be_secure else None,
         )
         bind(server, context)
         self.on_context(context)
@@ -327,8 +333,7 @@ class Cluster:
 
         def make() -> tuple[object, ChildServer]:
             server = _construct_server(instance.make or spec.make, UserEnvironment(child, "init"))
-            context = ProcessContext(lambda name: self.client_world(f"{child.name}/{name}", child, spec.name))
-            context.server, context.marks = spec.name, bind_marks(parent.on_marked)
+            context = ProcessContext(spec.name, partial(self._nested_world, child, spec.name), parent.on_marked)
             bind(server, context)
             self.on_context(context)
             ring = None if instance.serving is None else instance.serving.ring
@@ -387,8 +392,8 @@ class Cluster:
             host.spawn(self._drain(host, serving, then), "drain")
 
     async def _drain(self, host: Host, serving: ServerInstance, then: Callable[[], None]) -> None:
-        while serving.registration is None or not serving.registration.registrations:
-            await host.sleep(POLL_INTERVAL_NS)  # a process that is still starting drains once it is serving
+        # A process that is still starting drains once it is serving.
+        await wait_until(host, lambda: serving.registration.registrations, POLL_INTERVAL_NS)
         context = self._by_peer[host.transport.peer].context
         assert context is not None, "it is created with the server object"
         await context.drain(host, serving.drain, serving.settings.drain_s)
@@ -476,20 +481,13 @@ class Cluster:
 
     # -- clients ------------------------------------------------------------------------------------------------------
 
-    def client_world(self, name: str, within: Host, server: str) -> ClientWorld:
+    def _nested_world(self, within: Host, server: str, name: str) -> ClientWorld:
         """Return the simulated clock, network and registry for a client that is created by a server's own code.
 
         The argument `within` is the simulated server process that creates the client, and `server` is the name of the
         server.
         """
-        return SimWorld(self, name, within.machine, within, server)
-
-    def membership(self, host: Host) -> Membership | None:
-        """Return an object that tracks which peers may join a secure cluster, for a client in the process `host`.
-
-        The result is None if this simulation does not support secure mode.
-        """
-        return Membership(host, self.namespace) if self.can_be_secure else None
+        return SimWorld(self, f"{within.name}/{name}", within.machine, within, server)
 
     def client_host(self, name: str, machine: str, costs: Costs = FREE) -> Host:
         for callback in self.on_new_client:
@@ -516,7 +514,7 @@ class Cluster:
             ttl_s=self._ttl_s,
             renew=self._renew,
             instrument=instrument,
-            membership=self.membership(host),
+            can_be_secure=self.can_be_secure,
         )
 
         async def begin() -> None:

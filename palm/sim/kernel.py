@@ -72,13 +72,13 @@ class Timer(Struct, eq=False):
 class Trace:
     """A rolling hash of everything observable in a run. Two runs with the same seed must have the same hash."""
 
-    __slots__ = ("_hash", "_kernel", "records", "sink")
+    __slots__ = ("_hash", "_kernel", "records", "_sink")
 
-    def __init__(self, kernel: Kernel) -> None:
+    def __init__(self, kernel: Kernel, sink: Callable[[str], None] | None) -> None:
         self._kernel = kernel
         self._hash = blake2b(digest_size=16)
         self.records = 0
-        self.sink: Callable[[str], None] | None = None
+        self._sink = sink
         """An optional callback that receives each record as one line of JSON, without a newline."""
 
     def record(self, src: str, dst: str, fate: str, *parts: bytes) -> None:
@@ -93,10 +93,10 @@ class Trace:
         self._hash.update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {len(content)}\n".encode())
         self._hash.update(content)
         self.records += 1
-        if self.sink is not None:
+        if self._sink is not None:
             shown = data[:_MAX_SHOWN_BYTES].hex()
             line = {"at": self._kernel.now, "from": src, "to": dst, "fate": fate, "bytes": size, "frame": shown}
-            self.sink(json.dumps({**line, "hash": self.hexdigest()[:16]}))
+            self._sink(json.dumps({**line, "hash": self.hexdigest()[:16]}))
 
     def hexdigest(self) -> str:
         """The hash of the run so far."""
@@ -143,11 +143,10 @@ class Scheduler(Protocol):
 class Future(Generic[T]):
     """A result that any number of coroutines can await. If the result is set twice, the first value is kept."""
 
-    __slots__ = ("_error", "_then", "_value", "_waiters", "done")
+    __slots__ = ("_error", "_value", "_waiters", "done")
 
     def __init__(self) -> None:
         self.done = False
-        self._then: Callable[[T], None] | None = None
         self._value: T | None = None
         self._error: BaseException | None = None
         self._waiters: list[Task] = []
@@ -157,14 +156,6 @@ class Future(Generic[T]):
         if not self.done:
             self._value = value
             self._finish()
-            if self._then is not None:
-                self._then(value)
-
-    def then(self, callback: Callable[[T], None]) -> None:
-        """Register a single callback, which `set` calls synchronously with the value. The callback is not called if the
-        future fails.
-        """
-        self._then = callback
 
     def fail(self, error: BaseException) -> None:
         """Complete the future with `error`, which is raised in every coroutine that awaits the future."""
@@ -299,7 +290,10 @@ class Kernel:
     coroutine has raised, every call of `run` or `run_until` raises a HarnessError caused by the original exception.
     """
 
-    def __init__(self, seed: int) -> None:
+    def __init__(
+        self, seed: int, on_stop: Callable[[], None] = lambda: None, trace: Callable[[str], None] | None = None
+    ) -> None:
+        """`trace` receives each record of the run's `Trace` as a line of JSON."""
         self.seed = seed
         self.environment = simpy.Environment(0)
         """The simpy environment, for tests that add their own simpy models. PALM itself schedules events only through
@@ -309,11 +303,11 @@ class Kernel:
         """The current simulated time (ns). The time is an attribute and not a property because it is read several times
         per event.
         """
-        self.trace = Trace(self)
+        self.trace = Trace(self, trace)
         self.events = 0
         """The number of callbacks and simpy events that have run."""
         self.running = False
-        self.on_stop: Callable[[], None] = lambda: None
+        self._on_stop = on_stop
         """Called whenever `run` or `run_until` has finished running events."""
         self._queue: list[Any] = self.environment._queue
         self._counter = self.environment._eid
@@ -469,7 +463,7 @@ class Kernel:
             self.events += count
             self.running = False
             gc.set_threshold(*thresholds)
-            self.on_stop()
+            self._on_stop()
 
     def _on_cancel(self) -> None:
         self._cancelled += 1

@@ -13,9 +13,7 @@ from palm.errors import PalmError
 from palm.ports.host import Executor, Signal
 from palm.ports.journal import Journal
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.client.reporter import Reporter
 from palm.runtime.client.world import Feed, Offer, Value
-from palm.runtime.security.membership import Membership
 from palm.sim.host import Host
 from palm.sim.recorder import ClientInstrument, Recorder
 from palm.sim.user_code.effects import current_process
@@ -32,12 +30,12 @@ class ClientCluster(Protocol):
     world: World
     recorder: Recorder
     namespace: str
+    can_be_secure: bool
     engines: dict[str, ClientEngine]
     instruments: dict[str, ClientInstrument]
     connecting: set[str]
 
     def client_host(self, name: str, machine: str) -> Host: ...
-    def membership(self, host: Host) -> Membership | None: ...
 
 
 class SimWorld:
@@ -80,7 +78,7 @@ class SimWorld:
             cluster=self._cluster.namespace,
             name="client",
             instrument=instrument,
-            membership=self._cluster.membership(host),
+            can_be_secure=self._cluster.can_be_secure,
         )
         engine.node.caller = self.caller
         self._cluster.engines[self.name] = engine
@@ -104,7 +102,7 @@ class SimWorld:
                 ready(None, error)
             else:
                 self._cluster.connecting.discard(self.name)
-                Reporter(engine, self._server)
+                engine.reporter.start(self._server)
                 ready(engine, None)
 
         host.spawn(start(), "start")

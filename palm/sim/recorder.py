@@ -32,12 +32,12 @@ ENTRY_KIND_OF_STATUS = {
 class Recorder:
     """Collects the history of events in one run.
 
-    The `notice` callback receives each new entry, which lets a scenario inject a fault in response to an event.
+    The `listeners` receive each new entry, which lets a scenario inject a fault in response to an event.
     """
 
     def __init__(self, clock: Clock) -> None:
         self.entries: list[Entry] = []
-        self.notice: Callable[[Entry], None] | None = None
+        self.listeners: list[Callable[[Entry], None]] = []
         self.jobs: dict[JobId, str] = {}
         """The name that the scenario gives to each job, by job id."""
         self._clock = clock
@@ -55,14 +55,14 @@ class Recorder:
         # `Entry(...)` and `append`, inlined because this runs for every hop.
         entry = _new(Entry, (self._clock.now, kind, job, sequence, server, instance, attempt, detail))
         self.entries.append(entry)
-        if self.notice is not None:
-            self.notice(entry)
+        for listener in self.listeners.copy():
+            listener(entry)
 
     def append(self, entry: Entry) -> None:
-        """Add an `Entry` to the history, and pass it to the `notice` callback."""
+        """Add an `Entry` to the history, and pass it to the listeners, which may add or remove listeners."""
         self.entries.append(entry)
-        if self.notice is not None:
-            self.notice(entry)
+        for listener in self.listeners.copy():
+            listener(entry)
 
     def name_of(self, job: JobId) -> str:
         return self.jobs.get(job, "")

@@ -28,7 +28,6 @@ class Disk:
         self.sync = sync
         self.unsynced: deque[Changes] = deque()
         """The commits that have started but not yet reached the disk, oldest first."""
-        self.on_commit: Callable[[], None] = lambda: None
 
     def free(self) -> None:
         """Clear the disk-full condition."""
@@ -57,7 +56,8 @@ class Disk:
 
 
 class SimStorage:
-    def __init__(self, host: Host, disk: Disk) -> None:
+    def __init__(self, host: Host, disk: Disk, on_commit: Callable[[], None] = lambda: None) -> None:
+        self._on_commit = on_commit
         self._host = host
         self._disk = disk
         self._key = DrawKey(host.kernel.seed, f"{host.label}/disk")
@@ -75,7 +75,7 @@ class SimStorage:
         duration_ns = self._key.sample(self._disk.sync, self._disk.commits)
         self._free_at = max(self._free_at, self._host.now()) + duration_ns
         self._disk.unsynced.append(list(changes))
-        self._disk.on_commit()
+        self._on_commit()
 
         def synced() -> None:
             if self._closed:

@@ -6,7 +6,10 @@ processes run and which faults occur.
 
 from __future__ import annotations
 
+from typing import Callable
+
 from palm.errors import BadRequest
+from palm.fake_etcd.member import Etcd
 from palm.ports.transport import Address
 from palm.sim.connections import Fabric
 from palm.sim.draws import ZERO, Distribution
@@ -29,10 +32,20 @@ class World:
     performs I/O.
     """
 
-    def __init__(self, seed: int, *, registry_members: int = 1) -> None:
-        self.kernel = Kernel(seed)
+    def __init__(
+        self,
+        seed: int,
+        *,
+        registry_members: int = 1,
+        etcd: Etcd | None = None,
+        on_watch: Callable[[str, int], None] = lambda client, events: None,
+        on_stop: Callable[[], None] = lambda: None,
+        trace: Callable[[str], None] | None = None,
+    ) -> None:
+        """See `RegistryServer` for `etcd` and `on_watch`, and `Kernel` for `on_stop` and `trace`."""
+        self.kernel = Kernel(seed, on_stop, trace)
         self.network = Network(self.kernel)
-        self.registry = RegistryServer(self.network, members=registry_members)
+        self.registry = RegistryServer(self.network, members=registry_members, etcd=etcd, on_watch=on_watch)
         self.fabric = Fabric(self.network)
         self.journal = SimJournal(self.kernel)
         self.stacks = Stacks()

@@ -16,7 +16,7 @@ BUGS = (
     ),
     Planted(
         "lease-kept-after-expiry",
-        "runtime.registry.election:Election._on_lease_changed",
+        "runtime.registry.election:Election.on_lease_changed",
         replace_name("valid_until", "1 << 62"),
         "a leader keeps acting after its lease has expired, so there are two leaders",
         {
@@ -147,7 +147,7 @@ BUGS = (
     ),
     Planted(
         "no-room-for-the-old-leader",
-        "runtime.registry.election:Election._on_registry_silent",
+        "runtime.registry.election:Election.on_registry_silent",
         remove_statements("_campaign_after"),
         "after an outage, a second leader is elected alongside the one that kept leading",
     ),

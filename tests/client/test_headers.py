@@ -182,10 +182,26 @@ def test_each_message_and_part_has_its_own_id() -> None:
         consecutive = client.job([[]] * 2, ["plain.twice", "plain.id"], returns=str, ordered=True)
         runner_of(consecutive).spec.metadata = encode_metadata(id="line-", id_offset=7)
         arbitrary = client.job([[]] * 100, ["plain.stamp", "plain.id"], returns=str, ordered=True)
-        runner_of(arbitrary).message_metadata = lambda sequences: [encode_metadata(id=f"{n * n}") for n in sequences]
+        runner_of(arbitrary)._message_metadata = lambda sequences: [encode_metadata(id=f"{n * n}") for n in sequences]
         assert len(set(by_default)) == 6
         assert list(client.submit(consecutive)) == ["line-7#0", "line-7#1", "line-8#0", "line-8#1"]
         assert list(client.submit(arbitrary)) == [f"{n * n}" for n in range(100)]
+
+
+class Copier(palm.SourceServer):
+    def copy(self, payload: bytes) -> bytes:
+        return payload
+
+
+@pytest.mark.parametrize("count", [1, 40])
+def test_each_branch_copy_has_its_own_id(count) -> None:
+    """The ids differ even if both branches call the same function, and also if the copies travel as one range."""
+    with simulate(Plain, name="plain", seed=1) as sim:
+        sim.serve(Copier, name="copier")
+        client = sim.client()
+        job = client.job([[]] * count, ["copier.copy", [["plain.id"], ["plain.id"]]], returns=str, ordered=True)
+        runner_of(job).spec.metadata = encode_metadata(id="line-", id_offset=0)
+        assert list(client.submit(job)) == [f"line-{n}#{branch}" for n in range(count) for branch in (0, 1)]
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,9 @@ class Scene:
         self.world = World(7)
         self.host, self.far = self.world.host("me"), self.world.host("far")
         self.node = ScriptedNode(lambda event: [])
-        self.driver = Driver(self.host, self.node, lambda effect: None)
+        self.driver = Driver(
+            self.host, self.node, lambda effect: None, on_gone=lambda *gone: self.deaths.on_refused(*gone)
+        )
         self.driver.start()
         self.far.transport.start(lambda arrivals: None)
         self.deaths = DeadInstances(self.host, "palm", self.driver)

@@ -18,7 +18,6 @@ from palm.fake_etcd.member import Etcd
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.registry.directory import Directory
 from palm.runtime.registry.registration import Registration
-from palm.runtime.security.membership import Membership
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.etcd import (
@@ -117,7 +116,7 @@ def test_registry_that_lost_its_data_is_listed_again() -> None:
     """If it has reached the same revision when the watch resumes, only a listing reveals the loss."""
     scene = Scene()
     scene.put(ONE)
-    engine = ClientEngine(scene.near, membership=Membership(scene.near, "palm"))
+    engine = ClientEngine(scene.near, can_be_secure=True)
     scene.do(engine.start())
     engine.directory.follow("one")
     scene.run(1)
@@ -292,13 +291,10 @@ def test_moved_record_keeps_its_lease() -> None:
 def claim(scene: Scene, number: int, kind: str, logged: list[str]) -> Registration:
     """Return a registration that reserves the server's name for its kind."""
     instance = instance_of("one", number, kind=kind, host=f"host-{number}", pid=number)
-    return Registration(
-        scene.world.host(f"host-{number}"),
-        instance_key("palm", "one", instance.peer),
-        encode_instance(instance),
-        log=logged.append,
-        claims=("palm", instance),
-    )
+    host = scene.world.host(f"host-{number}")
+    registration = Registration(host, instance_key("palm", "one", instance.peer), b"", log=logged.append)
+    scene.do(registration.update(encode_instance(instance), claims=("palm", instance)))
+    return registration
 
 
 def test_name_is_free_for_another_kind_once_all_instances_have_left() -> None:
@@ -352,11 +348,17 @@ def test_registration_state_is_logged_during_an_outage() -> None:
     to the log.
     """
     scene, logged, warned, received = Scene(), list[str](), list[str](), list[str]()
-    registration = Registration(scene.near, "/palm/palm/x", b"x", log=logged.append, warn=warned.append)
-    registration.on_renewed = lambda: received.append("renewed")
-    registration.on_silence = lambda error: received.append("silence")
+    registration = Registration(
+        scene.near,
+        "/palm/palm/x",
+        b"x",
+        log=logged.append,
+        warn=warned.append,
+        on_renewed=lambda: received.append("renewed"),
+        on_silence=lambda error: received.append("silence"),
+    )
     scene.do(registration.start())
-    assert received == ["renewed"] and 2 * S < registration.reachable_until - scene.near.now() < 3 * S
+    assert received == [] and 2 * S < registration.reachable_until - scene.near.now() < 3 * S
     scene.registry.down()
     scene.run(3)
     assert received[-1] == "silence" and warned == []

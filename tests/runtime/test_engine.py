@@ -9,7 +9,6 @@ from palm.core.event import JobSpec
 from palm.core.route import parse_route
 from palm.errors import PalmError
 from palm.runtime.client.engine import ClientEngine
-from palm.runtime.security.membership import Membership
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.wire.record import instance_key
@@ -112,7 +111,7 @@ def test_close_does_not_wait_for_a_server_that_was_never_reached() -> None:
 def test_client_in_a_secure_cluster_ignores_unencrypted_instances() -> None:
     """This starts as soon as the cluster becomes secure. A closed client stops following the state."""
     scene, warnings = Scene(), list[str]()
-    engine = start(scene, warn=warnings.append, membership=Membership(scene.near, "palm", warnings.append))
+    engine = start(scene, warn=warnings.append, log=warnings.append, can_be_secure=True)
     scene.put(ONE)
     sink = Sink(engine)
     scene.run(1)
@@ -138,7 +137,7 @@ def test_function_calls_with_the_identity_of_its_server() -> None:
     engines = list[ClientEngine]()
     for name in ("before", "after"):
         host = scene.world.host(name, registry=RegistrySettings(user="front", password="f"))
-        engines.append(ClientEngine(host, membership=Membership(host, "palm"), on_behalf="front"))
+        engines.append(ClientEngine(host, can_be_secure=True, on_behalf="front"))
         scene.do(engines[-1].start())
         scene.do(admin.put(secure_key("palm"), encode_state("securing")))
         scene.run(1)

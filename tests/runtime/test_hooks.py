@@ -18,7 +18,7 @@ from palm.observe.log_ring import LogRing
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.lifecycle.hooks import Lifecycle, lifecycle_of, run_hook
-from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext, bind_marks
+from palm.runtime.user_code.process_context import CLOSE_TIMEOUT_NS, ProcessContext
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 from palm.testing import simulate
@@ -124,7 +124,7 @@ def test_methods_with_other_signatures_are_not_served_by_default() -> None:
 def test_mark_works_outside_a_message() -> None:
     """`on_start` is an example."""
     marks: list[tuple[object, ...]] = []
-    bind_marks(lambda *mark: marks.append(mark))("loaded")
+    ProcessContext("one", pytest.fail, lambda *mark: marks.append(mark)).mark("loaded")
     assert marks == [("loaded", None, -1)]
 
 
@@ -173,7 +173,7 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
     class Hangs(Shared):
         after = 2 * CLOSE_TIMEOUT_NS
 
-    context = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
+    context = ProcessContext("one", lambda name: pytest.fail("nobody calls a server"))
     for kind, duration_ns in ((Shared, Shared.after), (Hangs, CLOSE_TIMEOUT_NS)):
         assert context.get_or_create(kind, kind) is context.get_or_create(kind, kind)
         began = host.now()

@@ -19,8 +19,7 @@ def test_cluster_stays_secure_until_explicitly_opened() -> None:
     """If the registry loses the setting, the process keeps it and logs a warning."""
     world, states, warned, received = World(7), list[State](), list[str](), list[Event]()
     host, complete = world.host("me"), world.kernel.complete
-    membership = Membership(host, "palm", warn=warned.append)
-    membership.on_state = states.append
+    membership = Membership(host, "palm", warn=warned.append, on_state=states.append)
     post = membership.hide_open_instances(received.append, lambda text: None)
     complete(membership.start())
     old = Instance(server="one", peer=Peer("old"), address="tcp://far:1", functions=())

@@ -186,8 +186,10 @@ def test_invalid_record_is_skipped() -> None:
     assert scene.alive() == peers(1)
 
 
-def register(scene: Scene) -> Registration:
-    registration = Registration(scene.near, "/palm/palm/instances/one/x", b"record", log=scene.logged.append)
+def register(scene: Scene, **callbacks) -> Registration:
+    registration = Registration(
+        scene.near, "/palm/palm/instances/one/x", b"record", log=scene.logged.append, **callbacks
+    )
     scene.do(registration.start())
     return registration
 
@@ -199,8 +201,8 @@ def records(scene: Scene) -> int:
 def test_rule_09_record_stays_while_its_owner_lives() -> None:
     """A minute of renewals, one every 1.5 s, needs only one registration."""
     scene = Scene()
-    registration, renewals = register(scene), list[int]()
-    registration.on_renewed = lambda: renewals.append(scene.near.now())
+    renewals = list[int]()
+    registration = register(scene, on_renewed=lambda: renewals.append(scene.near.now()))
     scene.run(60)
     assert records(scene) == 1 and registration.registrations == 1 and 35 < len(renewals) <= 40
 
@@ -221,9 +223,8 @@ def test_rule_09_slow_response_does_not_delay_the_next_renewal() -> None:
     """Renewals are scheduled from the time that the previous one was sent."""
     scene = Scene()
     scene.world.network.link(Ends("near", "registry", True), Link(Fixed(S // 10)))
-    registration = register(scene)
     ends: list[int] = []
-    registration.on_renewed = lambda: ends.append(registration.valid_until)
+    registration = register(scene, on_renewed=lambda: ends.append(registration.valid_until))
     scene.run(10)
     assert len(ends) > 4
     assert {later - earlier for earlier, later in zip(ends, ends[1:], strict=False)} == {RENEW_INTERVAL_NS}

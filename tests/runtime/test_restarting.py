@@ -28,7 +28,7 @@ class Rollout:
         self.instances = self.client.instances()
         for instance in self.instances:
             serving = sim.instance(instance.host).serving
-            serving.on_restart = partial(self._on_restart, instance, serving)
+            serving._on_restart = partial(self._on_restart, instance, serving)
             serving.publish_restart_status(RestartStatus("possible"))
         sim.run(1)
 

@@ -18,8 +18,7 @@ def test_old_address_stays_open_until_unused_or_the_transition_completes() -> No
     me, far, late = (world.host(name) for name in ("me", "far", "late"))
     complete, registry = world.kernel.complete, far.registry
     moves, warned = list[tuple[Address, bool]](), list[str]()
-    guarding = SecureListener(me, me.transport, "palm", warn=warned.append)
-    guarding.on_move = lambda address, moving: moves.append((address, moving))
+    guarding = SecureListener(me, me.transport, "palm", warn=warned.append, on_move=lambda *move: moves.append(move))
 
     def set_state(state: State) -> list[bool]:
         complete(registry.put(secure_key("palm"), encode_state(state)))

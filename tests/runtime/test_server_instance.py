@@ -16,7 +16,6 @@ from palm.core.kinds import traits_of
 from palm.core.message import Instance, Peer
 from palm.errors import MessageFailed, StartFailed
 from palm.runtime.instance_setup import InstanceSettings
-from palm.runtime.security.secure_listener import SecureListener
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of, hooks_of
 from palm.runtime.user_code.lifecycle.hook_runner import ON_STOP_TIMEOUT_NS
@@ -127,10 +126,7 @@ class RunningInstance:
     def __init__(self, scene: Scene, server: object, name: str) -> None:
         self.logged, self.warned = list[str](), list[str]()
         self.host = host = scene.world.host(name)
-        self.secure_listener = SecureListener(
-            host, host.transport, "palm", log=self.logged.append, warn=self.warned.append
-        )
-        self.context = ProcessContext(lambda name: pytest.fail("nobody calls a server"))
+        self.context = ProcessContext("one", lambda name: pytest.fail("nobody calls a server"))
         self.serving = ServerInstance(
             host,
             "one",
@@ -141,7 +137,7 @@ class RunningInstance:
             lifecycle=lifecycle_of(server),
             hooks=hooks_of(server),
             context=self.context,
-            secure_listener=self.secure_listener,
+            guarded_transport=host.transport,
         )
 
 
@@ -271,7 +267,7 @@ def test_leader_finds_new_instances_after_the_registry_loses_its_data() -> None:
     scene.world.registry.up()
     scene.run(5)
     assert newcomer.peer in leader.serving.directory.view["one"]
-    assert leader.secure_listener.membership.may_join(caller)
+    assert leader.serving.secure_listener.membership.may_join(caller)
 
 
 def test_store_on_disk_survives_loss_of_registry_data() -> None:

@@ -28,7 +28,7 @@ class Primary:
             "/palm/palm/stores/one",
             self.events.append,
             post_now=self.events.append,
-            election=lambda: candidate.election,
+            election=candidate.election,
             storage=storage,
             log=self.logged.append,
             warn=self.warned.append,

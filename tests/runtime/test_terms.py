@@ -21,7 +21,14 @@ class Candidate:
         self.events: list[Event] = []
         self.latest_term = 0
         self.warned, self.logged = list[str](), list[str]()
-        self.registration = Registration(self.host, f"/palm/palm/instances/one/{name}", name.encode())
+        self.registration = Registration(
+            self.host,
+            f"/palm/palm/instances/one/{name}",
+            name.encode(),
+            may_idle=lambda: not self.election.is_leader,
+            on_renewed=lambda: self.election.on_lease_changed(),
+            on_silence=lambda error: self.election.on_registry_silent(error),
+        )
         self.election = Election(
             self.host,
             self.registration,

@@ -253,8 +253,7 @@ def test_trace_hash_covers_content_link_time_and_fate() -> None:
         (1, "b", "sent", (b"xy",)), (2, "b", "sent", (b"xy",)), (1, "c", "sent", (b"xy",)),
         (1, "b", "lost", (b"xy",)), (1, "b", "sent", (b"x", b"y")), (1, "b", "sent", (b"xz",)),
     ]:  # fmt: skip
-        kernel = Kernel(1)
-        kernel.trace.sink = lines.append
+        kernel = Kernel(1, trace=lines.append)
         kernel.call_at(now, lambda k=kernel, d=dst, f=fate, p=parts: k.trace.record("a", d, f, *p))
         kernel.run()
         hashes.add(kernel.trace.hexdigest())

@@ -76,7 +76,7 @@ def test_a_legitimate_process_that_misses_the_roll_call_returns(harness: Harness
     """It behaves like a client of 0.2.0, which ignores the call."""
     membership = harness.other.connect().membership
     assert membership is not None
-    membership.on_roll_call = lambda: None
+    membership._on_roll_call = lambda: None
     assert len(harness.revoke_ann()) == 3
     assert harness.other.call("echo.echo", b"after", timeout=30) == b"after" and leases_of(harness.other) == 2
 

@@ -14,7 +14,6 @@ from palm.client.durable.row_values import TIME_KINDS, TRAILING_ZERO, has_long_n
 from palm.client.durable.streams.tables import StateTable
 from palm.client.durable.unreadable import Unreadable
 from palm.client.options import CallSpec
-from palm.client.steps import run_steps
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.ports.journal import Transaction
@@ -211,9 +210,8 @@ def fetch_columns(core: ClientCore, stage: Stage) -> FunctionColumns | None:
     """Ask a server for the column types of a function. Returns None if the server does not describe its functions, for
     example because it is not written in Python.
     """
-    signal = core.world.create_signal()
     with suppress(MessageFailed, NoSuchFunction):
-        answer = run_steps(core.call(signal.set, f"{stage.server}._stats", SCHEMAS_REQUEST, CallSpec()), signal)
+        answer = core.run_steps(lambda wake: core.call(wake, f"{stage.server}._stats", SCHEMAS_REQUEST, CallSpec()))
         function = msgspec.json.decode(answer).get("schemas", {}).get(stage.function)
         if function is not None:
             return msgspec.convert(function.get("columns") or _columns_in_schema(function), FunctionColumns)

@@ -24,7 +24,7 @@ from palm.client.durable.sender import SendOptions, reduce_all, send_all
 from palm.client.durable.sender_context import SenderContext
 from palm.client.durable.shared_state import OpenChunk, SharedState
 from palm.client.durable.streams.sender import StreamSender
-from palm.client.steps import client_closed_error, run_steps
+from palm.client.steps import client_closed_error
 from palm.core.kinds import kind_named
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
@@ -99,8 +99,7 @@ class NamedJobRunner:
                 if isinstance(source, IterableSource):
                     source.skip_to(position, is_end=True)
                 return job
-            signal = core.world.create_signal()
-            run_steps(core.connect(signal.set), signal)
+            core.run_steps(core.connect)
             claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
             shared.prefix = claim.job.prefix
             try:

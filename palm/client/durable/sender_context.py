@@ -10,7 +10,6 @@ from typing import Callable, Iterator
 from palm.client.durable.progress import Inputs
 from palm.client.durable.sender import SendOptions, send
 from palm.client.durable.shared_state import SharedState, Value
-from palm.client.steps import run_steps
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import BadRequest
@@ -57,11 +56,10 @@ class SenderContext:
         instance for each stage.
         """
         core = self.shared.core
-        signal = core.world.create_signal()
-        engine = run_steps(core.connect(signal.set), signal)
+        engine = core.run_steps(core.connect)
         while True:
             self.send(self.route, Inputs((), (), ()))
-            links = run_steps(core.call_on_io_thread(signal.set, engine.node.instances), signal)
+            links = core.run_steps(lambda wake: core.call_on_io_thread(wake, engine.node.instances))
             by_server = {link.instance.server: link.instance for link in links}
             if all(stage.server in by_server for stage in self.route):  # a server may have stopped since the check
                 break

@@ -7,7 +7,7 @@ import os
 import sys
 import threading
 from contextlib import suppress
-from functools import cache
+from functools import cache, partial
 from typing import AsyncIterable
 from weakref import WeakSet
 
@@ -17,7 +17,7 @@ from palm.client.jobs.failure_log import log_job_error
 from palm.client.jobs.result_wait import ResultWait
 from palm.client.jobs.runner import JobRunner
 from palm.client.missing_servers import WAIT_WARNING_S
-from palm.client.steps import Steps, Wake, run_steps
+from palm.client.steps import Steps, Wake
 from palm.errors import PalmError
 
 _cores: WeakSet[ClientCore] = WeakSet()
@@ -87,8 +87,7 @@ def _close_all_at_exit() -> None:
             if not is_interrupted and core.jobs:
                 warning_timer.start()
                 _fail_async_sources(core)
-                signal = core.world.create_signal()
-                run_steps(finish_unread_jobs(core, signal.set), signal)
+                core.run_steps(partial(finish_unread_jobs, core))
         except KeyboardInterrupt:
             is_interrupted = True
             stopped = [job for job in core.jobs if not job.has_reader]

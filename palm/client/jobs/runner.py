@@ -42,6 +42,11 @@ FeedFactory = Callable[[Offer, Callable[["BaseException | None"], None]], Feed]
 callbacks: one for payloads and one for the end of the iterable.
 """
 
+MessageMetadata = Callable[[range], Sequence[bytes] | None]
+"""A callback that returns the encoded metadata of individual messages, given their sequence numbers. The callback runs
+on the I/O thread, once for each group of payloads that has been read, and must not block or raise.
+"""
+
 
 class JobRunner:
     """Passes a job's payloads from the user's iterable to the client engine, which runs on the I/O thread, and the
@@ -66,7 +71,10 @@ class JobRunner:
         returns: Any,
         max_payload_bytes: int,
         dead_letter_store: DeadLetterStore | None,
+        on_closed: Callable[[JobRunner], None],
+        message_metadata: MessageMetadata | None,
     ) -> None:
+        """`on_closed` is called when a job whose results are being discarded has finished."""
         if errors not in ("raise", "yield", "skip"):
             raise ValueError(f"errors is {errors!r}; it must be 'raise', 'yield' or 'skip'")
         self.source = source
@@ -75,11 +83,7 @@ class JobRunner:
         self.spec = spec
         self.route = spec.route
         self.max_payload_bytes = max_payload_bytes
-        self.message_metadata: Callable[[range], Sequence[bytes] | None] | None = None
-        """An optional callback that returns the encoded metadata of individual messages, given their sequence numbers.
-        The callback runs on the I/O thread, once for each group of payloads that has been read, and must not block or
-        raise.
-        """
+        self._message_metadata = message_metadata
         self._offered = self._offered_bytes = 0
         self._deferred_demand: list[tuple[int, int]] = []
         self._wants_outcomes = False
@@ -122,7 +126,7 @@ class JobRunner:
         """
         self._wake: Callable[[], None] = lambda: None
         self._watchers: list[Callable[[], None]] = []
-        self._on_closed: Callable[[JobRunner], None] = lambda job: None
+        self._on_closed = on_closed
         self._is_reading = False
         self.is_abandoned = False
         """Whether the caller has stopped reading results, so that the remaining ones are discarded."""
@@ -149,16 +153,13 @@ class JobRunner:
         self._streamed_results, self.spec.early = StreamedResults(), True
         self._consumer["is"] = CALLER
 
-    def attach(
-        self, wake: Callable[[], None], on_closed: Callable[[JobRunner], None], make_feed: FeedFactory | None = None
-    ) -> None:
-        """Set the job's callbacks, before the job is opened.
+    def attach(self, wake: Callable[[], None], make_feed: FeedFactory | None) -> None:
+        """Set the callbacks that depend on who submits the job, before the job is opened.
 
-        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `on_closed`
-        is called when a job whose results are being discarded has finished. `make_feed` replaces the default reader of
-        the payload iterable.
+        `wake` is called when the job's state changes, and when outcomes arrive after `pop` returned None. `make_feed`
+        replaces the default reader of the payload iterable.
         """
-        self._wake, self._on_closed, self._make_feed = wake, on_closed, make_feed
+        self._wake, self._make_feed = wake, make_feed
 
     def open(self, world: ClientWorld, engine: ClientEngine) -> None:
         """Open the job in the engine. Runs on the I/O thread."""
@@ -295,7 +296,7 @@ class JobRunner:
             self._offered = sequences.stop
             if not self._consumer and self.payloads.by_sequence is not None:
                 self._offered_bytes += sum(map(len, payloads))
-            metadata = None if self.message_metadata is None else self.message_metadata(sequences)
+            metadata = None if self._message_metadata is None else self._message_metadata(sequences)
             self.engine.offer(self.number, payloads, withheld=withheld, metadata=metadata)
 
     def _source_ended(self, error: BaseException | None) -> None:

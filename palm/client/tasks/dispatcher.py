@@ -17,7 +17,6 @@ from math import inf
 from typing import Callable, Iterator, Mapping, TypeVar
 
 from palm.client.client_core import ClientCore
-from palm.client.steps import Steps, Wake, run_steps
 from palm.client.tasks import blocking, notices
 from palm.client.tasks.claims import SUSPECT_CRASHES, Claim, Claims, TaskOutcome
 from palm.client.tasks.ready_queues import ReadyQueues
@@ -145,7 +144,7 @@ class Dispatcher:
         while self._on_stopped is None:
             try:
                 if senders is None:
-                    engine = self._run_steps(core.connect)
+                    engine = self._core.run_steps(core.connect)
                     rates = {name: limits.rate * (limits.batch or 1) for name, limits in self._functions.items()}
                     senders = self._call_on_io_thread(
                         partial(
@@ -343,7 +342,7 @@ class Dispatcher:
         ]
         if late:
             try:
-                instances = self._run_steps(
+                instances = self._core.run_steps(
                     lambda wake: self._core.await_on_io_thread(wake, ClientEngine.instances, HEARTBEAT_INTERVAL_S / 2)
                 )
                 late = [id for id in late if all(instance.peer != id for instance in instances)]
@@ -369,8 +368,4 @@ class Dispatcher:
             self._unblock(watched)
 
     def _call_on_io_thread(self, function: Callable[[], Value]) -> Value:
-        return self._run_steps(lambda wake: self._core.call_on_io_thread(wake, function))
-
-    def _run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        signal = self._core.world.create_signal()
-        return run_steps(steps(signal.set), signal)
+        return self._core.run_steps(lambda wake: self._core.call_on_io_thread(wake, function))

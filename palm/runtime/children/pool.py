@@ -16,7 +16,7 @@ from typing import Any
 from palm.core.backoff import Backoff
 from palm.core.message import Header, JobId
 from palm.observe.log_ring import RING, LogRing
-from palm.ports.child import Child, ChildConfig, StartChild
+from palm.ports.child import Child, ChildConfig, MarkCallback, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.concurrent_call import ConcurrentCall
 from palm.runtime.children.queue import ChildBatch
@@ -49,8 +49,6 @@ GENERATOR_CLEANUP_NS = 5_000_000_000
 """How long a cancelled streaming generator may take to reach its next `yield` and run its `finally` blocks, before its
 child process is killed. That cleanup often includes a request to a database or another server.
 """
-
-MarkCallback = Callable[[str, Header | None, int], None]
 
 
 class ChildPool:

@@ -92,9 +92,7 @@ class ChildServer:
             hooks = {**hooks, "key": as_key_function(hooks["key"])}
         all_functions = {**hooks, **methods}
         functions = {name: wrap(all_functions[name]) for name in config.functions}
-        self._outcomes = Outcomes(config, functions, now)
-        if yields is not None:
-            self._outcomes.preview = partial(_ParentStream, yields)
+        self._outcomes = Outcomes(config, functions, now, None if yields is None else partial(_ParentStream, yields))
         self._runners = {
             name: Runner(self._outcomes, name, options_of(function), begins=begins, ring=ring)
             for name, function in functions.items()

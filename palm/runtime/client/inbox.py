@@ -10,10 +10,10 @@ from palm.wire.monitoring import CancelJob, InstanceReport, decode_monitoring
 
 
 class MonitoringInbox:
-    def __init__(self) -> None:
-        self.on_cancel: Callable[[int], None] = lambda number: None
+    def __init__(self, on_cancel: Callable[[int], None], before_query: Callable[[], None]) -> None:
+        self._on_cancel = on_cancel
         """Called with the number of a job that an operator has cancelled."""
-        self.before_query: Callable[[], None] = lambda: None
+        self._before_query = before_query
         """A callback that publishes this client's own statistics, and that is called before the client queries the
         instances. The HTTP gateway is such a client. Publishing first ensures that the gateway's metrics include the
         calls that it has just answered.
@@ -26,14 +26,14 @@ class MonitoringInbox:
             case InstanceReport() as report if report.number in self._queries:
                 self._queries[report.number][peer] = report
             case CancelJob(number=number):
-                self.on_cancel(number)
+                self._on_cancel(number)
 
     @contextmanager
     def open_query(self) -> Iterator[tuple[int, dict[Peer, InstanceReport]]]:
         """Yield an id for a new `StatusQuery`, and a dictionary that collects each instance's answer until the `with`
         block ends.
         """
-        self.before_query()
+        self._before_query()
         number = self._last_number = self._last_number + 1
         try:
             yield number, self._queries.setdefault(number, {})

@@ -11,14 +11,16 @@ from __future__ import annotations
 import logging
 from collections import deque
 from contextlib import suppress
-from typing import Hashable
+from typing import Callable, Hashable
 
 from palm.core.client.jobs import JobState
+from palm.core.client.node import ClientNode
 from palm.core.message import Peer
-from palm.errors import JobCancelled, RegistryError
-from palm.ports.host import Task, Timer
-from palm.runtime.client.engine import ClientEngine
+from palm.errors import JobCancelled, PalmError, RegistryError
+from palm.ports.host import Host, Task, Timer
 from palm.runtime.client.route_text import route_text
+from palm.runtime.client.tally import Tally
+from palm.runtime.registry.registration import Registration
 from palm.wire.client_record import NOT_WAITING, ClientRecord, JobRecord, encode_client
 from palm.wire.monitoring import ClientReport, encode_monitoring
 from palm.wire.record import cancel_prefix
@@ -59,16 +61,35 @@ MAX_LISTED_JOBS = 200
 
 
 class Reporter:
-    """Publishes periodic status reports for one running client, until the client is closed.
+    """Publishes periodic status reports for one client, from `start` until `close`.
 
-    If a server's functions use this client to call other servers, `server` is the name of the calling server.
+    The `abort` callback ends a job with an error, and `describe` returns what a job is waiting for.
     """
 
-    def __init__(self, engine: ClientEngine, server: str = "") -> None:
-        self._server = server
-        self._engine = engine
-        self._host = host = engine.host
-        self._plain_record = engine.registration.value
+    def __init__(
+        self,
+        host: Host,
+        cluster: str,
+        name: str,
+        node: ClientNode,
+        tally: Tally,
+        registration: Registration,
+        *,
+        abort: Callable[[int, PalmError], None],
+        describe: Callable[[int], str],
+    ) -> None:
+        self.server = ""
+        """The server whose functions wait for this client's calls, or "" if there is none."""
+        self._host = host
+        self._name = name
+        self._cancel_prefix = cancel_prefix(cluster, node.peer)
+        self._node = node
+        self._tally = tally
+        self._registration = registration
+        self._abort = abort
+        self._describe = describe
+        self._is_running = False
+        self._plain_record = registration.value
         self._serial = 0
         self._reported_at = 0
         self._counting_since: int | None = None
@@ -87,57 +108,58 @@ class Reporter:
         self._written: tuple[ClientRecord, int] | None = None
         """The last report written to the registry and its time, or None if the registry record contains no report."""
         self._polling: Task | None = None
-        self._timer: Timer | None = host.call_at(host.now() + REPORT_INTERVAL_NS, self._on_timer)
+        self._timer: Timer | None = None
         """The timer for the next report, which is set only while the client has connections. Without connections, the
         client reports whenever it renews its etcd lease.
         """
-        engine.registration.before_renewal = self._before_renewal
-        engine.registration.may_idle = lambda: self._timer is None and not self._has_written_jobs
-        engine.inbox.on_cancel = self._cancel_job
-        engine.inbox.before_query = self._report
-        engine.registration.on_renewed = self._poll_for_cancellations
-        engine.on_closing = self._close
+
+    def start(self, server: str = "") -> None:
+        self.server, self._is_running = server, True
+        self._timer = self._host.call_at(self._host.now() + REPORT_INTERVAL_NS, self._on_timer)
+
+    def may_idle(self) -> bool:
+        """Return whether the client may renew its lease less often, without delaying a report or a cancellation."""
+        return self._is_running and self._timer is None and not self._has_written_jobs
 
     def _on_timer(self) -> None:
-        interval = min(
-            MAX_REPORT_INTERVAL_NS, max(REPORT_INTERVAL_NS, len(self._engine.node.jobs) * INTERVAL_PER_JOB_NS)
-        )
-        is_connected = bool(self._engine.node.connected())
+        interval = min(MAX_REPORT_INTERVAL_NS, max(REPORT_INTERVAL_NS, len(self._node.jobs) * INTERVAL_PER_JOB_NS))
+        is_connected = bool(self._node.connected())
         self._timer = self._host.call_at(self._host.now() + interval, self._on_timer) if is_connected else None
-        self._report()
+        self.report()
 
-    def _before_renewal(self) -> None:
-        if self._timer is None and not self._can_skip_report():
+    def before_renewal(self) -> None:
+        if self._is_running and self._timer is None and not self._can_skip_report():
             self._on_timer()
 
     def _can_skip_report(self) -> bool:
         """Return whether the client is idle, has no open job or call, and has reported recently."""
-        engine = self._engine
         return (
-            engine.registration.is_idle
+            self._registration.is_idle
             and self._host.now() - self._reported_at < IDLE_CHECK_INTERVAL_NS
-            and all(job.endless and not self._unanswered_calls(number, job) for number, job in engine.node.jobs.items())
-            and not engine.node.connected()
+            and all(job.endless and not self._unanswered_calls(number, job) for number, job in self._node.jobs.items())
+            and not self._node.connected()
         )
 
-    def _close(self) -> None:
-        self._engine.registration.before_renewal = lambda: None
+    def close(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
         if self._polling is not None:
             self._polling.cancel()
-        self._report()
+        self.report()
+        self._is_running = False
 
-    def _cancel_job(self, number: int) -> None:
-        if (job := self._engine.node.jobs.get(number)) is not None and not job.ended:
+    def cancel_job(self, number: int) -> None:
+        if (job := self._node.jobs.get(number)) is not None and not job.ended:
             text = f"an operator cancelled the {'calls' if job.endless else 'job'} to {route_text(job.full_route)}"
             logging.getLogger("palm.client").warning(text)  # the errors of single messages do not say who cancelled
-            self._engine.abort(number, JobCancelled(text))
-            self._report()
+            self._abort(number, JobCancelled(text))
+            self.report()
 
     # -- publishing ---------------------------------------------------------------------------------------------------
 
-    def _report(self) -> None:
+    def report(self) -> None:
+        if not self._is_running:
+            return
         now = self._reported_at = self._host.now()
         record, relay = self._current_record(now), self._choose_relay()
         if relay is None:
@@ -147,7 +169,7 @@ class Reporter:
             self._sent = record, relay, now
             self._host.transport.send(relay, encode_monitoring(ClientReport(self._encode(record, now))))
         if self._written is not None and self._has_written_jobs and now - self._written[1] >= REGISTRY_MIN_INTERVAL_NS:
-            self._written, self._engine.registration.value = None, self._plain_record
+            self._written, self._registration.value = None, self._plain_record
 
     @property
     def _has_written_jobs(self) -> bool:
@@ -165,13 +187,13 @@ class Reporter:
         """
         links = [
             link
-            for link in self._engine.node.connected()
+            for link in self._node.connected()
             if link.instance.monitoring and link.has_responded and link.is_responding
         ]
         peers = [link.instance.peer for link in links if not link.draining] or [link.instance.peer for link in links]
         if self._sent is not None and self._sent[1] in peers:
             return self._sent[1]
-        return peers[self._engine.node.incarnation % len(peers)] if peers else None
+        return peers[self._node.incarnation % len(peers)] if peers else None
 
     def _is_worth_sending(self, record: ClientRecord, relay: Peer, now: int) -> bool:
         if record.jobs or record.backlog or self._has_written_jobs:
@@ -190,7 +212,7 @@ class Reporter:
             )
         if is_due:
             # The next lease renewal writes it.
-            self._written, self._engine.registration.value = (record, now), self._encode(record, now)
+            self._written, self._registration.value = (record, now), self._encode(record, now)
 
     def _encode(self, record: ClientRecord, now: int) -> bytes:
         self._serial += 1
@@ -200,21 +222,20 @@ class Reporter:
         at_ms = self._host.wall() // 1_000_000
         return encode_client(record._replace(serial=self._serial, at_ms=at_ms, counting_s=counting_s))
 
-    def _poll_for_cancellations(self) -> None:
+    def poll_for_cancellations(self) -> None:
         if self._written is not None and self._written[0].jobs and (self._polling is None or self._polling.done):
             self._polling = self._host.spawn(self._read_cancellations(), "read cancellations")
 
     async def _read_cancellations(self) -> None:
-        prefix = cancel_prefix(self._engine.cluster, self._engine.node.peer)
         with suppress(RegistryError):  # the next renewal tries again
-            keys = {record.key for record in (await self._host.registry.get(prefix)).records}
-            for number in [number for number in self._engine.node.jobs if f"{prefix}{number}" in keys]:
-                self._cancel_job(number)
+            keys = {record.key for record in (await self._host.registry.get(self._cancel_prefix)).records}
+            for number in [number for number in self._node.jobs if f"{self._cancel_prefix}{number}" in keys]:
+                self.cancel_job(number)
 
     # -- the record ---------------------------------------------------------------------------------------------------
 
     def _current_record(self, now: int) -> ClientRecord:
-        engine, jobs = self._engine, self._engine.node.jobs
+        jobs = self._node.jobs
         self._record_progress(now)
         listed = [number for number, job in jobs.items() if self._is_listed(number, job, now)]
         listed.sort(key=lambda number: (not self._stalled_s(number, now), jobs[number].opened_at))
@@ -222,20 +243,20 @@ class Reporter:
         self._progress = {
             number: self._progress.get(number) or deque([(jobs[number].opened_at, 0)]) for number in listed
         }
-        waiting, backlog = engine.tally.backlog()
+        waiting, backlog = self._tally.backlog()
         return ClientRecord(
-            engine.name,
+            self._name,
             self._host.name,
             [self._job_record(number, jobs[number], now) for number in listed],
-            server="" if engine.is_dispatcher else self._server,
+            server=self.server,
             backlog=backlog,
             waiting=waiting,
-            routes={route: counts for route, counts in engine.tally.by_route().items() if any(counts)},
+            routes={route: counts for route, counts in self._tally.by_route().items() if any(counts)},
         )
 
     def _record_progress(self, now: int) -> None:
         previous, self._last_end = self._last_end, {}
-        for number, job in self._engine.node.jobs.items():
+        for number, job in self._node.jobs.items():
             if job.open_messages and job.phase is None and not job.header.early:
                 ended, known = job.sent - len(job.open_messages), previous.get(number)
                 self._last_end[number] = known if known is not None and known[0] == ended else (ended, now)
@@ -245,7 +266,7 @@ class Reporter:
         the last `LIST_AFTER_NS`.
         """
         # For the node, a message that is returned for a retry also counts as progress.
-        since = min(self._engine.node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
+        since = min(self._node.jobs[number].progress_at, self._last_end.get(number, (0, now))[1])
         return (now - since) // SECOND_NS if now - since >= LIST_AFTER_NS else 0
 
     def _is_listed(self, number: int, job: JobState, now: int) -> bool:
@@ -256,24 +277,23 @@ class Reporter:
         return now - job.opened_at >= LIST_AFTER_NS
 
     def _unanswered_calls(self, number: int, job: JobState) -> int:
-        return len(job.open_messages) + len(self._engine.tally.queues.get(number, ()))
+        return len(job.open_messages) + len(self._tally.queues.get(number, ()))
 
     def _job_record(self, number: int, job: JobState, now: int) -> JobRecord:
-        tally = self._engine.tally
         still_s = self._stalled_s(number, now)
-        waits = self._engine.describe(number, counts=False) if still_s else NOT_WAITING
-        record = JobRecord(number, route_text(job.full_route), still_s, waits, backlog=tally.backlog_of(number))
+        waits = self._describe(number) if still_s else NOT_WAITING
+        record = JobRecord(number, route_text(job.full_route), still_s, waits, backlog=self._tally.backlog_of(number))
         if job.endless:
             return record._replace(
                 ran_s=still_s, sent=self._unanswered_calls(number, job), source_ended=True, is_calls=True
             )
-        counts, ended = tally.counts_of(number), job.sent - len(job.open_messages)
+        counts, ended = self._tally.counts_of(number), job.sent - len(job.open_messages)
         return record._replace(
             ran_s=(now - job.opened_at) // SECOND_NS,
             ended=ended,
             sent=job.sent,
             source_ended=job.source_ended,
-            total=job.sent if job.source_ended else tally.totals.get(number),
+            total=job.sent if job.source_ended else self._tally.totals.get(number),
             failed=counts.failed + counts.expired + counts.dead_lettered,
             rate_per_s=self._measure_rate(number, ended, now),
             needs_servers=not job.ready

@@ -39,7 +39,6 @@ class DeadInstances:
         """The registered instances whose machine refuses connections, and which have therefore been reported as
         down.
         """
-        driver.on_gone = self._on_connection_refused
 
     def post(self, event: Event) -> None:
         if isinstance(event, InstanceUp):
@@ -58,7 +57,8 @@ class DeadInstances:
         elif peer not in self._known:
             del self._dead[peer]
 
-    def _on_connection_refused(self, peer: Peer, was_up: bool) -> None:
+    def on_refused(self, peer: Peer, was_up: bool) -> None:
+        """Handle a refused connection. This is the `on_gone` callback of the driver."""
         instance = self._known.get(peer)
         if not was_up or instance is None or peer in self._dead:
             return

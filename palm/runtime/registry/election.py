@@ -82,7 +82,8 @@ class Election:
     """Tries to make this instance the leader of its server.
 
     An `Elected` event is posted when this instance becomes the leader, and again after each renewal of its lease. A
-    `Deposed` event is posted when the instance stops being the leader.
+    `Deposed` event is posted when the instance stops being the leader. The `registration` must report to
+    `on_lease_changed` and `on_registry_silent`.
     """
 
     def __init__(
@@ -115,7 +116,6 @@ class Election:
         """The background tasks, which run from `start` until `close`."""
         self._mirror: Mirror | None = None
         """Watches the leader key while there is a leader."""
-        """The term of the last election that this instance won."""
         self._lease: LeaseId | None = None
         """The lease that is attached to the leader key if this instance is the leader, otherwise None."""
         self._campaign_lease: LeaseId | None = None
@@ -128,10 +128,7 @@ class Election:
         """The earliest time (ns) at which this instance may try to become the leader."""
 
     def start(self) -> None:
-        self._registration.on_renewed = self._on_lease_changed
-        self._registration.on_silence = self._on_registry_silent
-        self._registration.may_idle = lambda: not self.is_leader
-        self._on_lease_changed()
+        self.on_lease_changed()
         self._tasks = [
             self._host.spawn(self._campaign(), f"election {self.key}"),
             # Only the leader checks, so that each server warns once.
@@ -201,7 +198,7 @@ class Election:
                 self.leader = leader
                 if leader.lease == lease:
                     self._lease = lease
-                    self._on_lease_changed()
+                    self.on_lease_changed()
                 await self._wait_for_vacancy(revision)
                 self._step_down()
             except Compacted:
@@ -309,7 +306,7 @@ class Election:
             self._lease = None
             self._post(Deposed())
 
-    def _on_registry_silent(self, error: RegistryError) -> None:
+    def on_registry_silent(self, error: RegistryError) -> None:
         self._post(RegistryReachable(0))
         until = self._registration.valid_until
         if self._host.now() >= until:
@@ -321,7 +318,7 @@ class Election:
         if not self.is_leader and self._host.now() >= self._registration.reachable_until:
             self._campaign_after = self._host.now() + OUTAGE_GRACE_NS
 
-    def _on_lease_changed(self) -> None:
+    def on_lease_changed(self) -> None:
         """Handle the renewal or loss of this instance's lease. If the leader loses its lease, etcd also deletes the
         leader key.
         """

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Callable, Mapping
+from typing import Mapping
 
 from palm.core.effect import PublishRole
 from palm.core.message import Address, Instance, RestartStatus
 from palm.ports.host import Host
+from palm.ports.registry import Revision
 from palm.runtime.registry.registration import Registration
 from palm.wire.declared import DeclaredTypes
-from palm.wire.record import encode_instance, instance_key
+from palm.wire.record import encode_instance
 
 
 class InstanceRecord:
-    """The registry record of one server instance. Nothing is written until `registration` is started.
+    """The content of the registry record that `registration` maintains for one server instance.
 
     `declared` has the payload and result types of the instance's functions, which are stored in the record.
     """
@@ -23,32 +24,20 @@ class InstanceRecord:
         self,
         host: Host,
         cluster: str,
+        registration: Registration,
         instance: Instance,
         declared: Mapping[str, DeclaredTypes],
-        *,
-        ttl_s: int,
-        renew_ns: int,
-        log: Callable[[str], None],
-        warn: Callable[[str], None],
-        is_awaited: Callable[[], bool],
-        on_reregistered: Callable[[], None],
     ) -> None:
         self._host = host
         self._cluster = cluster
+        self._registration = registration
         self._instance = instance
         self._declared = declared
-        self.registration = Registration(
-            host,
-            instance_key(cluster, instance.server, instance.peer),
-            self._encode(),
-            ttl_s=ttl_s,
-            renew=renew_ns,
-            log=log,
-            warn=warn,
-            claims=(cluster, instance),
-            is_awaited=is_awaited,
-            on_reregistered=on_reregistered,
-        )
+
+    async def register(self) -> Revision:
+        """Start the registration with this record, and claim the server's name. See `Registration.start`."""
+        await self._registration.update(self._encode(), claims=(self._cluster, self._instance))
+        return await self._registration.start()
 
     def publish_role(self, effect: PublishRole) -> None:
         self._instance = replace(
@@ -71,7 +60,7 @@ class InstanceRecord:
         instance = replace(self._instance, address=address, moving=moving)
         if instance != self._instance:
             self._instance = instance
-            claim = self.registration.update(self._encode(), claims=(self._cluster, instance))
+            claim = self._registration.update(self._encode(), claims=(self._cluster, instance))
             self._host.spawn(claim, "publish a new address")
 
     def mark_draining(self) -> None:
@@ -79,7 +68,7 @@ class InstanceRecord:
         self._instance = replace(self._instance, draining=True)
 
     async def write(self) -> None:
-        await self.registration.update(self._encode())
+        await self._registration.update(self._encode())
 
     def _encode(self) -> bytes:
         return encode_instance(self._instance, self._declared)

@@ -46,9 +46,9 @@ progress, and after an update has failed.
 class Registration:
     """Keeps one registry record alive by renewing its lease.
 
-    A server instance passes its cluster name and its `Instance` as `claims`. The instance's record and the server's
-    kind (such as `ButterflyServer`) are then written in one transaction. The transaction prevents two different kinds
-    of server from using the same name, even if they start at the same moment.
+    Before `start`, a server instance passes its cluster name and its `Instance` to `update` as `claims`. The instance's
+    record and the server's kind (such as `ButterflyServer`) are then written in one transaction. The transaction
+    prevents two different kinds of server from using the same name, even if they start at the same moment.
     """
 
     def __init__(
@@ -61,14 +61,17 @@ class Registration:
         renew: int = RENEW_INTERVAL_NS,
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] | None = None,
-        claims: tuple[str, Instance] | None = None,
         is_awaited: Callable[[], bool] = lambda: False,
+        may_idle: Callable[[], bool] = lambda: False,
+        before_renewal: Callable[[], None] = lambda: None,
+        on_renewed: Callable[[], None] = lambda: None,
+        on_silence: Callable[[RegistryError], None] = lambda error: None,
         on_reregistered: Callable[[], None] = lambda: None,
     ) -> None:
         """Prepare the registration. The `warn` callback receives the log messages about losing the lease and
         registering again, and the `log` callback receives all other log messages.
         """
-        self._claims = claims
+        self._claims: tuple[str, Instance] | None = None
         self.key = key
         self.value = value
         self.registrations = 0
@@ -80,19 +83,19 @@ class Registration:
         self._renew_ns = renew
         self._log = log
         self._warn = warn or log
-        self.before_renewal: Callable[[], None] = lambda: None
+        self._before_renewal = before_renewal
         """Called before each attempt to renew the lease. Periodic work can be done in this callback instead of needing
         a timer of its own.
         """
-        self.on_renewed: Callable[[], None] = lambda: None
-        """Called when `lease` or `valid_until` has changed."""
-        self.on_silence: Callable[[RegistryError], None] = lambda error: None
+        self._on_renewed = on_renewed
+        """Called when `lease` or `valid_until` changes after `start` has returned."""
+        self._on_silence = on_silence
         """Called each time the registry does not answer or rejects this process's credentials."""
         self._is_awaited = is_awaited
         """A callback that returns whether other instances are waiting for this instance. If the callback returns true
         when this instance loses its lease, this instance registers again immediately, without the usual random delay.
         """
-        self.may_idle: Callable[[], bool] = lambda: False
+        self._may_idle = may_idle
         """A callback that returns whether this process may renew its lease less often while it has no traffic."""
         self._quiet_renewals = 0
         """The number of consecutive lease renewal intervals in which this process has neither sent nor received a
@@ -163,8 +166,9 @@ class Registration:
         """Write the registry record again without changing it, to prove that this process still has write
         permission.
         """
-        self._written = b""
-        self._host.spawn(self.update(self.value), f"rewrite {self.key}")
+        if self._lease is not None:  # otherwise the next registration writes it
+            self._written = b""
+            self._host.spawn(self.update(self.value), f"rewrite {self.key}")
 
     async def update(self, value: bytes, claims: tuple[str, Instance] | None = None) -> None:
         """Change the value of this process's registry record. If the registry is unavailable, the new value is written
@@ -214,7 +218,6 @@ class Registration:
         self.registrations += 1
         self._rejection = ""
         self.valid_until = sent_at + lease.ttl_s * 1_000_000_000
-        self.on_renewed()
         return revision
 
     async def _write(self, lease: Lease) -> Revision:
@@ -287,7 +290,7 @@ class Registration:
         """Return the time between the renewal that has just succeeded and the next one."""
         counters = self._host.transport.counters
         previous, self._frames = self._frames, counters.frames_sent + counters.frames_received
-        is_quiet = self._frames == previous and self.may_idle() and not self._is_awaited()
+        is_quiet = self._frames == previous and self._may_idle() and not self._is_awaited()
         self._quiet_renewals = self._quiet_renewals + 1 if is_quiet else 0
         if not self.is_idle:
             return self._renew_ns
@@ -301,7 +304,7 @@ class Registration:
         while True:
             await host.sleep(pause_ns)
             round_number += 1
-            self.before_renewal()
+            self._before_renewal()
             lease = self._lease
             pause_ns = self._renew_ns
             try:
@@ -309,7 +312,7 @@ class Registration:
                     sent_at = host.now()
                     ttl_s = await host.registry.keep_alive(lease.id)
                     self.valid_until, self._rejection, has_warned = sent_at + ttl_s * 1_000_000_000, "", False
-                    self.on_renewed()
+                    self._on_renewed()
                     if self._written != self.value:
                         await (
                             self._update_if_exists(lease)
@@ -320,12 +323,13 @@ class Registration:
                     pause_ns = max(0, sent_at + self._next_interval_ns(ttl_s) - host.now())
                 else:
                     await self._register()
+                    self._on_renewed()
                     self._on_reregistered()
                     unregistered_s = (host.now() - lost_at) / 1e9
                     self._warn(f"the lease of {self.key} was lost; it is registered again after {unregistered_s:.1f} s")
             except LeaseLost:
                 self._lease = None
-                self.on_renewed()
+                self._on_renewed()
                 lost_at, has_warned = host.now(), False
                 jitter = host.rng("return-jitter", round_number).randrange(RECONNECT_JITTER_NS)
                 pause_ns = 0 if self._is_awaited() else RETRY_DELAY_NS + jitter
@@ -344,7 +348,7 @@ class Registration:
                         f"the lease of {self.key} was lost; it cannot be discovered until it registers again{detail}"
                     )
                 if not error.definite or isinstance(error, AuthRefused):
-                    self.on_silence(error)
+                    self._on_silence(error)
                 # Retry soon: between two etcd elections there may be only a moment in which to renew.
                 pause_ns = (
                     self._renew_ns if is_rejected and self._lease is None else min(RETRY_DELAY_NS, self._renew_ns)

@@ -31,12 +31,15 @@ class Membership:
         cluster: str,
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
+        *,
+        on_state: Callable[[State], None] = lambda state: None,
+        on_roll_call: Callable[[], None] = lambda: None,
     ) -> None:
         self._warn = warn
         self.state: State = "open"
-        self.on_state: Callable[[State], None] = lambda state: None
-        """Called with the cluster's new security state whenever that state changes."""
-        self.on_roll_call: Callable[[], None] = lambda: None
+        self._on_state = on_state
+        """Called with the cluster's new security state whenever that state changes, also during `start`."""
+        self._on_roll_call = on_roll_call
         """Called when `palm secure revoke` asks every member to rewrite its record."""
         self._record = Mirror(host, secure_key(cluster), self._on_state_record, log, exact=True)
         self._members = Mirror(host, cluster_prefix(cluster), self._on_member_record, log)
@@ -100,9 +103,9 @@ class Membership:
         if self._open is not None:
             self._open.hide(self.state == "on")
         if previous != self.state:
-            self.on_state(self.state)
+            self._on_state(self.state)
         elif self.state == "on":
-            self.on_roll_call()
+            self._on_roll_call()
 
     def _on_member_record(self, key: str, value: bytes | None) -> None:
         parsed = parse_member_key(key)

@@ -32,9 +32,12 @@ class SecureListener:
         cluster: str,
         log: Callable[[str], None] = lambda text: None,
         warn: Callable[[str], None] = lambda text: None,
+        *,
+        on_move: Callable[[Address, bool], None] = lambda address, moving: None,
+        on_roll_call: Callable[[], None] = lambda: None,
     ) -> None:
-        self.membership = Membership(host, cluster, log, warn)
-        self.on_move: Callable[[Address, bool], None] = lambda address, moving: None
+        self.membership = Membership(host, cluster, log, warn, on_state=self._on_state, on_roll_call=on_roll_call)
+        self._on_move = on_move
         """Called with the instance's new listening address, and with whether some peers are still connected to the
         previous address.
         """
@@ -42,7 +45,8 @@ class SecureListener:
         self._transport = transport
         self._log = log
         self._is_guarded = False
-        self._is_changing = False
+        self._is_changing = True
+        """Whether `start` or `_switch` is adapting the transport to the cluster's security state."""
 
     async def start(self) -> None:
         """Read the cluster's security state, and switch the transport's encryption on if the cluster is secure. Raises
@@ -52,7 +56,7 @@ class SecureListener:
         if self.membership.is_guarded:
             await self.membership.load_members()
             self._configure_transport()
-        self.membership.on_state = self._on_state
+        self._is_changing = False
 
     def _configure_transport(self) -> Address:
         self._is_guarded = self.membership.is_guarded
@@ -77,13 +81,13 @@ class SecureListener:
                     RETRY_DELAY_NS,
                     lambda error: self._log(f"registry: {error}"),
                 )
-                self.on_move(self._configure_transport(), True)
+                self._on_move(self._configure_transport(), True)
             while self._transport.previous_links and reached == self.membership.state and reached not in _SETTLED:
                 await self._host.sleep(POLL_INTERVAL_NS)
             if reached == self.membership.state:
                 if reached in _SETTLED:
-                    self.on_move(await self._transport.close_previous_listener(), self._transport.previous_links > 0)
+                    self._on_move(await self._transport.close_previous_listener(), self._transport.previous_links > 0)
                     await wait_until(self._host, lambda: not self._transport.previous_links, POLL_INTERVAL_NS)
                     await self._transport.close_previous_listener()
-                self.on_move(self._transport.bind(), False)
+                self._on_move(self._transport.bind(), False)
         self._is_changing = False

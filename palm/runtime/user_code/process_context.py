@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from typing import Awaitable, Callable, Protocol, TypeVar
 
-from palm.core.message import Header
 from palm.errors import BadRequest
+from palm.ports.child import MarkCallback
 from palm.ports.host import Host
 from palm.runtime.client.world import ClientWorld
 from palm.runtime.polling import wait_until
@@ -48,38 +48,25 @@ class TaskDispatcher(Protocol):
 K = TypeVar("K", bound=SharedResources)
 
 
-def _ignore_mark(name: str) -> None:
-    """Ignore a call to `self.mark`. This function is the placeholder for `self.mark` until the instance
-    starts serving.
-    """
-
-
-def bind_marks(marks: Callable[[str, Header | None, int], None]) -> Callable[[str], None]:
-    """Return an implementation of `self.mark(name)`.
-
-    The implementation calls the `marks` callback with `name` and with the current message's header and sequence number.
-    """
-
-    def mark(name: str) -> None:
-        work = CURRENT.get()
-        if work is None:
-            marks(name, None, -1)
-        else:
-            marks(name, work.batch.header, work.batch.sequences[work.index])
-
-    return mark
-
-
 class ProcessContext:
     """The resources that the functions of one server process share. The resources are closed when the instance
     stops.
     """
 
-    def __init__(self, world: Callable[[str], ClientWorld], namespace: str = "palm", journal: str = "") -> None:
+    def __init__(
+        self,
+        server: str,
+        world: Callable[[str], ClientWorld],
+        on_mark: MarkCallback = lambda name, header, sequence: None,
+        namespace: str = "palm",
+        journal: str = "",
+    ) -> None:
         """Create the context for one server process.
 
         Args:
+            server: The server name under which this process is registered.
             world: Takes a client's name, and creates the threads and event loop on which that client runs.
+            on_mark: Called whenever user code calls `self.mark`.
             namespace: The name of the cluster.
             journal: The URL of the database that this process's clients use for durable jobs, or "" for the default.
         """
@@ -87,12 +74,18 @@ class ProcessContext:
         self.namespace = namespace
         self.journal = journal
         self.dispatcher: TaskDispatcher | None = None
-        self.marks: Callable[[str], None] = _ignore_mark
-        """Called when user code calls `self.mark`."""
-        self.server = ""
-        """The server name under which this process is registered."""
+        self.server = server
+        self._on_mark = on_mark
         self._resources: dict[type, SharedResources] = {}
         """The shared resources, one per type."""
+
+    def mark(self, name: str) -> None:
+        """Report that user code has called `self.mark(name)`."""
+        work = CURRENT.get()
+        if work is None:
+            self._on_mark(name, None, -1)
+        else:
+            self._on_mark(name, work.batch.header, work.batch.sequences[work.index])
 
     def get_or_create(self, kind: type[K], make: Callable[[ProcessContext], K]) -> K:
         """Return this process's shared resource of type `kind`, calling `make` to create it on first use. This method

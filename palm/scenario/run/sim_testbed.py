@@ -84,11 +84,11 @@ class SimTestbed:
         return ActionResult.with_count(sum(map(self._expire, instances)))
 
     def _expire(self, instance: SimInstance) -> bool:
-        registration = None if instance.serving is None else instance.serving.registration
-        if registration is None or registration.lease is None:
+        lease = None if instance.serving is None else instance.serving.registration.lease
+        if lease is None:
             return False
         try:
-            self._cluster.registry.expire(registration.lease)
+            self._cluster.registry.expire(lease)
         except EtcdRefused:  # the lease has already expired, but the instance does not know yet
             return False
         return True

@@ -61,9 +61,7 @@ class SimConnection:
             self._receivers.pop(number, None)
 
     def watch(self, request: wire.WatchCreateRequest, token: str) -> SimWatchStream:
-        stream = SimWatchStream(self._process)
-        stream.on_close = partial(self._cancel_watch, self._send(wire.WATCH, request, token, True, stream.receive))
-        return stream
+        return SimWatchStream(self._process, partial(self._send, wire.WATCH, request, token, True), self._cancel_watch)
 
     async def aclose(self) -> None:
         self.is_closed = True
@@ -137,13 +135,18 @@ class SimConnection:
 
 
 class SimWatchStream:
-    """Implements `palm.runtime.etcd.connection.WatchStream`."""
+    """Implements `palm.runtime.etcd.connection.WatchStream`.
 
-    def __init__(self, process: Process) -> None:
-        self.on_close: Callable[[], None] = lambda: None
+    `send` starts the watch with a receiver for its responses, and returns the request number that `cancel` takes.
+    """
+
+    def __init__(
+        self, process: Process, send: Callable[[Callable[[Any], None]], int], cancel: Callable[[int], None]
+    ) -> None:
         self._process = process
         self._unread: deque[wire.WatchResponse | Failure] = deque()
         self._arrived: Future[None] = Future()
+        self._cancel = partial(cancel, send(self.receive))
 
     def receive(self, outcome: wire.WatchResponse | Failure) -> None:
         self._unread.append(outcome)
@@ -163,4 +166,4 @@ class SimWatchStream:
         return self._unread.popleft()
 
     def close(self) -> None:
-        self.on_close()
+        self._cancel()
