@@ -68,6 +68,7 @@ class Causes:
         self._instances: dict[str, list[InstanceStatus]] = {}
         for status in instances:
             self._instances.setdefault(status.instance.server, []).append(status)
+        self._broken = {server: [one for one in own if one.is_broken] for server, own in self._instances.items()}
         self._nested = dict(sorted(nested, key=lambda pair: pair[1].still_s))
         """For each server, the outgoing call that has been stalled longest. An outgoing call is one that the server's
         functions have made to another server.
@@ -91,9 +92,8 @@ class Causes:
         return next((cause for cause in causes if cause.text), Cause())
 
     def _stall_at(self, stage: Stage, callers: tuple[str, ...]) -> Cause:
-        instances = self._instances[stage.server]
-        broken = [status for status in instances if status.is_broken]
-        if len(broken) == len(instances):
+        broken = self._broken[stage.server]
+        if len(broken) == len(self._instances[stage.server]):
             return _describe_broken(broken[0])
         nested = self._nested.get(stage.server)
         if nested is not None and self._has_messages(stage):
