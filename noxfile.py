@@ -130,6 +130,8 @@ def whole(session: nox.Session) -> None:
     drawn = ("tests/core", "tests/wire", "tests/net", "tests/lab/test_shrink.py")
     simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py")
     session.run("pytest", *drawn, *simulated, env={"PALM_ALL_EXAMPLES": "yes"})
+    generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
+    session.run("pytest", *generated, env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
 
 
