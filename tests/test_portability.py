@@ -85,8 +85,8 @@ def environment(python: str, folder: Path) -> str:
 @pytest.mark.parametrize("which", ["oldest", "newest"])
 def test_tests_pass_on_the_oldest_and_newest_python(which: str, tmp_path: Path) -> None:
     """Each runs in a fresh virtual environment."""
-    available = [(version, python) for version in versions() if (python := next(interpreters(version), None))]
-    version, python = available[0 if which == "oldest" else -1]
+    preferred = versions() if which == "oldest" else reversed(versions())
+    version, python = next((version, python) for version in preferred for python in interpreters(version))
     if version == f"{sys.version_info.major}.{sys.version_info.minor}":
         pytest.skip(f"the {which} Python on this machine is {version}, and all tests run on that")
     run_quick_tests(environment(python, tmp_path))

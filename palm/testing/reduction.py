@@ -90,7 +90,7 @@ def _check(
             )
         return result_key
 
-    from hypothesis import HealthCheck, given, settings
+    from hypothesis import HealthCheck, Phase, given, settings
 
     # No example database, so that the outcome depends only on the code under test.
     @settings(
@@ -98,6 +98,8 @@ def _check(
         database=None,
         deadline=None,
         derandomize=True,
+        phases=[Phase.generate, Phase.shrink],  # only the smallest example is reported
+        report_multiple_bugs=False,
         print_blob=False,
         suppress_health_check=list(HealthCheck),
     )

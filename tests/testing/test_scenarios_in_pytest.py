@@ -48,6 +48,14 @@ expect:
   sometimes: [{seen: redelivered}]
 """
 
+ONE_CORE = """
+import os
+
+if hasattr(os, "sched_setaffinity"):
+    os.sched_setaffinity(0, {max(os.sched_getaffinity(0))})
+"""
+"""Starting a shrinking process for each core would take several times as long as shrinking this scenario."""
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
@@ -70,6 +78,7 @@ def test_each_seed_is_a_test_and_a_failed_one_replays_with_the_same_trace(folder
 def test_a_broken_scenario_shows_its_verdict_and_is_shrunk(folder: Path) -> None:
     path = folder / "scenarios" / "counted.yaml"
     path.write_text(SCENARIO.replace("sometimes:", "never:"))
+    (folder / "conftest.py").write_text(ONE_CORE)
     done = command(folder, "pytest scenarios/counted.yaml --palm-seed 2")
     assert done.returncode == 1 and "1 failed" in done.stdout
     assert f"palm simulate {path} --seed 2" in done.stdout and "BROKEN  counted, seed 2" in done.stdout
