@@ -105,19 +105,18 @@ class DeterminismChecker:
 
     def compare(self, path: str | Path, seed: int) -> DeterminismResult:
         """Run one seed of a scenario file in both of this object's processes, and compare the two traces."""
-        files = self._request_run("lines", path, seed)
-        replies = self._read_replies()
-        lines = [file.read_text(encoding="utf-8").splitlines() for file in files]
+        lines, replies = self._run(path, seed)
         first = _first_difference(*lines)
         difference = None
         if first is not None:
-            with DeterminismChecker() as processes:
-                processes._request_run("close", path, seed, first, _calls_in_progress(lines[0], first))
-                difference = _explain_difference(
-                    first,
-                    [json.loads(log[first]) if first < len(log) else {} for log in lines],
-                    processes._read_replies(),
-                )
+            calls = _calls_in_progress(lines[0], first)
+            repeated, details = self._run(path, seed, first, calls)
+            if _first_difference(*repeated) != first:
+                # A difference that comes from a library's cache appears only in a process's first run.
+                with DeterminismChecker() as unused:
+                    _, details = unused._run(path, seed, first, calls)
+            records = [json.loads(log[first]) if first < len(log) else {} for log in lines]
+            difference = _explain_difference(first, records, details)
         elif "failed" in replies[0]:
             raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
         one, other = (str(reply.get("trace_hash", "")) for reply in replies)
@@ -128,19 +127,18 @@ class DeterminismChecker:
             difference=difference,
         )
 
-    def _request_run(
-        self, name: str, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()
-    ) -> list[Path]:
-        """Ask both child processes to run a scenario. Return the paths of their trace files, which are complete once
-        `_read_replies` has returned.
-        """
-        files = [self._folder / f"{name}.{number}" for number in range(len(_ENVIRONMENTS))]
+    def _run(
+        self, path: str | Path, seed: int, event: int = -1, calls: Sequence[int] = ()
+    ) -> tuple[list[list[str]], list[dict[str, Any]]]:
+        """Run a scenario in both child processes. Return the lines of their traces, and their replies."""
+        files = [self._folder / f"trace.{number}" for number in range(len(_ENVIRONMENTS))]
         for process, file in zip(self._running, files, strict=True):
             assert process.stdin is not None, "it was started with a pipe"
             with suppress(BrokenPipeError):  # `_read_replies` reports the failure
                 process.stdin.write(json.dumps([str(path), seed, str(file), event, *calls]) + "\n")
                 process.stdin.flush()
-        return files
+        replies = self._read_replies()
+        return [file.read_text(encoding="utf-8").splitlines() for file in files], replies
 
     def _read_replies(self) -> list[dict[str, Any]]:
         """Wait until both child processes have answered the oldest outstanding request. Raises HarnessError if a

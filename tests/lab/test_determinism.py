@@ -44,6 +44,12 @@ class Words(RegisteredServer):
         number = ctypes.CDLL(None).rand()
         return b"%d" % number
 
+    def cached_by_a_library(self, line):
+        library = ctypes.CDLL(None)
+        is_cached = library.getenv(b"WORDS_CACHED") != 0
+        library.setenv(b"WORDS_CACHED", b"yes", 1)
+        return b"%d" % is_cached
+
     def generated(self, line):
         for word in set(line.split()):
             yield word
@@ -90,6 +96,7 @@ def scenario(folder: Path, function: str) -> Path:
         ("order_of_a_set", "for word in words:", "word is b'"),
         ("real_time", "seconds, rest = list(moment)", "is "),
         ("drawn_by_a_library", "number = ctypes.CDLL(None).rand()", "number is "),
+        ("cached_by_a_library", 'is_cached = library.getenv(b"WORDS_CACHED") != 0', "is_cached is False"),
         ("generated", "for word in set(line.split()):", "word is b'"),
     ],
 )
