@@ -7,6 +7,8 @@ scenarios.
 
 from __future__ import annotations
 
+import re
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Iterator, Mapping, NoReturn
@@ -22,6 +24,9 @@ MAX_DEPTH = 50
 
 MAX_SHOWN_CHARS = 200
 """The maximum number of characters of a value shown in an error."""
+
+_DIFFERS_IN_LIBYAML = re.compile(r"[^\n -~]|[?!]|[|>][-+\d]*#")
+"""Text that libyaml may read differently from PyYAML's own parser, such as tabs and byte order marks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,8 +172,12 @@ def parse(text: str, file: str) -> Node:
     """
     if len(text.encode("utf-8", "surrogatepass")) > MAX_BYTES:
         raise ScenarioError(f"{file}:1: the file exceeds the limit of {MAX_BYTES} bytes")
+    if yaml.__with_libyaml__ and not _DIFFERS_IN_LIBYAML.search(text):
+        # libyaml is ten times as fast, but the Python parser's errors name the offending character.
+        with suppress(yaml.YAMLError):
+            return _Builder(yaml.CSafeLoader(text), file).document()
     try:
-        return _Builder(text, file).document()
+        return _Builder(yaml.SafeLoader(text), file).document()
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         problem = ", ".join(part for part in (error.context, error.problem) if part)
@@ -200,10 +209,10 @@ class _Builder:
     than `MAX_DEPTH` levels deep.
     """
 
-    def __init__(self, text: str, file: str) -> None:
+    def __init__(self, loader: yaml.SafeLoader | yaml.CSafeLoader, file: str) -> None:
         self.file = file
         self.nodes = 0
-        self.resolver = yaml.SafeLoader(text)
+        self.resolver = loader
         self.events: Iterator[yaml.Event] = iter(self.resolver.get_event, None)
 
     def document(self) -> Node:
@@ -263,7 +272,7 @@ class _Builder:
         return entries
 
     def scalar(self, event: yaml.ScalarEvent, position: YamlPosition) -> Text:
-        if any("\ud800" <= character <= "\udfff" for character in event.value):
+        if not event.value.isascii() and any("\ud800" <= character <= "\udfff" for character in event.value):
             position.reject("a surrogate escape (\\uD800 to \\uDFFF) is not text: write it as \\U and 8 digits")
         if not event.implicit[0]:
             return Text(event.value, "str", position)

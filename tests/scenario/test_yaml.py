@@ -97,6 +97,12 @@ def test_ambiguous_yaml_is_rejected_with_its_location(text, message):
     assert error_of(text).startswith(message)
 
 
+@pytest.mark.parametrize("text", ["a:\t1\n", "a: [b?]\n", "a: >#\n"])
+def test_yaml_that_only_libyaml_accepts_is_rejected(text):
+    """A file must be valid or invalid on every machine, whether or not libyaml is installed."""
+    assert "invalid YAML" in error_of(text)
+
+
 def test_quoting_makes_ambiguous_values_text():
     """This is the fix that the errors suggest."""
     assert plain(parse("a: '12:30:45'\n'on': \"2026-11-23\"\n", "x.yaml")) == {"a": "12:30:45", "on": "2026-11-23"}
