@@ -116,16 +116,15 @@ def mutant(function_path: str, mutation: Mutation) -> tuple[FunctionType, CodeTy
         raise ValueError(f"{function_path} is not a function")
     old = function.__code__
     tree = ast.parse(inspect.getsource(module))
-    nodes = [
-        node for node in ast.walk(tree) if isinstance(node, Function) and _node_location(node) == _code_location(old)
-    ]
-    if not nodes:
+    functions = (node for node in ast.walk(tree) if isinstance(node, Function))
+    if not (node := next((node for node in functions if _node_location(node) == _code_location(old)), None)):
         raise ValueError(f"{old.co_filename} has changed since it was imported")
     try:
-        mutation(nodes[0])
+        mutation(node)
     except ValueError as error:
         raise ValueError(f"{function_path}: {error}") from error
-    module_code = compile(ast.fix_missing_locations(tree), old.co_filename, "exec", dont_inherit=True)
+    ast.fix_missing_locations(node)
+    module_code = compile(tree, old.co_filename, "exec", dont_inherit=True)
     [new] = [code for code in _nested_code(module_code) if _code_location(code) == _code_location(old)]
     unknown = _globals_read_by(new) - {*function.__globals__, *vars(builtins)}
     if unknown:
