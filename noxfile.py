@@ -127,7 +127,7 @@ def whole(session: nox.Session) -> None:
     cases = session.posargs[0] if session.posargs else SYSTEM_CASES
     session.run("pytest", "-m", "long")
     session.run("pytest", "tests/system/test_generated_clusters.py", env={"PALM_SYSTEM_CASES": cases})
-    drawn = ("tests/core", "tests/wire", "tests/net", "tests/lab/test_shrink.py")
+    drawn = ("tests/core", "tests/wire", "tests/net", "tests/lab", "tests/scenario")
     simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py")
     session.run("pytest", *drawn, *simulated, env={"PALM_ALL_EXAMPLES": "yes"})
     generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")

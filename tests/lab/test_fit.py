@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 
 from palm.lab.fit import cdf_of, fit, fit_costs, knee, ks_distance, quantile
 from palm.sim.draws import Distribution, DrawKey, Fixed, LogNormal, Mix, Normal, Uniform
+from tests.support.examples import scaled
 
 US, MS = 1_000, 1_000_000
 COUNT = 2_000
@@ -24,7 +25,7 @@ def sample_from(shape: Distribution, seed: int, count: int = COUNT) -> list[int]
 
 
 @given(times, st.floats(1.3, 15.0), seeds)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40))
 def test_lognormal_fit_recovers_median_and_p99(p50: int, ratio: float, seed: int) -> None:
     """Latencies usually have this shape, with tails of any length."""
     shape = LogNormal(p50, round(p50 * ratio))
@@ -35,7 +36,7 @@ def test_lognormal_fit_recovers_median_and_p99(p50: int, ratio: float, seed: int
 
 
 @given(times, st.floats(0.03, 0.2), seeds)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40))
 def test_normal_fit_recovers_mean_and_deviation(mean: int, part: float, seed: int) -> None:
     fitted = fit(sample_from(Normal(mean, round(mean * part)), seed))
     normal = next(one.distribution for one in fitted.fits if one.kind == "normal")
@@ -47,7 +48,7 @@ def test_normal_fit_recovers_mean_and_deviation(mean: int, part: float, seed: in
 
 
 @given(times, st.floats(1.2, 20.0), seeds)
-@settings(max_examples=40, deadline=None)
+@settings(max_examples=scaled(40))
 def test_uniform_fit_recovers_the_bounds(low: int, ratio: float, seed: int) -> None:
     high = round(low * ratio)
     best = fit(sample_from(Uniform(low, high), seed)).best
@@ -57,7 +58,7 @@ def test_uniform_fit_recovers_the_bounds(low: int, ratio: float, seed: int) -> N
 
 
 @given(times, seeds)
-@settings(max_examples=20, deadline=None)
+@settings(max_examples=scaled(20))
 def test_nearly_constant_samples_fit_a_fixed_value(value: int, seed: int) -> None:
     """Differences under 1% are noise."""
     best = fit(sample_from(Normal(value, value // 2_000), seed)).best
@@ -119,7 +120,7 @@ def test_quantile_is_the_nearest_rank(samples: list[int], share: float) -> None:
 
 
 @given(st.floats(0, 500), st.floats(0, 50), seeds)
-@settings(max_examples=60, deadline=None)
+@settings(max_examples=scaled(60))
 def test_frame_and_message_costs_are_separated(frame: float, message: float, seed: int) -> None:
     """Both costs are recovered if the number of messages per frame varies."""
     rng = Random(seed)

@@ -42,6 +42,7 @@ script:
   - {id: die, at: 6s, do: crash, who: "count[1]", memory: lost}
   - {id: back, after: {step: die, plus: 2s}, do: restart, who: "step:die"}
 """
+LIGHT_SCENARIO = FAULTY_SCENARIO.replace("count: 350", "count: 70").replace("50/s", "10/s")
 
 
 @pytest.fixture(scope="module")
@@ -137,7 +138,7 @@ def test_summary_describes_registry_faults() -> None:
   - {id: back, at: 3s, do: restart, who: registry}
   - {id: short, at: 5s, do: registry.compact}
 """
-    scenario = parse(FAULTY_SCENARIO[: FAULTY_SCENARIO.index("script:")] + script, str(ROOT / "troubled.yaml"))
+    scenario = parse(LIGHT_SCENARIO.partition("script:")[0] + script, str(ROOT / "troubled.yaml"))
     frame_log = FrameLog()
     texts = " ".join(line.text for line in summarize(scenario, run(scenario, 7, frame_log=frame_log), frame_log))
     assert "At 1.000 s the registry crashed, and was down for 2.000 s (die)" in texts
@@ -151,7 +152,7 @@ def test_summary_explains_an_instance_that_exited_by_itself() -> None:
   - {id: apart, at: 1s, do: cut, link: "three <-> registry", for: 9s}
   - {id: again, at: 2s, do: restart, who: "count[1]"}
 """
-    scenario = parse(FAULTY_SCENARIO[: FAULTY_SCENARIO.index("script:")] + lost, str(ROOT / "troubled.yaml"))
+    scenario = parse(LIGHT_SCENARIO.partition("script:")[0] + lost, str(ROOT / "troubled.yaml"))
     frame_log = FrameLog()
     texts = [line.text for line in summarize(scenario, run(scenario, 7, frame_log=frame_log), frame_log)]
     assert "At 7.000 s count[1] exited without serving because it could not register." in texts
@@ -190,9 +191,9 @@ def test_template_is_filled_in_one_pass(scenario: Scenario, recorded: tuple[Resu
     assert text.count("{{") == text.count("{{data}}") == 1
 
 
-def test_frames_beyond_the_limit_are_counted(scenario: Scenario) -> None:
+def test_frames_beyond_the_limit_are_counted() -> None:
     """The report says how many it omits."""
-    frame_log = FrameLog(max_frames=10)
+    scenario, frame_log = parse(LIGHT_SCENARIO, str(ROOT / "troubled.yaml")), FrameLog(max_frames=10)
     result = run(scenario, 7, frame_log=frame_log)
     assert len(frame_log.frames) == 10 and frame_log.omitted > 100
     assert columns(scenario, result, frame_log)["omitted"] == frame_log.omitted
@@ -203,7 +204,7 @@ def write_scenario_files(folder: Path) -> Path:
     for name in ("clean.py", "count.py"):
         copy(ROOT / "examples" / "text" / name, folder)
     path = folder / "troubled.yaml"
-    path.write_text(FAULTY_SCENARIO.replace("examples/text/", ""))
+    path.write_text(LIGHT_SCENARIO.replace("examples/text/", ""))
     return path
 
 

@@ -5,12 +5,11 @@ from __future__ import annotations
 import os
 import resource
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from palm.cli.main import main
 from palm.errors import HarnessError
 from palm.lab import score as score_module
 from palm.lab.mutation import prepend
@@ -82,9 +81,8 @@ def _refuse(end: score_module.Connection, *args: object) -> None:
     end.send(score_module.RunOutcome("no run", "no line"))
 
 
-def test_score_needs_the_scenarios_directory(tmp_path: Path) -> None:
+def test_score_needs_the_scenarios_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Without it, the command prints one line and exits with 3."""
-    command = [sys.executable, "-m", "palm", "simulate", "--score", str(tmp_path / "none")]
-    process = subprocess.run(command, capture_output=True, text=True, timeout=60)
-    assert process.returncode == 3 and "--score needs the directory of PALM's own scenarios" in process.stderr
-    assert process.stderr.count("\n") == 1
+    assert main(["simulate", "--score", str(tmp_path / "none")]) == 3
+    errors = capsys.readouterr().err
+    assert "--score needs the directory of PALM's own scenarios" in errors and errors.count("\n") == 1

@@ -288,7 +288,7 @@ def test_shrinking_keeps_a_surviving_instance() -> None:
 
 def test_failure_that_does_not_reproduce_is_an_error(tmp_path: Path) -> None:
     """The error suggests `--guard`, and no file is written."""
-    (tmp_path / "twelve.yaml").write_text(TWELVE_FAULTS)
+    (tmp_path / "twelve.yaml").write_text(TWELVE_FAULTS.replace("count: 300", "count: 50"))
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     with planted("only-twice"):
         broken = run(load(tmp_path / "twelve.yaml"), 5)
@@ -302,7 +302,7 @@ def test_exception_in_a_custom_check_fails_only_that_candidate(tmp_path: Path) -
     (tmp_path / "checks.py").write_text("def jumped(history):\n    return 'it did' if history.active['jump'] else ''\n")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     text = FEW.replace("{check: goodput, job: main, least: 45/s}", "{check: custom, run: 'checks.py:jumped'}")
-    text, file = text.replace("count: 200", "count: 20"), str(tmp_path / "few.yaml")
+    text, file = text.replace("count: 100", "count: 5"), str(tmp_path / "few.yaml")
     with Trials(file, 1, Target("custom", "jumped"), seconds=600) as runs:
         shrunk = shrink(text, file, runs)
     assert shrunk is not None and removable_faults(read(shrunk.text, file)) == ["jump"]

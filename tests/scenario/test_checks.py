@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Sequence
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.observe.ledger import Ledger
@@ -34,6 +34,7 @@ from palm.scenario.expectations import CHECKS, ExpectedEvent
 from palm.scenario.sources import CodeRef
 from palm.scenario.units import Rate
 from palm.sim.history import ENDS, Entry, EntryKind, History, Interval
+from tests.support.examples import scaled
 
 HOLDS, BROKEN, INCONCLUSIVE = Verdict.HOLDS, Verdict.BROKEN, Verdict.INCONCLUSIVE
 SENT, DELIVERED, EXPIRED = EntryKind.SENT, EntryKind.DELIVERED, EntryKind.EXPIRED
@@ -77,11 +78,13 @@ def valid_runs(draw: st.DrawFn) -> History:
 # -- messages ---------------------------------------------------------------------------------------------------------
 
 
+@settings(max_examples=scaled(100))
 @given(valid_runs())
 def test_valid_run_is_conserved(run):
     assert conserved(run, jobs=["main"]).verdict is HOLDS
 
 
+@settings(max_examples=scaled(100))
 @given(valid_runs(), st.data())
 def test_run_with_a_duplicated_or_missing_event_is_not_conserved(run, data):
     """The check detects it from the events or from the client's counts."""
@@ -109,6 +112,7 @@ def test_run_without_messages_is_inconclusive():
     assert exactly_once(run, job="main", count=1).verdict is BROKEN
 
 
+@settings(max_examples=scaled(100))
 @given(valid_runs())
 def test_exactly_once_holds_only_if_every_message_was_delivered(run):
     """Expired, failed and dead-lettered messages do not count as delivered."""
@@ -145,6 +149,7 @@ def test_in_order_requires_strictly_increasing_sequences(sequences):
     assert in_order(run, job="main").verdict is (HOLDS if rises else BROKEN)
 
 
+@settings(max_examples=scaled(100))
 @given(valid_runs(), st.integers(1, 31))
 def test_bounded_checks_the_peak_of_messages_in_flight(run, limit):
     level, peak = 0, 0
@@ -159,6 +164,7 @@ def test_bounded_reports_the_peak_and_its_time():
     assert bounded(run, job="main", limit=1).why == "main: at most 2 in flight, at 2.000 s; the limit is 1"
 
 
+@settings(max_examples=scaled(100))
 @given(valid_runs())
 def test_drained_at_the_end_means_nothing_in_flight(run):
     """An idle moment before the end does not count."""
@@ -182,6 +188,7 @@ def test_time_before_the_first_message_does_not_count_as_drained():
     assert drained(run, job="main", within_ns=50, after=None).verdict is HOLDS
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(st.integers(1, 10**9), min_size=100, max_size=150), st.integers(1, 10**9))
 def test_p99_is_the_nearest_rank(times, limit):
     """This is the smallest value with at least 99% of the samples at or below it."""

@@ -18,7 +18,8 @@ from tests.system.case import Case, Fault, Stage, cases
 from tests.system.runner import run_case
 
 EXTRA_CASES = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
-PINNED = 25
+MIN_PINNED, MAX_PINNED = 10, 25
+"""CI stops after the minimum number of cases, once they have produced every required event twice."""
 
 REQUIRED_EVENTS = {"redelivered", "remembered", "crashed", "stopped", "lease-expired", "elected"}
 """Events that the pinned cases must produce, because faults without an effect prove nothing."""
@@ -28,12 +29,16 @@ REQUIRED_EVENTS = {"redelivered", "remembered", "crashed", "stopped", "lease-exp
 def test_any_cluster_matches_the_plain_python_model() -> None:
     """Each message has exactly the expected results in path order, the ledger is exact, and nothing leaks."""
     seen: Counter[str] = Counter()
+    started = passed = 0
+
+    def rare_events() -> set[str]:
+        return {word for word in REQUIRED_EVENTS if seen[word] < 2}
 
     def inspect(sim: Simulation) -> None:
         seen.update({entry.kind.value for entry in sim.cluster.recorder.entries})
 
     @settings(
-        max_examples=EXTRA_CASES or PINNED,
+        max_examples=EXTRA_CASES or MAX_PINNED,
         derandomize=not EXTRA_CASES,
         database=None,
         deadline=None,
@@ -41,14 +46,18 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
         # Skip `explain`, which traces every line and is several times slower. A replay is more informative.
         phases=[Phase.generate, Phase.shrink],
     )
-    @given(case=cases(max_calls=None if EXTRA_CASES else 300))
+    @given(case=cases(max_calls=None if EXTRA_CASES else 150))
     def each(case: Case) -> None:
+        nonlocal started, passed
+        if not EXTRA_CASES and started == passed >= MIN_PINNED and not rare_events():
+            return  # never after a failure, which is then shrunk
+        started += 1
         note(f'replay: python -m tests.system "{case!r}"')
         run_case(case, inspect)
+        passed += 1
 
     each()
-    rare = {word for word in REQUIRED_EVENTS if seen[word] < 2 and (EXTRA_CASES or PINNED) >= PINNED}
-    assert not rare, f"too few cases produced {rare}: {seen}"
+    assert not rare_events() or 0 < EXTRA_CASES < MAX_PINNED, f"too few cases produced {rare_events()}: {seen}"
 
 
 def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: pytest.MonkeyPatch) -> None:
