@@ -89,7 +89,8 @@ def _main(arguments: list[str]) -> int:
         arguments = [f"--{arguments[0]}"]
     # Import only the requested subcommand, so that `palm run` does not pay for the imports of `palm simulate`.
     chosen = [name for name in arguments if name in SUBCOMMANDS][:1]
-    args = make_parser(chosen).parse_args(arguments)  # without a subcommand, prints help or an error and exits
+    # Without a subcommand, this prints help or an error and exits.
+    args = make_parser(chosen, lists_all=arguments[:1] != chosen or not chosen).parse_args(arguments)
     [subcommand] = chosen
     try:
         code: int = args.run(args)
@@ -104,14 +105,17 @@ def _main(arguments: list[str]) -> int:
     return 3 if subcommand in CHECKING_SUBCOMMANDS else 1
 
 
-def make_parser(loaded: Collection[str]) -> CommandParser:
-    """Return the parser of `palm`. Only the subcommands in `loaded` are imported and get their arguments."""
+def make_parser(loaded: Collection[str], *, lists_all: bool = True) -> CommandParser:
+    """Return the parser of `palm`. Only the subcommands in `loaded` are imported and get their arguments.
+
+    The others are needed only for help and spelling suggestions, and are left out unless `lists_all` is true.
+    """
     parser_class = _CheckingParser if loaded and set(loaded) <= set(CHECKING_SUBCOMMANDS) else CommandParser
     parser = parser_class(prog="palm", description="Clusters of streaming RPC servers that lose no message.")
     parser.add_argument("--version", action=_Version, nargs=0, help="show program's version number and exit")
     subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
-    for subcommand, summary in SUBCOMMANDS.items():
-        subparser = subparsers.add_parser(subcommand, help=summary, description=summary)
+    for subcommand in SUBCOMMANDS if lists_all else loaded:
+        subparser = subparsers.add_parser(subcommand, help=SUBCOMMANDS[subcommand], description=SUBCOMMANDS[subcommand])
         if subcommand in loaded:
             module = import_module(f"palm.cli.{subcommand}")
             module.add_arguments(subparser)
