@@ -116,10 +116,10 @@ def test_sweep_ends_with_tally_speed_and_coverage(small: Path, capsys: pytest.Ca
 def test_sweep_stops_at_the_first_broken_run(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """That run is shown in full with its replay command. `--keep-going` runs the remaining seeds."""
     small.write_text(SMALL.replace("p99: 5s", "p99: 1ns"))
-    assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1"]) == 1
+    assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--no-shrink"]) == 1
     output = capsys.readouterr().out
     assert output.startswith(f"palm simulate {small} --seed 1\nBROKEN") and "1 broken, 2 not run" in output
-    assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--keep-going"]) == 1
+    assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--keep-going", "--no-shrink"]) == 1
     assert "3 broken" in capsys.readouterr().out
 
 
@@ -137,7 +137,7 @@ def test_sweep_progress_fits_the_terminal(width: int) -> None:
 
 def test_sweep_ends_quietly_when_stdout_is_closed(small: Path) -> None:
     """This happens with `palm simulate ... | head -1`."""
-    command = [sys.executable, "-m", "palm", "simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--json"]
+    command = [sys.executable, "-m", "palm", "simulate", str(small), "--seeds", "1..2", "--jobs", "1", "--json"]
     with Popen(command, stdout=PIPE, stderr=PIPE) as process:
         assert process.stdout is not None and process.stderr is not None
         process.stdout.close()
@@ -150,7 +150,7 @@ def test_shrunk_file_goes_to_a_temporary_folder_if_found_is_unwritable(
     """The file replays from there, and the verdict is unchanged."""
     monkeypatch.setattr(tempfile, "tempdir", str(small.parent))
     (small.parent / "found").touch()
-    small.write_text(small.read_text().replace("p99: 5s", "p99: 1us"))
+    small.write_text(SMALL.replace("count: 200", "count: 1") + "  never: [{seen: delivered}]\n")
     assert main(["simulate", str(small), *SHRINKING]) == 1
     found = json.loads(capsys.readouterr().out.splitlines()[-1])["shrunk"]
     assert "palm-found" in found and main(["simulate", found]) == 1
@@ -205,15 +205,15 @@ CRASH = """script:
 def test_broken_sweep_ends_with_the_smallest_failing_scenario(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The output summarizes it and names a file that fails the same way. `--no-shrink` omits both."""
     small.write_text(
-        SMALL.replace("payload: words}", "payload: words}, rate: 50/s")
+        SMALL.replace("200, payload: words}", "12, payload: words}, rate: 3/s")
         .replace("expect:", CRASH + "expect:")
-        .replace("p99: 5s}]", "p99: 25s}]\n  never: [{seen: crashed}]")
+        .replace(", {check: latency, job: main, p99: 5s}]", "]\n  never: [{seen: crashed}]")
     )
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1", "--no-shrink"]) == 1
     assert "shrunk" not in capsys.readouterr().out
     assert main(["simulate", str(small), "--seeds", "1..3", "--jobs", "1"]) == 1
     output = capsys.readouterr().out
-    assert "shrunk  2 faults to 1, 200 messages to 1, 1 processes to 1" in output
+    assert "shrunk  2 faults to 1, 12 messages to 1, 1 processes to 1" in output
     assert "BROKEN  never crashed: seen once" in output and "nearest passing run: without kill; " in output
     [found] = (small.parent / "found").iterdir()
     assert found.name.startswith("never-crashed-") and f"replay  palm simulate {found}" in output

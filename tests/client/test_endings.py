@@ -97,7 +97,7 @@ def test_program_that_exits_after_submit_sends_every_message(
     script = tmp_path / "script.py"
     script.write_text(text.format(function="odd"))
     before = handled(client, "odd")
-    program = letters.start(script=str(script))
+    program = letters.start(script=str(script), fresh=True)
     assert program.wait() == 0
     assert handled(client, "odd") - before == 3000
     assert "is odd" in program.output and "sent 3000  delivered 1500  failed 1500" in program.output

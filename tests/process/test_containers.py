@@ -16,6 +16,7 @@ from palm import Client
 from palm.process.palm_command import command, environment
 from palm.process.parent import PARENT
 from tests.support.cluster import cluster, wait_until
+from tests.support.etcd import free_ports
 
 UNSHARE = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--mount", "--pid", "--fork", "--kill-child"]
 
@@ -56,9 +57,8 @@ class Slow(palm.RegisteredServer):
 def test_sigterm_ends_pid_1_while_it_is_loading(hook: str, code: int, tmp_path: Path) -> None:
     """The kernel would ignore the signal until the server has started, which may take minutes."""
     (tmp_path / "slow.py").write_text(SLOW.format(hook=hook))
-    with container(
-        *command("run", "slow.py", "--ip", "127.0.0.1", "--etcd", "127.0.0.1:1"), folder=tmp_path
-    ) as process:
+    run = command("run", "slow.py", "--ip", "127.0.0.1", "--etcd", f"127.0.0.1:{free_ports(1)[0]}")
+    with container(*run, folder=tmp_path) as process:
         wait_until((tmp_path / "loading").exists, 60, lambda: "it does not begin to load")
         [init] = psutil.Process(process.pid).children()
         init.terminate()

@@ -168,13 +168,10 @@ def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
     """Older releases read the current encoding of paths, and their reduce servers are sent no packed parts."""
     servers = Path(__file__).with_name("fan_out.py")
     with cluster() as deployment:
-        started = [
-            deployment.start("run", f"{servers}:{kind}", "--name", f"{age}{kind.lower()}", script=script)
-            for age, script in (("old", released), ("new", ""))
-            for kind in ("Split", "Join")
-        ]
-        for instance in started:
-            instance.wait_for("serves at")
+        for age, script in (("old", released), ("new", "")):
+            for kind in ("Split", "Join"):  # one at a time, so that the release is compiled only once
+                name = f"{age}{kind.lower()}"
+                deployment.start("run", f"{servers}:{kind}", "--name", name, script=script).wait_for("serves at")
         with Client(deployment.endpoint, timeout=60) as client:
             for route in (
                 ["newsplit.letters", "oldsplit.letters", "oldjoin.both"],

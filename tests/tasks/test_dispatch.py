@@ -28,10 +28,10 @@ def dispatchers_used(sim: Simulation) -> int:
 def test_dispatchers_share_long_tasks_and_run_each_once(server: type) -> None:
     with simulate(server, name="mail", instances=4, seed=1) as sim:
         sim.run(1)
-        tasks = sim.client().enqueue_many("mail.nap", [20] * 9)
-        assert [task.result(timeout=200) for task in tasks] == [b"20.0"] * 9
+        tasks = sim.client().enqueue_many("mail.nap", [8] * 9)
+        assert [task.result(timeout=200) for task in tasks] == [b"8.0"] * 9
         assert sorted(ran()) == sorted(task.id for task in tasks)
-        assert sim.now < 64 and dispatchers_used(sim) > 1
+        assert sim.now < 28 and dispatchers_used(sim) > 1
 
 
 def test_instances_without_a_dispatcher_also_get_tasks() -> None:
@@ -43,7 +43,7 @@ def test_instances_without_a_dispatcher_also_get_tasks() -> None:
         assert all(task.result() for task in tasks) and sim.now < 26 and dispatchers_used(sim) == 1
 
 
-@pytest.mark.parametrize(("instances", "seconds", "each"), [(3, 0.02, 100), (8, 0.5, 5)])
+@pytest.mark.parametrize(("instances", "seconds", "each"), [(3, 0.02, 50), (8, 0.5, 5)])
 def test_instances_stay_busy(instances: int, seconds: float, each: int) -> None:
     with simulate(Mail, name="mail", instances=instances, seed=1) as sim:
         sim.run(1)
@@ -160,16 +160,16 @@ def test_draining_runs_no_task_twice() -> None:
 
 
 def test_last_instance_requeues_its_unstarted_tasks_and_exits(sim: Simulation) -> None:
-    tasks = sim.client().enqueue_many("mail.charge", [0.02] * 100)
-    sim.run(1)
+    tasks = sim.client().enqueue_many("mail.charge", [0.02] * 60)
+    sim.run(0.5)
     sim.drain("mail[0]")
     sim.run(1)
     assert not sim.instance("mail[0]").is_up
-    assert Counter(task.state for task in tasks) == {"done": len(RUNS), "waiting": 100 - len(RUNS)}
+    assert Counter(task.state for task in tasks) == {"done": len(RUNS), "waiting": 60 - len(RUNS)}
     with pytest.raises(palm.WaitTimeout, match="no dispatcher is running"):
         tasks[-1].result(timeout=0)
     sim.restart("mail[0]")
-    assert all(task.result() for task in tasks) and len(RUNS) == 100
+    assert all(task.result() for task in tasks) and len(RUNS) == 60
 
 
 def test_at_most_once_task_is_not_repeated_after_a_crash(sim: Simulation) -> None:

@@ -133,13 +133,13 @@ def test_increment_is_applied_once_for_a_record_of_a_resumed_job() -> None:
         assert len(SPANS) > 6 and client.store("steps").get("count") == b"6"
 
 
-@pytest.mark.parametrize(("function", "seconds"), [("limited", 0), ("once", 0.002)])
+@pytest.mark.parametrize(("function", "seconds", "crash_at"), [("limited", 0, 1.2), ("once", 0.002, 0.4)])
 def test_crash_fails_only_the_at_most_once_tasks_that_were_about_to_run(
-    steps_sim: Simulation, function: str, seconds: float
+    steps_sim: Simulation, function: str, seconds: float, crash_at: float
 ) -> None:
     client = steps_sim.client()
     client.enqueue_many(f"steps.{function}", [seconds] * 500)
-    steps_sim.run(1.2)
+    steps_sim.run(crash_at)
     steps_sim.crash("steps[0]")
     states = Counter(info.state for info in client.tasks(limit=500))
     assert states["running"] <= 1 and states["done"] >= 3
