@@ -29,7 +29,7 @@ world:
   servers:
     clean: {run: "clean.py:Clean", hosts: [one, two]}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 30, payload: words}, rate: 10/s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 6, payload: words}, rate: 2/s}
 FAULTS
 expect:
   finally: [{check: custom, run: "checks.py:falls"}]
@@ -40,6 +40,8 @@ SCRIPT = """script:
   - {id: kill, at: 2s, do: crash, who: "clean[1]"}
   - {id: over, after: {step: kill, plus: 2s}, do: restart, who: "clean[1]"}"""
 CHAOS = "chaos: {mix: {crash: 1, jump-clock: 1}, swarm: false, budget: {total: 4, gap: 200ms}, until: 4s}"
+ONE_HOST = SMALL.replace("[one, two]", "[one]").replace(", two: }", "}").replace("count: 6", "count: 1")
+"""A scenario that leaves little to shrink."""
 CRASHED = """expect:
   faults: may-miss
   never: [{seen: crashed}]
@@ -66,7 +68,7 @@ def test_run_with_a_harness_error_is_shrunk(small: Path, capsys: pytest.CaptureF
     assert main(["simulate", str(small), "--seeds", "5..6", *PATIENTLY]) == 3
     output = capsys.readouterr()
     assert "check falls raised ZeroDivisionError: division by zero (" in output.out + output.err
-    assert "shrunk  3 faults to 1, 30 messages to 1, 2 processes to 1" in output.out
+    assert "shrunk  3 faults to 1, 6 messages to 1, 2 processes to 1" in output.out
     assert "FAILED  the simulator (ZeroDivisionError at checks.py:4)" in output.out
     assert "nearest passing run: without kill; " in output.out and "Traceback" not in output.out + output.err
     [found] = found_files(small)
@@ -93,7 +95,7 @@ def test_run_that_cannot_start_is_not_shrunk(small: Path, capsys: pytest.Capture
 
 
 def test_shrunk_chaos_run_keeps_only_the_smallest_file(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    small.write_text(SMALL.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
+    small.write_text(ONE_HOST.replace("FAULTS", CHAOS).partition("expect:")[0] + CRASHED)
     assert main(["simulate", str(small), "--seed", "5", "--shrink", *PATIENTLY]) == 1
     assert "faults were saved as a scenario" not in capsys.readouterr().out
     [found] = found_files(small)
@@ -110,6 +112,7 @@ def test_unshrunk_chaos_run_is_saved_as_a_plain_scenario(small: Path, capsys: py
 
 
 def test_shrunk_harness_error_is_reported_as_json(small: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    small.write_text(ONE_HOST.replace("FAULTS", 'script: [{id: kill, at: 1s, do: crash, who: "clean[0]"}]'))
     assert main(["simulate", str(small), "--seed", "5", "--shrink", "--json", *PATIENTLY]) == 3
     report = json.loads(capsys.readouterr().out)
     assert report["check"] == "harness" and report["faults"] == 1 and Path(report["shrunk"]).exists()

@@ -13,14 +13,14 @@ import pytest
 
 from palm import Client
 from palm.process.palm_command import command, environment
-from tests.support import ordinary
+from tests.support import forked, ordinary
 from tests.support.cluster import START_S, Cluster, wait_until
 
 LOUD = 300  # lines of 1,000 characters for `logs`, which overflow a pipe
 
 
 @contextmanager
-def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess.Popen[bytes]]:
+def run_with_unread_output(stream_state: str, *argv: str, start=subprocess.Popen) -> Iterator[subprocess.Popen[bytes]]:
     """Run `palm ARGV` with its output closed, or sent to a pipe that is full or has no reader."""
     reads, writes = os.pipe()
     if stream_state == "full":
@@ -34,14 +34,8 @@ def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess
         os.set_blocking(writes, True)
     elif stream_state == "gone":
         os.close(reads)
-    shut = '"$@" >&- 2>&- <&-' if stream_state == "closed" else '"$@"'
-    process = subprocess.Popen(
-        ["sh", "-c", f"exec {shut}", "sh", *command(*argv)],
-        env=environment(),
-        stdout=writes,
-        stderr=writes,
-        start_new_session=True,
-    )
+    shell = ["sh", "-c", 'exec "$@" >&- 2>&- <&-', "sh"] if stream_state == "closed" else []
+    process = start([*shell, *command(*argv)], env=environment(), stdout=writes, stderr=writes, start_new_session=True)
     os.close(writes)
     try:
         yield process
@@ -56,7 +50,11 @@ def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess
 def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
     server = ["run", ordinary.__file__, "--name", stream_state, "--workers", "1", "--info", "--etcd", letters.endpoint]
-    with run_with_unread_output(stream_state, *server) as process, Client(letters.endpoint, timeout=60) as client:
+    start = subprocess.Popen if stream_state == "closed" else forked.Popen  # the workers are new interpreters anyway
+    with (
+        run_with_unread_output(stream_state, *server, start=start) as process,
+        Client(letters.endpoint, timeout=60) as client,
+    ):
         first = int(client.call(f"{stream_state}.pid", b""))
         os.kill(first, signal.SIGKILL)
         assert list(client.map([b"x"] * LOUD, f"{stream_state}.logs")) == [b"x"] * LOUD

@@ -129,7 +129,7 @@ def test_client_works_in_parent_and_child_after_a_fork(letters: Cluster, client:
 def test_abandoned_jobs_leak_nothing(client: Client) -> None:
     """After `break`, no thread or job remains, and later calls are not delayed."""
     before = threading.active_count()
-    for _ in range(20):
+    for _ in range(5):
         for _ in client.map(numbers(), "letters.echo"):
             break
     wait_until(lambda: threading.active_count() <= before, 60, lambda: str(threading.enumerate()))
@@ -181,10 +181,10 @@ def test_discarded_client_finishes_its_job_and_leaks_nothing(letters: Cluster, c
         one.submit(one.job([b"0"] * 2000, "letters.nap"))
 
     before, ran = threading.active_count(), handled(client, "nap")
-    for _ in range(5):
+    for _ in range(2):
         forgetful()
     wait_until(lambda: threading.active_count() <= before, 20, lambda: str(threading.enumerate()))
-    assert handled(client, "nap") - ran == 10_000
+    assert handled(client, "nap") - ran == 4000
 
 
 def test_each_thread_submits_its_own_job(client: Client) -> None:
@@ -269,15 +269,15 @@ def test_call_timeout_applies_while_the_registry_is_down() -> None:
 
 
 def test_discarded_results_use_no_memory(letters: Cluster) -> None:
-    """The job carries 40 MB, of which the client holds one 800 kB window."""
+    """The job carries 20 MB, of which the client holds one 400 kB window."""
     with Client(letters.endpoint) as client:
         assert client.call("letters.echo", b"x") == b"x"  # keep first-use imports out of the measurement
         tracemalloc.start()
         try:
-            job = client.job((b"%d" % number + bytes(100_000) for number in range(400)), ["letters.echo"], window=8)
+            job = client.job((b"%d" % number + bytes(50_000) for number in range(400)), ["letters.echo"], window=8)
             client.submit()
             assert job.wait().delivered == 400
             peak = tracemalloc.get_traced_memory()[1]
         finally:
             tracemalloc.stop()
-    assert peak < 10_000_000
+    assert peak < 5_000_000

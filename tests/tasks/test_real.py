@@ -6,7 +6,8 @@ import json
 import sys
 import time
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, redirect_stderr, redirect_stdout
+from io import BytesIO, TextIOWrapper
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -18,11 +19,12 @@ import sqlalchemy
 from sqlalchemy.orm import Session
 
 from palm import AsyncClient, Client, HandlerFailed, NoSuchTask
+from palm.cli.main import main
 from palm.errors import BadRequest
 from tests.gateway.conftest import gateway
 from tests.support import forked
 from tests.support.aio import in_loop
-from tests.support.cluster import Cluster, cluster, palm, wait_until
+from tests.support.cluster import Cluster, cluster, wait_until
 
 LEDGER = str(Path(__file__).with_name("ledger.py"))
 TOKENS = {name: {"Authorization": f"Bearer {name}-token"} for name in ("call", "read", "operator")}
@@ -35,8 +37,11 @@ class Site(NamedTuple):
     http: httpx.Client
 
     def tasks(self, *arguments: str) -> tuple[int, str, str]:
-        ended = palm("tasks", *arguments, "--journal", self.journal)
-        return ended.returncode, ended.stdout.decode(), ended.stderr.decode()
+        """Run `palm tasks` in this process, and return its exit code, stdout and stderr."""
+        out, errors = (TextIOWrapper(BytesIO(), "utf-8", write_through=True) for _ in range(2))
+        with redirect_stdout(out), redirect_stderr(errors):
+            code = main(["tasks", *arguments, "--journal", self.journal])
+        return code, out.buffer.getvalue().decode(), errors.buffer.getvalue().decode()
 
 
 @pytest.fixture(scope="module", params=["sqlite", "postgresql"])
