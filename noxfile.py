@@ -131,7 +131,8 @@ def whole(session: nox.Session) -> None:
     simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py")
     session.run("pytest", *drawn, *simulated, env={"PALM_ALL_EXAMPLES": "yes"})
     generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
-    session.run("pytest", *generated, env={"PALM_ALL_EXAMPLES": "yes"})
+    values = ("tests/cli/test_scenario.py", "tests/client/test_values_unchanged.py")
+    session.run("pytest", *generated, *values, env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
 
 

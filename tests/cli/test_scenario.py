@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import yaml
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 from jsonschema import Draft202012Validator
 
@@ -17,6 +17,7 @@ from palm.cli.main import main
 from palm.errors import ScenarioError
 from palm.scenario import document, schema
 from palm.scenario.scenario import parse
+from tests.support.examples import scaled
 
 ROOT = Path(__file__).parents[2]
 FILES = sorted(path for path in (ROOT / "scenarios").rglob("*.yaml") if "found" not in path.parts)
@@ -82,6 +83,7 @@ WORDS = (
 )
 
 
+@settings(max_examples=scaled(100))
 @given(st.sampled_from(FILES), st.sampled_from(WORDS), st.randoms(use_true_random=False))
 def test_schema_accepts_everything_that_the_parser_accepts(file: Path, word: str, random: Random) -> None:
     """An editor must never flag a file that can be run."""

@@ -20,6 +20,7 @@ from pydantic import AfterValidator, BaseModel, Field
 import palm
 from palm.testing import simulate
 from palm.wire.payloads import BadPayload, codec_of, encode_value
+from tests.support.examples import scaled
 
 
 class Colour(enum.Enum):
@@ -100,7 +101,7 @@ def is_unrepresentable(cell, records):
     return isinstance(cell, float) and cell - cell != 0
 
 
-@settings(max_examples=120, deadline=None, derandomize=True, phases=[Phase.explicit, Phase.generate])
+@settings(max_examples=scaled(160), deadline=None, derandomize=True, phases=[Phase.explicit, Phase.generate])
 @given(
     CELLS,
     st.sampled_from(["call", "map", "task", "remote"]),
