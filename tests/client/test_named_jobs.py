@@ -213,9 +213,9 @@ def test_killed_client_continues_and_repeats_only_what_was_in_flight(sim: Simula
 
 
 def test_restart_repeats_no_slow_message_that_had_finished_behind_a_slower_one(sim: Simulation) -> None:
-    sim.at(25, lambda: sim.crash("client"))
-    sim.client().run("job", [50, 20, 20, 20], "work.wait")
-    assert Counter(seconds for seconds, _ in RAN) == {50: 2, 20: 3}
+    sim.at(10, lambda: sim.crash("client"))
+    sim.client().run("job", [15, 8, 8, 8], "work.wait")
+    assert Counter(seconds for seconds, _ in RAN) == {15: 2, 8: 3}
 
 
 def test_one_slow_message_does_not_stop_the_others(sim: Simulation, monkeypatch) -> None:
@@ -307,7 +307,7 @@ def test_second_client_fences_the_first(sim: Simulation) -> None:
 
 def test_deleting_a_job_stops_its_idle_process(sim: Simulation) -> None:
     client = sim.client()
-    sim.at(100, lambda: client.named_jobs.delete("job"))
+    sim.at(20, lambda: client.named_jobs.delete("job"))
     with pytest.raises(JobTakenOver, match="was deleted"):
         client.run("job", Pairs([1]), "work.square")
     assert client.named_jobs.list() == []
