@@ -41,7 +41,7 @@ def make(tag: str, files: Mapping[str, Path | bytes], changes: Sequence[str]) ->
         command += ["--change", change]
     importing = subprocess.Popen([*command, "-", tag], stdin=subprocess.PIPE, stdout=subprocess.DEVNULL)
     assert importing.stdin is not None, "stdin is not a pipe"
-    with importing.stdin as stream, tarfile.open(fileobj=stream, mode="w|", bufsize=1 << 20) as tar:
+    with importing.stdin as stream, tarfile.open(fileobj=stream, mode="w|", bufsize=1 << 16) as tar:
         _add_all(tar, files)
     if importing.wait() != 0:
         raise SystemExit(f"docker import {tag} failed with exit code {importing.returncode}")
@@ -53,16 +53,15 @@ def _add_all(tar: tarfile.TarFile, files: Mapping[str, Path | bytes]) -> None:
     temporary.type, temporary.mode = tarfile.DIRTYPE, 0o1777
     tar.addfile(temporary)
     for inside, source in sorted(files.items(), key=lambda item: item[0]):
-        name = inside.lstrip("/")
+        info = tarfile.TarInfo(inside.lstrip("/"))
         if isinstance(source, bytes):
-            info = tarfile.TarInfo(name)
             info.size, info.mode = len(source), 0o644
             tar.addfile(info, io.BytesIO(source))
         else:
-            # Follow symbolic links, since their targets may be missing or elsewhere in the image.
-            info = tar.gettarinfo(source.resolve(), name)
-            info.type, info.linkname, info.uid, info.gid = tarfile.REGTYPE, "", 0, 0
-            info.size = source.stat().st_size
+            # Follow symbolic links, since their targets may be missing or elsewhere in the image. A time with a
+            # fraction would need a second header.
+            status = source.stat()
+            info.size, info.mode, info.mtime = status.st_size, status.st_mode, int(status.st_mtime)
             with source.open("rb") as data:
                 tar.addfile(info, data)
 

@@ -1,7 +1,7 @@
 """Build a base image for the Dockerfile, for machines that cannot pull python:slim, and print its tag.
 
-The image contains this machine's Python with pip, a shell, and the settings that pip needs to reach this machine's
-package index. It also contains PALM's installed dependencies, which saves a minute of installation.
+The image contains this machine's Python with pip, and a shell. It also contains PALM's installed dependencies and its
+build backend, so that pip needs no package index and saves a minute of installation.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import ssl
 import subprocess
 import sys
 import sysconfig
 from collections.abc import Iterable, Iterator
+from functools import cache
 from importlib import metadata
 from importlib.util import cache_from_source
 from pathlib import Path
@@ -45,8 +45,8 @@ SKIPPED = {
 PROGRAMS = ("sh", "install")
 FOR_WHEELS = ("libdl.so.2", "libgcc_s.so.1", "libm.so.6", "libpthread.so.0", "librt.so.1", "libstdc++.so.6")
 """The system libraries that manylinux wheels may rely on (PEP 600)."""
-CERTIFICATES = "/etc/ssl/certs/ca-certificates.crt"
-CHANGES = [f"ENV PATH={HOME}/bin:/bin", f"ENV PYTHONHOME={HOME}", f"ENV PIP_CERT={CERTIFICATES}"]
+CHANGES = [f"ENV PATH={HOME}/bin:/bin", f"ENV PYTHONHOME={HOME}", "ENV PIP_NO_INDEX=1"]
+CHANGES += ["ENV PIP_NO_BUILD_ISOLATION=0"]  # despite appearances, 0 turns the isolation off
 IS_DEBIAN_PYTHON = "deb_system" in sysconfig.get_scheme_names()
 """Whether this is Debian's Python, which has its own package layout and by default leaves installation to apt."""
 if IS_DEBIAN_PYTHON:
@@ -62,14 +62,15 @@ def standard_library() -> Iterator[tuple[str, Path]]:
     stdlib = Path(sysconfig.get_path("stdlib")).resolve()
     for at, folders, names in os.walk(stdlib):
         folders[:] = sorted(name for name in folders if name not in SKIPPED and not name.startswith("config-"))
-        for path in (Path(at, name) for name in sorted(names) if not name.endswith(".a")):
-            yield f"{HOME}/lib/{stdlib.name}/{path.relative_to(stdlib)}", path
+        inside = Path(HOME, "lib", Path(at).relative_to(stdlib.parent))
+        yield from ((f"{inside}/{name}", Path(at, name)) for name in sorted(names) if not name.endswith(".a"))
 
 
+@cache
 def required_distributions() -> dict[str, metadata.Distribution]:
-    """Return PALM's installed dependencies, including transitive ones, and pip."""
+    """Return PALM's installed dependencies, including transitive ones, its build backend and pip."""
     found: dict[str, metadata.Distribution] = {}
-    waiting = [(DISTRIBUTION, EXTRA), ("pip", "")]
+    waiting = [(DISTRIBUTION, EXTRA), ("hatchling", ""), ("pip", "")]
     while waiting:
         name, extra = waiting.pop()
         distribution = metadata.distribution(name)
@@ -87,7 +88,7 @@ def required_distributions() -> dict[str, metadata.Distribution]:
 def packages(site: str) -> Iterator[tuple[str, Path]]:
     for distribution in required_distributions().values():
         for file in distribution.files or ():
-            if file.parts[0] != ".." and not SKIPPED & set(file.parts) and file.suffix != ".pth":
+            if file.parts[0] != ".." and not SKIPPED & set(file.parts) and file.suffix not in (".pth", ".pyi"):
                 yield f"{site}/{file}", Path(str(file.locate()))
 
 
@@ -118,13 +119,8 @@ def main() -> None:
     files.update(with_bytecode([*standard_library(), *packages(site)]))
     programs = [Path(found).resolve() for name in PROGRAMS if (found := shutil.which(name))]
     files.update({f"/bin/{name}": path for name, path in zip(PROGRAMS, programs, strict=True)})
-    files[CERTIFICATES] = Path(ssl.get_default_verify_paths().cafile or CERTIFICATES)
-    pip = subprocess.run([sys.executable, "-m", "pip", "config", "list"], capture_output=True, text=True, check=True)
-    settings = dict(line.split("=", 1) for line in pip.stdout.splitlines())
-    index = [url.strip("'") for name, url in settings.items() if name.endswith(".index-url")]
-    changes = [*CHANGES, *(f"ENV PIP_INDEX_URL={url}" for url in index[:1])]
-    inside = {path.resolve() for path in files.values() if isinstance(path, Path)}
-    binaries = [*sorted(path for path in inside if ".so" in path.name), interpreter(), *programs]
+    inside = {path.resolve() for path in files.values() if isinstance(path, Path) and ".so" in path.name}
+    binaries = [*sorted(inside), interpreter(), *programs]
     libraries = shared_libraries(binaries, inside)
     system = next(path for name, path in libraries.items() if name.endswith("/libc.so.6")).parent
     files |= libraries | {f"{LIBRARIES}/{name}": system / name for name in FOR_WHEELS}
@@ -135,7 +131,7 @@ def main() -> None:
     script = [Path(__file__).read_bytes(), sys.version.encode()]
     tag = f"palm-test/base:{imported_image.content_hash([*script, *versions, *parts])}"
     if not imported_image.exists(tag):
-        imported_image.make(tag, files, changes)
+        imported_image.make(tag, files, CHANGES)
     print(tag)
 
 

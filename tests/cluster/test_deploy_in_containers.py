@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shutil
 import subprocess
 import urllib.request
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from http import HTTPStatus
 from pathlib import Path
 from typing import Any
 
+import docker
 import pytest
 import yaml
 from docker.errors import APIError
@@ -29,7 +29,9 @@ DEPLOY = ROOT / "deploy"
 START_S = 120.0
 """Containers start in any order, and restart if their registry is not up yet."""
 POLL_INTERVAL_S = 1.0
-"""For conditions that start a process each time."""
+"""For conditions that start a process or ask the engine each time."""
+EARLY_HEALTH_CHECKS = {"services": {name: {"healthcheck": {"interval": "5s"}} for name in ("server", "gateway")}}
+"""By default, Docker runs the first health check after 30 s."""
 
 
 def shout(url: str, token: str) -> bytes:
@@ -51,36 +53,39 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
     shutil.copytree(DEPLOY, tmp_path / "deploy")
     shutil.copytree(ROOT / "examples/single", tmp_path / "examples/single")
     (tmp_path / "deploy/token").write_text("secret")
+    (tmp_path / "early.yaml").write_text(yaml.safe_dump(EARLY_HEALTH_CHECKS))
     port = free_port()
+    project, url = f"palm-test-{port}", f"http://127.0.0.1:{port}"
     variables = {**os.environ, "PALM_IMAGE": image, "PALM_PORT": str(port)}
 
     def compose(*words: str) -> str:
-        command = [program, "-p", f"palm-test-{port}", "-f", str(tmp_path / "deploy/compose.yaml"), *words]
-        done = subprocess.run(command, env=variables, capture_output=True, text=True)
+        command = [program, "-p", project, "-f", "deploy/compose.yaml", "-f", "early.yaml", *words]
+        done = subprocess.run(command, cwd=tmp_path, env=variables, capture_output=True, text=True)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
+    def services() -> dict[str, Any]:
+        found = engine.containers.list(all=True, filters={"label": f"com.docker.compose.project={project}"})
+        return {one.labels["com.docker.compose.service"]: one for one in found}
+
     def states() -> dict[str, Any]:
-        inspected = subprocess.run(["docker", "inspect", *names], capture_output=True, check=True)
-        return {
-            one["Config"]["Labels"]["com.docker.compose.service"]: one["State"] for one in json.loads(inspected.stdout)
-        }
+        return {name: one.attrs["State"] for name, one in services().items()}
 
     def are_well() -> bool:
         return all(state.get("Health", {}).get("Status", "healthy") == "healthy" for state in states().values())
 
-    try:
-        compose("up", "--detach", "--no-build")
-        names = compose("ps", "-q").split()
-        wait_until(lambda: shout(f"http://127.0.0.1:{port}", "secret") == b"HELLO!", START_S, lambda: compose("logs"))
-        wait_until(are_well, START_S, lambda: f"{states()}", every_s=POLL_INTERVAL_S)
-        compose("stop")
-        assert {name: state["ExitCode"] for name, state in states().items()} == dict.fromkeys(
-            ("registry", "server", "gateway"), 0
-        )
-        assert "shout is drained" in compose("logs", "server")
-    finally:
-        compose("down", "--volumes")
+    with closing(docker.from_env()) as engine:
+        try:
+            compose("up", "--detach", "--no-build")
+            wait_until(lambda: shout(url, "secret") == b"HELLO!", START_S, lambda: compose("logs"), POLL_INTERVAL_S)
+            wait_until(are_well, START_S, lambda: f"{states()}", POLL_INTERVAL_S)
+            compose("stop")
+            assert {name: state["ExitCode"] for name, state in states().items()} == dict.fromkeys(
+                ("registry", "server", "gateway"), 0
+            )
+            assert b"shout is drained" in services()["server"].logs()
+        finally:
+            compose("down", "--volumes")
 
 
 class Pod:
@@ -167,7 +172,7 @@ def test_kubernetes_manifests_start_a_working_cluster(image: str, tmp_path: Path
         gateway, server = (
             stack.enter_context(pod(network, workloads[name], image, files)) for name in ("gateway", "shout")
         )
-        wait_until(lambda: gateway.passes("livenessProbe"), START_S, gateway.logs)
+        wait_until(lambda: gateway.passes("livenessProbe"), START_S, gateway.logs, every_s=POLL_INTERVAL_S)
         assert not gateway.passes("readinessProbe") and not server.passes("readinessProbe")
         etcd = stack.enter_context(pod(network, workloads["etcd"], etcd_image(), {}))
         for one in (etcd, gateway, server):

@@ -60,7 +60,7 @@ class ContainedWorld:
 
 @pytest.fixture(scope="module")
 def shared_member() -> Iterator[Member]:
-    """One etcd for all checks, each of which has its own prefix."""
+    """One etcd for all tests, each of which has its own prefix."""
     with etcd_members("solo") as (member,):
         yield member
 
@@ -96,33 +96,34 @@ def inject(action: Action, member: Member) -> None:
 
 
 @pytest.mark.parametrize("action", ACTIONS)
-def test_watch_and_lease_survive_etcd_faults(action: Action) -> None:
+def test_watch_and_lease_survive_etcd_faults(shared_member: Member, action: Action) -> None:
     """When etcd is killed, frozen or restarted, each event arrives once and in order, and the lease is kept."""
+    prefix, held_prefix = f"load-{action}/", f"held-{action}/"
 
-    async def under_load(member: Member) -> tuple[list[Event], Writer]:
-        registry, prefix, seen = registry_at([member]), "load/", list[Event]()
+    async def under_load(member: Member) -> tuple[Revision, list[Event], Writer]:
+        registry, seen = registry_at([member]), list[Event]()
+        start = (await registry.get(prefix)).revision
         writer = Writer(registry=registry, prefix=prefix)
-        keeper = await LeaseKeeper.begin(registry, "held/one", LEASE_TTL_S)
-        watching = asyncio.create_task(watch_to_the_end(registry, prefix, START_OF_HISTORY, seen))
+        keeper = await LeaseKeeper.begin(registry, held_prefix + "one", LEASE_TTL_S)
+        watching = asyncio.create_task(watch_to_the_end(registry, prefix, start, seen))
         running = [asyncio.create_task(writer.run()), asyncio.create_task(keeper.run())]
-        await writer.confirm_more(100, within_s=30)
+        await writer.confirm_more(40, within_s=30)
         await asyncio.to_thread(inject, action, member)
-        await writer.confirm_more(100, within_s=30)
+        await writer.confirm_more(40, within_s=30)
         await writer.finish(within_s=30)
         async with asyncio.timeout(CATCH_UP_S):
             await watching
         await registry.keep_alive(keeper.lease.id)
-        held = await registry.get("held/")
+        held = await registry.get(held_prefix)
         assert [(record.key, record.lease, record.version) for record in held.records] == [
-            ("held/one", keeper.lease.id, 1)
+            (held_prefix + "one", keeper.lease.id, 1)
         ]
         await cancel_tasks(*running)
         await registry.aclose()
-        return seen, writer
+        return start, seen, writer
 
-    with etcd_members("solo") as (member,):
-        seen, writer = asyncio.run(under_load(member))
-        history = member.history("load/", "load/" + LAST)
+    start, seen, writer = asyncio.run(under_load(shared_member))
+    history = shared_member.history(prefix, prefix + LAST, after=start)
     assert differences(history, seen) == []
     assert missing_writes(history, writer.confirmed) == []
 

@@ -58,35 +58,30 @@ def ended(container: DockerContainer) -> tuple[int, str]:
     return code, wrapped.logs(stdout=True, stderr=False).decode()
 
 
-def test_client_in_one_container_is_answered_by_a_server_in_another(image: str, server_file: Path) -> None:
-    """The only configured address is etcd's."""
-    with Network() as network, etcd_members_on(network, "etcd"):
-        with palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server:
-            with palm(image, network, "call", "my_server.shout", "hello", "--etcd", ETCD, "--timeout", "30") as client:
-                code, printed = ended(client)
-                assert (code, printed.strip()) == (0, "HELLO!"), f"client: {logs(client)}\nserver: {logs(server)}"
+def assert_answered(client: DockerContainer, server: DockerContainer, expected: str) -> None:
+    code, printed = ended(client)
+    assert (code, printed.strip()) == (0, expected), f"client: {logs(client)}\nserver: {logs(server)}"
 
 
-def test_client_that_starts_before_its_server_is_answered(image: str, server_file: Path) -> None:
-    """The order of starting does not matter: the client waits for a server that comes later."""
-    with Network() as network, etcd_members_on(network, "etcd"):
-        with palm(image, network, "call", "my_server.shout", "early", "--etcd", ETCD, "--timeout", "30") as client:
-            with palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server:
-                code, printed = ended(client)
-                assert (code, printed.strip()) == (0, "EARLY!"), f"client: {logs(client)}\nserver: {logs(server)}"
-
-
-def test_server_in_a_container_drains_on_sigterm(image: str, server_file: Path) -> None:
-    """After `docker stop`, the exit code is 0 and the server's record is gone from etcd."""
-    with Network() as network, etcd_members_on(network, "etcd") as (etcd,):
-        with palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server:
-            with palm(image, network, "call", "my_server.shout", "hello", "--etcd", ETCD, "--timeout", "30") as client:
-                assert ended(client)[0] == 0, f"client: {logs(client)}\nserver: {logs(server)}"
-            wrapped = server.get_wrapped_container()
-            assert etcd.etcdctl("get", "--prefix", "", "--keys-only").strip(), "the server did not register"
-            wrapped.stop(timeout=10)
-            assert wrapped.wait()["StatusCode"] == 0, logs(server)
-            left = etcd.etcdctl("get", "--prefix", "", "--keys-only").split()
-            assert [key for key in left if "my_server" in key] == ["/palm/palm/terms/my_server"], (
-                "only the term counter may remain"
-            )
+def test_server_answers_earlier_and_later_clients_and_drains_on_sigterm(image: str, server_file: Path) -> None:
+    """The only configured address is etcd's, and a client waits for a server that starts later. After `docker stop`,
+    the exit code is 0 and the server's record is gone from etcd.
+    """
+    call = "call", "--etcd", ETCD, "--timeout", "30", "my_server.shout"
+    with (
+        Network() as network,
+        etcd_members_on(network, "etcd") as (etcd,),
+        palm(image, network, *call, "early") as early,
+        palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server,
+    ):
+        assert_answered(early, server, "EARLY!")
+        with palm(image, network, *call, "hello") as later:
+            assert_answered(later, server, "HELLO!")
+        wrapped = server.get_wrapped_container()
+        assert etcd.etcdctl("get", "--prefix", "", "--keys-only").strip(), "the server did not register"
+        wrapped.stop(timeout=10)
+        assert wrapped.wait()["StatusCode"] == 0, logs(server)
+        left = etcd.etcdctl("get", "--prefix", "", "--keys-only").split()
+        assert [key for key in left if "my_server" in key] == ["/palm/palm/terms/my_server"], (
+            "only the term counter may remain"
+        )

@@ -1,7 +1,7 @@
 """Docker helpers: the engine, locally built images, and etcd members that can be killed and frozen.
 
 Members use fixed loopback ports, so their endpoints survive restarts. This module does not use PALM, and `etcdctl`
-inside each member serves as an independent client.
+serves as an independent client.
 """
 
 from __future__ import annotations
@@ -24,6 +24,8 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+
+from tests.support.etcd import wheel_program
 
 # The reaper's image cannot be pulled here, and each container is removed by its own `with` block anyway.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
@@ -187,21 +189,21 @@ class Member:
             if time.monotonic() > deadline:
                 logs = self.container.get_wrapped_container().logs(tail=20).decode(errors="replace")
                 raise AssertionError(f"etcd member {self.name} ({self.state}) not healthy in {within_s} s:\n{logs}")
-            time.sleep(0.05)
+            time.sleep(0.2)
 
     def etcdctl(self, *arguments: str) -> str:
-        """Run `etcdctl` inside the member, and return its output."""
-        done = subprocess.run(self._exec(*arguments), capture_output=True, text=True, check=False, timeout=30)
+        """Run `etcdctl` against the member, and return its output."""
+        done = subprocess.run(self._command(*arguments), capture_output=True, text=True, check=False, timeout=30)
         assert done.returncode == 0, f"etcdctl {arguments}: {done.stderr}"
         return done.stdout
 
-    def _exec(self, *arguments: str) -> list[str]:
-        return ["docker", "exec", self.container.get_container_id(), "/bin/etcdctl", *arguments]
+    def _command(self, *arguments: str) -> list[str]:
+        return [wheel_program("etcdctl"), "--endpoints", self.endpoint, *arguments]
 
-    def history(self, prefix: str, until_key: str, within_s: float = 60.0) -> list[Event]:
-        """Return every change under `prefix` from revision 1 to the first put of `until_key`, using `etcdctl watch`."""
-        command = self._exec("watch", "--prefix", prefix, "--rev", "1", "--write-out", "json")
-        # `timeout` limits a watch that never sees the key. Inside the container, etcdctl exits when its output closes.
+    def history(self, prefix: str, until_key: str, after: int = 0, within_s: float = 60.0) -> list[Event]:
+        """Return every change under `prefix` from the revision `after` (exclusive) to the first put of `until_key`."""
+        command = self._command("watch", "--prefix", prefix, "--rev", str(after + 1), "--write-out", "json")
+        # `timeout` limits a watch that never sees the key.
         with subprocess.Popen(["timeout", str(within_s), *command], stdout=subprocess.PIPE, text=True) as watching:
             assert watching.stdout is not None, "stdout is not a pipe"
             events: list[Event] = []

@@ -27,7 +27,7 @@ class Writer:
     registry: Registry
     prefix: str
     keys: int = 40
-    pause_s: float = 0.01
+    pause_s: float = 0.02
     confirmed: dict[int, Event] = field(default_factory=dict)
     failed: int = 0
     written: int = 0
