@@ -33,7 +33,7 @@ _PYTEST = psutil.Process()
 _UNTIL_PYTEST_EXITS = """
 pytest=$1 signal=$2 folder=$3; shift 3
 "$@" & server=$!
-while kill -0 $pytest 2>/dev/null; do sleep 0.5; done
+tail --pid=$pytest --follow /dev/null
 kill -$signal $server; wait; rm -rf "$folder"
 """
 
@@ -51,7 +51,9 @@ def postgres_url(postgres_server: str) -> str:
 
     name = f"test_{uuid.uuid4().hex}"
     with psycopg.connect(f"{postgres_server}/postgres", autocommit=True) as connection:
-        connection.execute(f"CREATE DATABASE {name}")
+        # Since version 15, the default strategy writes the whole template to the log.
+        strategy = "STRATEGY FILE_COPY" if connection.info.server_version >= 150_000 else ""
+        connection.execute(f"CREATE DATABASE {name} {strategy}")
     return f"{postgres_server}/{name}"
 
 
@@ -99,7 +101,8 @@ def kafka_servers() -> Iterator[str]:
     """The address of a Kafka broker. It stops after the module's tests, because it uses CPU time even while idle."""
     program = shutil.which("java") if any(KAFKA_JARS.glob("kafka_*.jar")) else None
     java = [_installed(program, "Kafka is not installed (it needs Java, Maven and `bash tools/fetch_kafka.sh`)")]
-    java += ["-Xms256m", "-Xmx256m", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]
+    java += ["-Xms256m", "-Xmx256m", "-Xmn32m", "-XX:TieredStopAtLevel=1", "-XX:CompileThresholdScaling=10"]
+    java += ["-XX:+UseSerialGC", "-XX:-UsePerfData", "-XX:MetaspaceSize=128m"]
     java += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote", "-cp", f"{KAFKA_JARS}/*"]
     port, controller = free_ports(2)
     folder = Path(tempfile.mkdtemp(prefix="palm-kafka-"))
@@ -116,9 +119,14 @@ def kafka_servers() -> Iterator[str]:
         offsets.topic.num.partitions=1
         group.initial.rebalance.delay.ms=0
         log.cleaner.dedupe.buffer.size=4194304
+        num.io.threads=2
+        num.network.threads=1
+        background.threads=2
         """
     )
-    _run([*java, "kafka.tools.StorageTool", "format", "-t", "cGFsbS10ZXN0LWJyb2tlcg", "-c", "kafka.properties"], folder)
+    # This is what `kafka-storage format` writes, which would need another JVM.
+    (folder / "data").mkdir()
+    (folder / "data/meta.properties").write_text("version=1\nnode.id=1\ncluster.id=cGFsbS10ZXN0LWJyb2tlcg\n")
     from confluent_kafka.admin import AdminClient
 
     settings = {"bootstrap.servers": f"127.0.0.1:{port}", "enable.metrics.push": False, "log_level": 0}
@@ -142,7 +150,7 @@ def _initdb(folder: Path) -> None:
 
 def _postgres_command(folder: Path, port: int) -> list[str]:
     settings = ["listen_addresses=127.0.0.1", f"port={port}", "unix_socket_directories=", "max_connections=200"]
-    settings += ["fsync=off", "full_page_writes=off", "autovacuum=off"]
+    settings += ["fsync=off", "full_page_writes=off", "autovacuum=off", "jit=off", "bgwriter_lru_maxpages=0"]
     return [*_postgres_program("postgres", folder), "-D", "data", *(f"--{one}" for one in settings)]
 
 
