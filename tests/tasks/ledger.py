@@ -9,10 +9,14 @@ import palm
 
 class Ledger(palm.RegisteredServer):
     def square(self, number: int) -> int:
-        """Wait while the ledger has as many lines as the number in the file `limit` beside it, if there is one."""
+        """Wait while the ledger has as many lines as the number in the file `limit` beside it, if there is one.
+
+        Meanwhile, keep creating the file `waiting-PID`.
+        """
         ledger = Path(os.environ["LEDGER"])
         limit = ledger.with_name("limit")
         while limit.exists() and len(ledger.read_text().split()) >= int(limit.read_text() or 0):
+            ledger.with_name(f"waiting-{os.getpid()}").touch()
             time.sleep(0.05)
         with ledger.open("a") as file:
             file.write(f"{self.message.id}\n")

@@ -321,6 +321,10 @@ def test_results_equal_a_serial_computation_after_killing_everything_in_turn(
                 others = "datname = current_database() AND pid <> pg_backend_pid()"
                 connection.execute(f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {others}")
         wait_for_progress()
+        marks = [tmp_path / f"waiting-{server.pid}" for server in servers]
+        for mark in marks:
+            mark.unlink(missing_ok=True)
+        wait_until(lambda: any(map(Path.exists, marks)), 120, lambda: "no task is running")
         for server in servers:
             server.kill()
         limit.unlink()
