@@ -717,7 +717,8 @@ def test_reducer_runs_like_other_functions(result: Any, expected: str) -> None:
     scene.invoke(b"a", b"b", b"c", b"d", expires=scene.host.now() + round(2.5 * S))
     scene.run(5)
     ends = {item.sequence: item for item in scene.outcomes()}
-    assert at == [1, 2] and scene.started == [(0, 1), (1, 1), (2, 1)]
+    # After the failure, the function gets each of its two arguments alone, to find out which one it rejects.
+    assert at == [1, 2, 2, 2] and scene.started == [(0, 1), (1, 1), (2, 1)]
     assert [ends[place].status for place in range(4)] == [
         Status.FOLDED,
         Status.ABSORBED,
