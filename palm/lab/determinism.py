@@ -115,7 +115,7 @@ class DeterminismChecker:
                 # A difference that comes from a library's cache appears only in a process's first run.
                 with DeterminismChecker() as unused:
                     _, details = unused._run(path, seed, first, calls)
-            records = [json.loads(log[first]) if first < len(log) else {} for log in lines]
+            records: list[dict[str, Any]] = [json.loads(log[first]) if first < len(log) else {} for log in lines]
             difference = _explain_difference(first, records, details)
         elif "failed" in replies[0]:
             raise HarnessError(f"both runs of seed {seed} failed: {replies[0]['failed']}")
