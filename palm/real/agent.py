@@ -23,11 +23,12 @@ from palm.real.config import ProcessConfig
 from palm.real.faults import Faults
 from palm.real.host import RealHost
 from palm.real.keys import PresetKeys
-from palm.real.outbox import FLUSH_INTERVAL_S, Outbox, registration_of
+from palm.real.outbox import FLUSH_INTERVAL_S, TRIGGER_FLUSH_INTERVAL_S, Outbox, registration_of
 from palm.real.shim import ShimRegistry, ShimTransport
 from palm.runtime.driver import Instrument
 from palm.runtime.registry.directory import Directory
 from palm.scenario.scenario import Scenario
+from palm.scenario.script import When
 from palm.sim.history import EntryKind
 
 
@@ -150,8 +151,9 @@ class Agent:
         self.channel.send(failed=f"{self.config.name}: {type(error).__name__}: {error}")
 
     async def _flush(self) -> None:
+        has_triggers = any(isinstance(step.trigger, When) for step in self.scenario.script)
         while True:
-            await asyncio.sleep(FLUSH_INTERVAL_S)
+            await asyncio.sleep(TRIGGER_FLUSH_INTERVAL_S if has_triggers else FLUSH_INTERVAL_S)
             self.flush()
 
     def flush(self) -> None:

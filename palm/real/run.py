@@ -27,7 +27,7 @@ from palm.scenario.scenario import Scenario
 from palm.sim.history import History, results_of
 from palm.sim.kernel import NANOSECONDS
 
-POLL_INTERVAL_S = 0.02
+POLL_INTERVAL_S = 0.05
 CHECK_INTERVAL_S = 0.5
 
 
