@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
-import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
@@ -44,10 +44,12 @@ class Job:
     """A process that runs `times` jobs of `count` messages. Each `next` waits for one job to end."""
 
     def __init__(self, cluster: Cluster, count: int, times: int) -> None:
-        command = (sys.executable, "-m", "tests.hosts.job", cluster.endpoints, str(count), str(times))
-        with open(cluster.folder / "caller.log", "ab") as log:
-            self.process = cluster.hosts["caller"].start(*command, log=log, out=subprocess.PIPE)
         self._log = cluster.folder / "caller.log"
+        reads, writes = os.pipe()
+        self._lines = os.fdopen(reads)
+        arguments = ("-m", "tests.hosts.job", cluster.endpoints, str(count), str(times))
+        with open(self._log, "ab") as log, open(writes, "wb"):
+            self.process = cluster.hosts["caller"].start_python(*arguments, log=log, out=writes)
 
     def wait_until_started(self) -> None:
         line = self._line()
@@ -56,11 +58,14 @@ class Job:
     def outcome(self) -> Outcome:
         return Outcome(**json.loads(self._line()))
 
+    def wait(self) -> None:
+        self.process.wait()
+        self._lines.close()
+
     def _line(self) -> str:
-        assert self.process.stdout is not None
         hangs = threading.Timer(JOB_S, self.process.kill)
         hangs.start()
-        line = self.process.stdout.readline().decode()
+        line = self._lines.readline()
         hangs.cancel()
         assert line, f"the caller exited or printed nothing for {JOB_S:.0f} s: {self._log.read_text()[-2000:]}"
         return line
@@ -171,7 +176,7 @@ class Cluster:
         end = time.monotonic() + START_S
         while not condition():
             assert time.monotonic() < end, f"{failure}: {self._log_tail()}"
-            time.sleep(0.2)
+            time.sleep(0.5)
 
     def _log_tail(self) -> str:
         return "\n".join(f"{log.name}: {log.read_text(errors='replace')[-500:]}" for log in self.folder.glob("*.log"))

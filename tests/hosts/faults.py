@@ -31,10 +31,10 @@ def run_with_fault(fault: Callable[[Cluster], None], cluster: Cluster, count: in
     job.wait_until_started()
     fault(cluster)
     outcome = job.outcome()
-    job.process.wait()
+    job.wait()
     end = time.monotonic() + CLEANUP_TIMEOUT_S
     while (left := cluster.leftovers()) and time.monotonic() < end:
-        time.sleep(0.5)
+        time.sleep(1)
     return Round(outcome, left)
 
 

@@ -1,6 +1,6 @@
 """A caller that runs consecutive jobs through both stages: `python -m tests.hosts.job ETCD COUNT TIMES`.
 
-It prints `run_with_fault way` once a tenth of a job's results have arrived, and one line of JSON when the job ends.
+It prints `under way` once a tenth of a job's results have arrived, and one line of JSON when the job ends.
 """
 
 from __future__ import annotations

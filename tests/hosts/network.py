@@ -10,12 +10,14 @@ import os
 import re
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO
 
 from palm.net.children.fork_server import ForkedProcess
+from tests.support import forked
 from tests.support.cluster import HostNamespace, palm, start_palm
 
 PREFIX = "palm-hosts"
@@ -61,6 +63,14 @@ class Host:
             stderr=log,
             start_new_session=True,  # Ctrl-C must reach only the test runner
         )
+        self._started.append(process)
+        return process
+
+    def start_python(self, *arguments: str, log: IO[bytes], out: int | None = None) -> ForkedProcess:
+        """Start `python ARGUMENTS` through the fork server. `out` is a descriptor for its stdout."""
+        with open(os.devnull) as nothing:
+            fds = {0: nothing.fileno(), 1: log.fileno() if out is None else out, 2: log.fileno()}
+            process = forked.fork([sys.executable, *arguments], fds, host=self.namespace_and_name)
         self._started.append(process)
         return process
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import re
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 from palm.net.children.fork_server import ForkedProcess
@@ -45,9 +43,9 @@ with Client() as client:
 """
 
 
-def start(host: Host, log: Path, *words: str) -> subprocess.Popen[bytes]:
+def start(host: Host, log: Path, *words: str) -> ForkedProcess:
     with open(log, "wb") as file:
-        return host.start(sys.executable, *words, log=file)
+        return host.start_python(*words, log=file)
 
 
 def run(host: Host, log: Path, program: str) -> ForkedProcess:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
@@ -56,9 +55,7 @@ def test_store_fails_over_if_its_primary_can_reach_only_etcd(deployment: Cluster
 
     def append(letter: str) -> int:
         with open(log, "wb") as file:
-            writer = deployment.hosts["caller"].start(
-                sys.executable, "-c", APPEND, deployment.endpoints, letter, log=file
-            )
+            writer = deployment.hosts["caller"].start_python("-c", APPEND, deployment.endpoints, letter, log=file)
             return writer.wait(START_S)
 
     assert append("a") == 0, log.read_text()

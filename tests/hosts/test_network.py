@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.hosts.network import Host, namespaces, network
+from tests.support import forked
 
 ROOT = Path(__file__).resolve().parents[2]
 ECHO = """
@@ -109,7 +110,7 @@ def test_connection_can_be_reset(hosts: dict[str, Host], tmp_path: Path) -> None
 def test_leftovers_of_a_killed_test_are_removed() -> None:
     """Its processes die with it, and its namespaces are removed when the next network is created."""
     command = [sys.executable, "-c", KILLED]
-    with subprocess.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as killed:
+    with forked.Popen(command, cwd=ROOT, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as killed:
         assert killed.stdout is not None
         left = killed.stdout.readline().strip()
         assert left in namespaces()
@@ -117,5 +118,5 @@ def test_leftovers_of_a_killed_test_are_removed() -> None:
     while subprocess.run(["ip", "netns", "pids", left], capture_output=True, text=True, check=False).stdout:
         time.sleep(0.02)
     sweep = "from tests.hosts.network import sweep; sweep()"
-    subprocess.run([sys.executable, "-c", sweep], cwd=ROOT, check=True)
+    forked.run([sys.executable, "-c", sweep], cwd=ROOT, check=True)
     assert left not in namespaces()
