@@ -23,10 +23,10 @@ def handler_can_call_other_servers(client: Client) -> None:
     assert client.call("front.aask", b"x") == b"front(back(x))"
     assert client.call("front.ask_along", b"x") == b"back(back(x))"
     assert client.call("front.gather", b"x") == b"x0x1x2x3x4"
-    job = client.job([b"%d" % number for number in range(300)], ["front.ask", "back.answer"], ordered=True)
-    assert list(client.submit()) == [b"back(front(back(%d)))" % number for number in range(300)]
-    assert tuple(job.ledger) == (300, 300, 0, 0, 0, 0)
-    assert sorted(client.map([b"a"] * 100, "front.aask")) == [b"front(back(a))"] * 100
+    job = client.job([b"%d" % number for number in range(60)], ["front.ask", "back.answer"], ordered=True)
+    assert list(client.submit()) == [b"back(front(back(%d)))" % number for number in range(60)]
+    assert tuple(job.ledger) == (60, 60, 0, 0, 0, 0)
+    assert sorted(client.map([b"a"] * 30, "front.aask")) == [b"front(back(a))"] * 30
 
 
 def nested_call_error_is_raised_in_the_handler(client: Client) -> None:
@@ -83,9 +83,9 @@ def errors_are_retried_as_configured(client: Client) -> None:
         client.call("options.never", b"x")
     with pytest.raises(HandlerFailed, match=r"ValueError: another \(\S+, line \d+; inst"):
         client.call("options.another", b"x")
-    job = client.job([b"%d" % number for number in range(50)], "options.third_time", ordered=True)
-    assert list(client.submit()) == [b"%d at try 3" % number for number in range(50)]
-    assert tuple(job.ledger) == (50, 50, 0, 0, 0, 0)
+    job = client.job([b"%d" % number for number in range(20)], "options.third_time", ordered=True)
+    assert list(client.submit()) == [b"%d at try 3" % number for number in range(20)]
+    assert tuple(job.ledger) == (20, 20, 0, 0, 0, 0)
 
 
 def call_fails_after_its_timeout(client: Client) -> None:

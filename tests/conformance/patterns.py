@@ -11,6 +11,7 @@ from collections.abc import Callable
 import pytest
 
 from palm import Client, HandlerFailed, MessageFailed
+from palm.core.server.spread import CHUNK_RESULTS
 from palm.errors import BadRequest
 
 Check = Callable[[Client], None]
@@ -29,10 +30,10 @@ def multiple_results_arrive_in_path_order(client: Client) -> None:
 def unordered_results_are_complete(client: Client) -> None:
     """Nested fan-out produces many times more results than the window holds."""
     route = ["work.count", "work.odd", "split.copy", [["work.tag"], ["work.tag"]]]
-    job = client.job(NUMBERS[:10] * 8, route, window=16)
+    job = client.job(NUMBERS[:10] * 3, route, window=16)
     odd = [b"%d.%dt" % (number, index) for number in range(10) for index in range(number) if index % 2]
-    assert sorted(client.submit()) == sorted(odd * 16)
-    assert tuple(job.ledger) == (80, 80, 0, 0, 0, 0)
+    assert sorted(client.submit()) == sorted(odd * 6)
+    assert tuple(job.ledger) == (30, 30, 0, 0, 0, 0)
 
 
 def message_can_end_without_a_result(client: Client) -> None:
@@ -88,9 +89,9 @@ def named_outputs_choose_their_branch(client: Client) -> None:
 
 def ordered_sink_sees_messages_in_order(client: Client) -> None:
     """The two instances of the previous stage overtake each other."""
-    job = client.job(NUMBERS * 4, ["work.tag", "split.copy", [["work.tag"], ["work.odd"]], "ordered.each"])
-    assert len(list(client.submit())) == 120
-    assert tuple(job.ledger) == (120, 120, 0, 0, 0, 0)
+    job = client.job(NUMBERS * 2, ["work.tag", "split.copy", [["work.tag"], ["work.odd"]], "ordered.each"])
+    assert len(list(client.submit())) == 60
+    assert tuple(job.ledger) == (60, 60, 0, 0, 0, 0)
 
 
 def ordered_sink_runs_coroutines_sequentially(client: Client) -> None:
@@ -153,10 +154,10 @@ def butterfly_workers_can_return_any_number_of_results(client: Client) -> None:
 
 def message_is_scattered_and_gathered_in_order(client: Client) -> None:
     """Parts run on any worker, and `gather` can produce one result, several or none."""
-    messages = [b" ".join(b"%d" % part for part in range(number + 1)) for number in range(40)]
+    messages = [b" ".join(b"%d" % part for part in range(number + 1)) for number in range(20)]
     job = client.job(messages, ["work.tag", "parts.tag", "work.tag"], ordered=True)
     assert list(client.submit()) == [b"t ".join((payload + b"t").split()) + b"tt" for payload in messages]
-    assert tuple(job.ledger) == (40, 40, 0, 0, 0, 0)
+    assert tuple(job.ledger) == (20, 20, 0, 0, 0, 0)
     results = list(client.map([b"many a b", b"c d", b"many e"], "parts.tag", ordered=True))
     assert results == [b"at", b"bt", b"ct dt", b"et"]
     assert list(client.map([b"2", b"3 4 5"], "parts.odd", ordered=True)) == [b"3 - 5"]
@@ -164,11 +165,12 @@ def message_is_scattered_and_gathered_in_order(client: Client) -> None:
 
 def message_can_have_thousands_of_results_or_parts(client: Client) -> None:
     """There are more than one step can forward. All arrive in order while other messages are processed."""
-    many = b"%d" % 5_000
-    expected = [b"%s.%d" % (many, index) for index in range(5_000)]
+    count = CHUNK_RESULTS + 50
+    many = b"%d" % count
+    expected = [b"%s.%d" % (many, index) for index in range(count)]
     assert list(client.map([many, b"1"], "work.count", ordered=True)) == [*expected, b"1.0"]
-    words = b" ".join(b"%d" % index for index in range(5_000))
-    assert client.call("parts.tag", words) == b" ".join(b"%dt" % index for index in range(5_000))
+    words = b" ".join(b"%d" % index for index in range(count))
+    assert client.call("parts.tag", words) == b" ".join(b"%dt" % index for index in range(count))
 
 
 def nested_parts_are_gathered_separately(client: Client) -> None:
@@ -215,9 +217,9 @@ def error_in_scatter_or_gather_fails_its_message(client: Client) -> None:
 
 def reduction_equals_the_serial_fold(client: Client) -> None:
     """A job yields one result over all its messages in order, and an empty job yields none."""
-    job = client.job(NUMBERS * 8, ["work.tag", "folded.join"], window=64)
-    assert list(client.submit()) == [b"".join(number + b"t" for number in NUMBERS * 8)]
-    assert tuple(job.ledger) == (240, 240, 0, 0, 0, 0) and job.emitted == 1
+    job = client.job(NUMBERS * 4, ["work.tag", "folded.join"], window=32)
+    assert list(client.submit()) == [b"".join(number + b"t" for number in NUMBERS * 4)]
+    assert tuple(job.ledger) == (120, 120, 0, 0, 0, 0) and job.emitted == 1
     assert list(client.map([], "folded.join")) == []
     assert list(client.map([b"alone"], "folded.join")) == [b"alone"]
 

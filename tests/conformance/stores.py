@@ -1,5 +1,5 @@
 """Checks for a server's store. They need a cluster with three instances each of `plain` and the butterfly server
-`parallel`.
+`parallel`, which list `PAGE_KEYS` keys at a time.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from palm.core.store_data.protocol import MAX_VALUE_BYTES
 
 Check = Callable[[Client], None]
 SERVERS = ("plain", "parallel")
+PAGE_KEYS = 20
 
 
 def get_returns_the_last_written_value(client: Client) -> None:
@@ -95,13 +96,13 @@ def sessions_are_isolated_and_dropped_whole(client: Client) -> None:
 
 
 def long_listings_are_complete(client: Client) -> None:
-    """Keys stay in order beyond the page size of 1,000."""
+    """Keys stay in order across pages."""
     store = client.store("plain").session("many")
-    for number in range(1, 1206):
-        store.set(b"", f"{number:05d}")
-    assert store.list() == [f"{number:05d}" for number in range(1, 1206)]
-    assert len(store.list("010")) == 100
-    assert store.drop() == 1205
+    for number in range(1, 46):
+        store.set(b"", f"{number:03d}")
+    assert store.list() == [f"{number:03d}" for number in range(1, 46)]
+    assert len(store.list("02")) == 10
+    assert store.drop() == 45
 
 
 def a_watch_sees_each_change_once_in_order(client: Client) -> None:

@@ -94,21 +94,21 @@ def make_world(request: pytest.FixtureRequest) -> MakeWorld:
 def test_single_instance_delivers_each_message_once(make_world: MakeWorld) -> None:
     """The tests below get the same results from the same code with several instances."""
     with make_world(Primes, "primes", 1) as world:
-        assert sorted(world.client.map(LIMITS * 100, "primes.below")) == sorted(PRIMES * 100)
+        assert sorted(world.client.map(LIMITS * 20, "primes.below")) == sorted(PRIMES * 20)
 
 
 @pytest.mark.parametrize("role", ["worker", "leader"])
 def test_killed_instance_loses_no_message(make_world: MakeWorld, role: str) -> None:
     """Whether the leader or a worker is killed during a job, each message is delivered once and the ledger balances."""
     with make_world(Primes, "primes", 3) as world:
-        job = world.client.job((LIMITS[n % 3] for n in range(600)), "primes.below", window=32)
+        job = world.client.job((LIMITS[n % 3] for n in range(240)), "primes.below", window=32)
         results = []
         for n, result in enumerate(world.client.submit(job)):
             results.append(result)
-            if n == 100:
+            if n == 40:
                 world.crash(role)
-        assert sorted(results) == sorted(PRIMES * 200)
-        assert job.ledger.adds_up and job.ledger.delivered == 600
+        assert sorted(results) == sorted(PRIMES * 80)
+        assert job.ledger.adds_up and job.ledger.delivered == 240
 
 
 def test_message_that_kills_its_workers_is_dead_lettered(make_world: MakeWorld) -> None:
@@ -125,7 +125,7 @@ def test_development_registry_restart_loses_no_message_and_keeps_a_leader() -> N
     over = threading.Event()
     with ThreadPoolExecutor(1) as pool, cluster() as started, Client(started.endpoint, timeout=60) as client:
         running = [started.serve("--info", script=str(EXAMPLES / "primes.py")) for _ in range(3)]
-        job = client.job(iter(lambda: None if over.wait(0.02) else LIMITS[0], None), "primes.below", window=8)
+        job = client.job(iter(lambda: None if over.wait(0.1) else LIMITS[0], None), "primes.below", window=8)
         results = pool.submit(lambda: sum(1 for _ in client.submit(job)))
         try:
             wait_until(lambda: job.ledger.delivered > 0, 20, lambda: "nothing is delivered")

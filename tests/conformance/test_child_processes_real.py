@@ -60,7 +60,7 @@ def test_child_holding_the_gil_does_not_block_its_instance(served: Cluster) -> N
         end = time.monotonic() + 6  # a lease lasts 5 s
         while time.monotonic() < end:
             assert client.call("gil_in_child.echo", b"x") == b"x"
-            time.sleep(0.05)  # otherwise three processes would use all of the machine's CPU
+            time.sleep(0.2)  # otherwise three processes would use all of the machine's CPU
         assert state_of(client, "gil_in_child") == "busy"
         assert [instance.peer for instance in client.instances() if instance.server == "gil_in_child"] == [before]
     [child] = children_of(gil_in_child)

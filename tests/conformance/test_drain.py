@@ -80,7 +80,7 @@ class Real:
 @contextmanager
 def simulated(name: str, instances: int) -> Iterator[World]:
     with Simulation(seed=5) as simulation:
-        simulation.serve(FILES[name][0], name=name, instances=instances, service_s=0.003)
+        simulation.serve(FILES[name][0], name=name, instances=instances, service_s=0.02)
         simulation.run(2)
         yield Simulated(simulation)
 
@@ -110,8 +110,8 @@ def make_world(request: pytest.FixtureRequest) -> MakeWorld:
     [
         ("clean.line", b"200", 1),
         pytest.param("primes.below", b"200", 1, marks=pytest.mark.long),
-        pytest.param("shards.add_pid", b"3|", 1, marks=pytest.mark.long),
-        ("eights.add_pid", b"3|", 8),
+        pytest.param("shards.add_pid", b"20|", 1, marks=pytest.mark.long),
+        ("eights.add_pid", b"20|", 8),
     ],
 )
 def test_rolling_restart_loses_nothing(make_world: MakeWorld, route: str, payload: bytes, for_each: int) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from contextlib import closing
 
 import grpc
 import pytest
@@ -14,6 +15,7 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from palm.wire import etcd as wire
 from tests.support.etcd import Flavour, etcd
 from tests.support.etcd_pair import TIMEOUT_S, Message, Pair, map_revisions
+from tests.support.examples import scaled
 
 KEYS = st.sampled_from([b"a", b"a", b"b", b"ab", b"c", b"", b"\0"])
 RANGE_ENDS = st.sampled_from([b"", b"", b"b", b"c", b"\0", b"a"])
@@ -272,13 +274,23 @@ def test_fake_etcd_and_a_real_one_give_the_same_answers_to_random_commands(chann
     run_state_machine_as_test(
         OnThatEtcd,
         settings=settings(
-            max_examples=40,
+            max_examples=scaled(40),
             stateful_step_count=40,
             deadline=None,
             suppress_health_check=list(HealthCheck),
             phases=(Phase.reuse, Phase.generate, Phase.shrink),
         ),
     )
+
+
+def test_watch_from_a_compacted_revision_is_cancelled_alike(channel: grpc.Channel) -> None:
+    """Random commands rarely reach this state."""
+    with closing(Pair(channel)) as pair:
+        for _ in range(3):
+            pair.ask(wire.PUT, wire.PutRequest(key=b"a"))
+        pair.ask(wire.COMPACT, wire.CompactionRequest(revision=4))
+        assert pair.watch(wire.WatchCreateRequest(key=b"a", start_revision=2)) >= 0
+        pair.settle()
 
 
 def test_expired_lease_deletes_its_keys_in_one_revision(channel: grpc.Channel) -> None:

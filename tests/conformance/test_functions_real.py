@@ -22,11 +22,16 @@ def served() -> Iterator[Cluster]:
         yield deployment
 
 
+@pytest.fixture(scope="module")
+def client(served: Cluster) -> Iterator[Client]:
+    with Client(served.endpoint, timeout=30) as client:
+        yield client
+
+
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_functions_on_processes(served: Cluster, check: Check) -> None:
-    with Client(served.endpoint, timeout=30) as client:
-        check(client)
+def test_functions_on_processes(client: Client, check: Check) -> None:
+    check(client)
 
 
 @pytest.mark.conformance

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 
 import pytest
 
 from palm import DeadlineExpired
-from palm.testing.simulate import simulate
+from palm.testing.simulate import Simulation, simulate
 from tests.conformance.functions import CHECKS, Check
 from tests.support import functions
 
@@ -15,11 +16,15 @@ from tests.support import functions
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
 def test_functions_in_the_simulator(check: Check) -> None:
-    """Each check passes and leaks nothing."""
-    with simulate(functions.Front, name="front", seed=5, service_s=0.001) as sim:
-        sim.serve(functions.Back, name="back", instances=2, service_s=0.001)
-        sim.serve(functions.Options, name="options")
-        sim.serve(functions.Hooked, name="hooked")
+    """Each check passes and leaks nothing. Servers that it does not use are not started."""
+    source = inspect.getsource(check)
+    with Simulation(seed=5) as sim:
+        if "front" in source or "back" in source:
+            sim.serve(functions.Front, name="front", service_s=0.001)
+            sim.serve(functions.Back, name="back", instances=2, service_s=0.001)
+        for name in ("options", "hooked"):
+            if name in source:
+                sim.serve(getattr(functions, name.title()), name=name)
         check(sim.client(timeout=60))
 
 

@@ -24,6 +24,7 @@ from palm.journal.schema import MIGRATIONS
 from palm.journal.subscriptions import channel_id
 from palm.journal.urls import database_at, open_journal
 from palm.ports.journal import journal_timeout
+from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.cluster import wait_until
 from tests.support.proxy import proxy_to
@@ -91,7 +92,8 @@ with open_journal("j.db").transaction(read_only=True):
 
 @pytest.mark.parametrize("client", ["inherited", "new"])
 def test_sqlite_keeps_the_commits_of_a_forked_child_after_the_parent_has_closed(tmp_path: Path, client: str) -> None:
-    output = subprocess.check_output([sys.executable, "-c", FORKING_PROGRAM, client], cwd=tmp_path, text=True)
+    command = [sys.executable, "-c", FORKING_PROGRAM, client]
+    output = forked.run(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, check=True).stdout
     assert ids(f"{tmp_path}/j.db") == ["child 1", "child 2", "parent", "parent 1", "parent 2"]
     assert "was in use when this process was forked" in output
 

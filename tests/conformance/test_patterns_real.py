@@ -9,24 +9,24 @@ import pytest
 from palm import Client
 from tests.conformance.patterns import CHECKS, Check
 from tests.support import patterns
-from tests.support.cluster import Cluster, cluster
+from tests.support.cluster import cluster
 
 TWICE = ("Work", "Split", "Butterfly", "Parts", "Folded")
 ONCE = ("Skipping", "Showing", "Hanging", "Zipped", "Ended", "Ordered", "Tens")
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Cluster]:
+def client() -> Iterator[Client]:
     with cluster() as deployment:
         for name in TWICE + ONCE:
             count = 2 if name in TWICE else 1
             for _ in range(count):
                 deployment.serve("--name", name.lower(), script=f"{patterns.__file__}:{name}")
-        yield deployment
+        with Client(deployment.endpoint, timeout=30) as client:
+            yield client
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_patterns_on_processes(served: Cluster, check: Check) -> None:
-    with Client(served.endpoint, timeout=30) as client:
-        check(client)
+def test_patterns_on_processes(client: Client, check: Check) -> None:
+    check(client)

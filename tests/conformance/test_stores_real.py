@@ -11,25 +11,32 @@ from palm import Client
 from palm.client.steps import Steps, Wake
 from palm.core.store_data.rows import StoreMember
 from palm.wire.store import decode_store, store_key
-from tests.conformance.stores import CHECKS, Check
+from tests.conformance.stores import CHECKS, PAGE_KEYS, Check
 from tests.support import store_servers
-from tests.support.cluster import Cluster, cluster, wait_until
+from tests.support.cluster import cluster, wait_until
+
+SMALL_PAGES = f"""
+from palm.core.store import key_value
+key_value.PAGE_KEYS = {PAGE_KEYS}
+"""
 
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Cluster]:
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    script = tmp_path_factory.mktemp("stores") / "servers.py"
+    script.write_text(Path(store_servers.__file__).read_text() + SMALL_PAGES)
     with cluster() as deployment:
         for name in ("Plain", "Parallel"):
             for _ in range(3):
-                deployment.serve("--name", name.lower(), script=f"{store_servers.__file__}:{name}")
-        yield deployment
+                deployment.serve("--name", name.lower(), script=f"{script}:{name}")
+        with Client(deployment.endpoint, timeout=30) as client:
+            yield client
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_stores_on_processes(served: Cluster, check: Check) -> None:
-    with Client(served.endpoint, timeout=30) as client:
-        check(client)
+def test_stores_on_processes(client: Client, check: Check) -> None:
+    check(client)
 
 
 def test_writes_survive_killing_all_instances(tmp_path: Path) -> None:

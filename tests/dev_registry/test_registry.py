@@ -22,6 +22,7 @@ from palm.dev_registry.registry import EmbeddedRegistry
 from palm.errors import RegistryRefused
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.wire import etcd as wire
+from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.etcd import Flavour, binary, call, free_ports, wheel_program
 
@@ -30,9 +31,9 @@ TIMEOUT_S = 20
 
 
 @contextmanager
-def palm_registry(*arguments: str) -> Iterator[tuple[subprocess.Popen[str], str]]:
+def palm_registry(*arguments: str, popen: type = forked.Popen) -> Iterator[tuple[subprocess.Popen[str], str]]:
     """Start `palm registry`, and yield its process and endpoint once it is ready."""
-    process = subprocess.Popen(
+    process = popen(
         [*PALM, "registry", *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
@@ -250,8 +251,8 @@ def test_unknown_method_is_unimplemented(endpoint: str) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_the_registry_cleanly_with_an_open_watch(number: signal.Signals) -> None:
-    """It exits promptly with 0, prints nothing on stderr, and frees its port."""
-    with palm_registry("--port", "0") as (process, endpoint):
+    """It exits promptly with 0, prints nothing on stderr, and frees its port. This includes interpreter shutdown."""
+    with palm_registry("--port", "0", popen=subprocess.Popen) as (process, endpoint):
         with grpc.insecure_channel(endpoint) as channel:
             stub = channel.stream_stream(
                 wire.WATCH.path,
@@ -270,7 +271,7 @@ def test_port_in_use_is_one_line_and_exits_with_1() -> None:
     """By default, gRPC would let two registries share a port."""
     with palm_registry("--port", "0") as (_, endpoint):
         port = endpoint.rpartition(":")[2]
-        done = subprocess.run([*PALM, "registry", "--port", port], capture_output=True, text=True, timeout=TIMEOUT_S)
+        done = forked.run([*PALM, "registry", "--port", port], capture_output=True, text=True, timeout=TIMEOUT_S)
     assert (done.returncode, done.stdout) == (1, "")
     expected = (
         f"palm registry: port {port} on 127.0.0.1 is in use: stop the process that uses it, or give another --port\n"
@@ -280,7 +281,7 @@ def test_port_in_use_is_one_line_and_exits_with_1() -> None:
 
 def test_registry_starts_quickly() -> None:
     """It needs about 0.3 s of CPU time before its first response, so a demo does not wait."""
-    with palm_registry("--port", "0") as (process, endpoint):
+    with palm_registry("--port", "0", popen=subprocess.Popen) as (process, endpoint):
         call(endpoint, wire.PUT, wire.PutRequest(key=b"k"))
         spent = psutil.Process(process.pid).cpu_times()
         assert spent.user + spent.system < 1.5

@@ -12,6 +12,7 @@ from subprocess import PIPE, STDOUT
 import zmq
 
 from palm.net.zmq.transport import ZmqTransport
+from tests.support import forked
 from tests.support.peer_id import new_peer
 
 EXHAUSTED_SERVER = """
@@ -145,7 +146,7 @@ def test_descriptor_exhaustion_does_not_cause_a_busy_loop() -> None:
         zmq.Context() as context,
         context.socket(zmq.DEALER) as first,
         context.socket(zmq.DEALER) as other,
-        subprocess.Popen([sys.executable, "-c", NO_DESCRIPTORS_LEFT], stdout=PIPE, stderr=STDOUT, text=True) as server,
+        forked.Popen([sys.executable, "-c", NO_DESCRIPTORS_LEFT], stdout=PIPE, stderr=STDOUT, text=True) as server,
     ):
         assert server.stdout is not None
         address = server.stdout.readline().strip()
@@ -167,7 +168,7 @@ def test_listener_out_of_descriptors_warns_and_recovers() -> None:
     command = [sys.executable, "-c", FULL]
     with (
         zmq.Context() as context,
-        subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server,
+        forked.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as server,
     ):
         assert server.stdout is not None
         address = server.stdout.readline().strip()
@@ -205,7 +206,7 @@ def test_connect_without_descriptors_fails_after_a_warning() -> None:
     """The soft limit is raised to the hard limit, one warning precedes the first failure, and the process does not
     crash.
     """
-    run = subprocess.run([sys.executable, "-c", EXHAUSTED_SERVER], capture_output=True, text=True, timeout=60)
+    run = forked.run([sys.executable, "-c", EXHAUSTED_SERVER], capture_output=True, text=True, timeout=60)
     assert run.returncode == 0, run.stderr
     limit, warning, refused = run.stdout.splitlines()
     assert (limit, refused) == ("soft limit 128", "refused True")

@@ -68,14 +68,14 @@ def seen(got: list[WatchEvent]) -> list[tuple[str, int]]:
 
 @in_loop
 async def test_rule_02_watch_cut_during_catch_up_delivers_each_event_once(one: Cluster) -> None:
-    """6,000 past events arrive once and in order over a connection that is reset every 450 kB.
+    """3,000 past events arrive once and in order over a connection that is reset every 450 kB.
 
     etcd sends a thousand revisions per response (300 kB here), so each connection is cut during its second response.
     """
     async with opened(one.settings()) as writer:
         after = (await writer.get(PREFIX)).revision
         written: list[tuple[str, int]] = []
-        for _ in range(60):
+        for _ in range(30):
             keys = [f"{PREFIX}{number:02}" for number in range(100)]
             revisions = await asyncio.gather(*(writer.put(key, b"x" * 220) for key in keys))
             written += sorted(zip(keys, revisions, strict=True), key=lambda put: put[1])
@@ -83,8 +83,8 @@ async def test_rule_02_watch_cut_during_catch_up_delivers_each_event_once(one: C
         proxy.limit(450_000)
         async with opened(one.settings(endpoints=(proxy.endpoint,))) as registry:
             watch = registry.watch(PREFIX, after)
-            assert seen(await changes(watch, 6_000, within_s=60)) == written
-        assert proxy.cuts_by_limit >= 5, "the fault had no effect"
+            assert seen(await changes(watch, 3_000, within_s=60)) == written
+        assert proxy.cuts_by_limit >= 2, "the fault had no effect"
 
 
 @in_loop

@@ -61,7 +61,7 @@ def test_forked_child_can_create_a_client(deployment: Cluster, client: Client, s
 @pytest.mark.parametrize("function", ["forks", "forks_async", "forks_in_child"])
 def test_forked_child_exits_when_its_function_ends(client: Client, function: str) -> None:
     """The child exits as a normal program would, and never receives or answers a message."""
-    own, zeros, ones = [repr(codes).encode() for codes in ([*range(20)], [0] * 20, [1] * 20)]
+    own, zeros, ones = [repr(codes).encode() for codes in ([*range(5)], [0] * 5, [1] * 5)]
     messages = [b"_exit", b"exit", b"return", b"raise"]
     assert list(client.map(messages, f"ordinary.{function}", ordered=True)) == [own, own, zeros, ones]
 

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 from tests.support.zmq_world import HostileTarget
 
 GREETING = b"\xff" + bytes(8) + b"\x7f\x03\x01" + b"NULL".ljust(20, b"\0") + bytes(32)
@@ -46,7 +46,7 @@ def send_raw(target: HostileTarget, data: bytes) -> None:
             pass
 
 
-@settings(max_examples=scaled(1500), deadline=None)
+@settings(max_examples=1500 if ALL else 100, deadline=None)
 @given(data=st.binary(max_size=3000))
 def test_random_bytes_are_ignored(target: HostileTarget, data: bytes) -> None:
     """Nothing is delivered, and the good peer's next request is answered."""
@@ -68,7 +68,7 @@ after_greeting = st.one_of(
 )
 
 
-@settings(max_examples=scaled(2500), deadline=None)
+@settings(max_examples=2500 if ALL else 200, deadline=None)
 @given(rest=after_greeting, greeting=st.sampled_from([GREETING, GREETING[:10], GREETING[:40], GREETING[:63] + b"\1"]))
 def test_malformed_zmtp_does_not_affect_other_peers(target: HostileTarget, rest: bytes, greeting: bytes) -> None:
     """The bad peer sends a greeting and then violates the protocol at an arbitrary point."""

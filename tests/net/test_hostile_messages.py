@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from palm.net.zmq import reader as zmq_reader
 from palm.ports.transport import Arrived, Frame, Peer
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 from tests.support.zmq_world import HostileTarget, new_peer
 
 Parts = list[bytes]
@@ -49,7 +49,7 @@ def frames_of(sent: list[Parts]) -> list[Frame]:
     return [tuple(parts) for parts in sent if len(parts) <= 2]  # type: ignore[misc]  # the length is checked
 
 
-@settings(max_examples=scaled(1000), deadline=None)
+@settings(max_examples=1000 if ALL else 80, deadline=None)
 @given(sent=messages)
 @example(sent=[[b""], [b"", b""], [b""] * 3, [b"x"], [b""] * 200, [b"y", b"z"]])
 def test_listener_accepts_only_frames_of_one_or_two_parts(
@@ -74,7 +74,7 @@ def test_listener_accepts_only_frames_of_one_or_two_parts(
         assert target.bad_frames - bad_before == len(sent) + 1 - len(expected)
 
 
-@settings(max_examples=scaled(600), deadline=None)
+@settings(max_examples=600 if ALL else 50, deadline=None)
 @given(sent=messages)
 def test_dialer_accepts_only_frames_of_one_or_two_parts(
     target: HostileTarget, context: zmq.Context[zmq.Socket[bytes]], sent: list[Parts]
@@ -107,7 +107,7 @@ async def hang_up(target: HostileTarget, peer: Peer) -> None:
     target.good.transport.disconnect(peer)
 
 
-@settings(max_examples=scaled(1000), deadline=None)
+@settings(max_examples=1000 if ALL else 80, deadline=None)
 @given(routing_id=routing_ids)
 @example(routing_id=b"exactly-16-bytes")
 @example(routing_id=b"only-15-bytes--")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from palm.process.palm_command import environment
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 SCRIPT = Path(__file__).parents[1] / "support" / "kill_lmdb_writer.py"
 
@@ -21,7 +21,7 @@ def kill(folder: Path, times: int, *more: str) -> subprocess.CompletedProcess[st
 
 def test_kill_loses_no_confirmed_write_and_tears_no_batch(tmp_path: Path) -> None:
     """The process is killed at arbitrary points of a batch."""
-    ran = kill(tmp_path, times := scaled(240))
+    ran = kill(tmp_path, times := 240 if ALL else 30)
     assert ran.returncode == 0, ran.stderr
     assert int(ran.stdout) >= times
 
@@ -34,7 +34,7 @@ def test_kill_tears_pairs_written_in_two_batches(tmp_path: Path) -> None:
 
 def test_kill_during_a_large_batch_tears_nothing(tmp_path: Path) -> None:
     """A large batch uses many transactions and replaces the database file."""
-    ran = kill(tmp_path, times := scaled(160), "large")
+    ran = kill(tmp_path, times := 160 if ALL else 20, "large")
     assert ran.returncode == 0, ran.stderr
     assert int(ran.stdout) >= times
 

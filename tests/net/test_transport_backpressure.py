@@ -17,6 +17,7 @@ from palm.net.zmq.transport import TransportSettings, ZmqTransport
 from palm.ports.transport import Peer
 from tests.conformance.ports.transport import Inbox, echo_with, linked
 from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S
+from tests.support import forked
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 KILOBYTE = bytes(1024)
@@ -157,7 +158,7 @@ def test_frozen_peer_becomes_unreachable_and_reconnects() -> None:
     """A stopped process keeps its connection, so heartbeats must detect it. The link recovers when the process
     resumes.
     """
-    process = subprocess.Popen([sys.executable, "-c", FROZEN_SERVER], stdout=subprocess.PIPE, text=True)
+    process = forked.Popen([sys.executable, "-c", FROZEN_SERVER], stdout=subprocess.PIPE, text=True)
 
     async def test(world: ZmqWorld) -> None:
         assert process.stdout is not None

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import subprocess
 import sys
+
+from tests.support import forked
 
 NON_READING_SERVER = """
 import asyncio, time, zmq
@@ -31,5 +32,5 @@ asyncio.run(main())
 
 def test_full_pipe_from_a_disconnected_peer_does_not_abort_the_process() -> None:
     """libzmq aborts at the first heartbeat on a connection that broke while its incoming pipe was full."""
-    ran = subprocess.run([sys.executable, "-c", NON_READING_SERVER], capture_output=True, text=True, timeout=60)
+    ran = forked.run([sys.executable, "-c", NON_READING_SERVER], capture_output=True, text=True, timeout=60)
     assert (ran.returncode, ran.stdout) == (0, "True\n"), ran.stderr

@@ -40,6 +40,8 @@ START_S = 20.0
 ROOT_PASSWORD = "root-password"
 QUICK_LOGIN = "--bcrypt-cost=4"
 """By default, etcd spends 80 ms of CPU time checking each client's password."""
+GO_SETTINGS = {"GOMAXPROCS": "1", "GOGC": "400"}
+"""Environment variables that save a fifth of etcd's CPU time, with fewer threads and garbage collections."""
 
 # The kernel's parent-death signal follows the thread that started the child, so a member restarted by a short-lived
 # worker thread would die with it. This thread lives until the tests end.
@@ -134,6 +136,7 @@ class Member:
             self._process = _starter.submit(
                 subprocess.Popen,
                 _with_parent_death_signal(command),
+                env={**os.environ, **GO_SETTINGS},
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

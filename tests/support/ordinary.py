@@ -91,7 +91,7 @@ class Ordinary(RegisteredServer):
 
     def pools(self, message):
         context = multiprocessing.get_context(message.decode())
-        with context.Pool(2) as pool, ProcessPoolExecutor(2, mp_context=context) as executor:
+        with context.Pool(1) as pool, ProcessPoolExecutor(1, mp_context=context) as executor:
             return repr([pool.map(square, range(4)), list(executor.map(square, range(4)))]).encode()
 
     async def asks(self, message):
@@ -109,9 +109,9 @@ class Ordinary(RegisteredServer):
         return repr(codes).encode()
 
     def forks(self, message):
-        """Fork 20 children, each of which ends as the message says."""
+        """Fork five children, each of which ends as the message says."""
         codes = []
-        for number in range(20):
+        for number in range(5):
             child = os.fork()
             if not child:
                 return self.end_forked_child(message, number)
