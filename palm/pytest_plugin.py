@@ -39,7 +39,10 @@ _EXPLORE_SESSION: pytest.StashKey[PytestSession] = pytest.StashKey()
 _FAILED = pytest.StashKey[bool]()
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
+def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginManager) -> None:
+    # pytest rewrites the assertions of every package that has a plugin, and offers no public way to opt out. For PALM
+    # that takes seconds after each installation. This hook is the first to run.
+    getattr(pluginmanager.rewrite_hook, "_must_rewrite", set()).discard("palm")
     group = parser.getgroup("palm", "PALM's simulator")
     group.addoption(
         "--palm-budget", type=float, metavar="SECONDS", help="CPU time for each @explore test (default: 10)"

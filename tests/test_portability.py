@@ -29,7 +29,7 @@ QUICK = (
 )
 TOOLS = ("numpy", "psutil", "pytest-timeout")
 PLUGINS = ("-p", "pytest_timeout", "-p", "palm.pytest_plugin")
-"""If pytest found its plugins by itself, it would rewrite the assertions in all of PALM, which takes seconds."""
+"""Loading the other installed plugins would take seconds."""
 
 
 def run_quick_tests(python: str, **environment: str) -> None:

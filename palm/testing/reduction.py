@@ -1,8 +1,4 @@
-"""Searches for inputs that show that a reduction function is not associative.
-
-This module raises `AssertionError` explicitly, because pytest rewrites `assert` statements in plugin packages and would
-append its own text to the message.
-"""
+"""Searches for inputs that show that a reduction function is not associative."""
 
 from __future__ import annotations
 

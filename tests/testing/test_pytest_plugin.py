@@ -1,0 +1,9 @@
+"""What the pytest plugin does in every project."""
+
+from __future__ import annotations
+
+from palm.sim import kernel
+
+
+def test_palm_is_imported_without_rewriting_its_assertions():
+    assert "@pytest_ar" in globals() and "@pytest_ar" not in vars(kernel)
