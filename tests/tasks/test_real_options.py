@@ -47,9 +47,9 @@ def test_options_hold_through_a_restart_and_a_kill(journal: str, tmp_path: Path)
             lambda: str(events(tmp_path, "")),
         )
 
-    folder, options = str(tmp_path), ["--journal", journal, "--workers", "1", "--drain", "0.1"]
+    folder, options = str(tmp_path), ["--journal", journal, "--drain", "0.1"]
     with cluster() as real, palm.Client(journal=journal) as client, closing(open_journal(journal)) as opened:
-        server, table = real.serve(*options, script=MARKS), TaskTable(opened, "palm")
+        server, table = real.serve(*options, "--workers", "1", script=MARKS), TaskTable(opened, "palm")
         (tmp_path / "retried").touch()
         (tmp_path / "part 0").touch()
         retried = client.enqueue("marks.retry", folder, id="retried")
