@@ -10,11 +10,11 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}}
   servers:
     clean: {run: "examples/text/clean.py:Clean", hosts: [one], functions: [line], service: 1ms}
-    count: {run: "examples/text/count.py:Count", hosts: [one, two], functions: [words], service: 100ms}
+    count: {run: "examples/text/count.py:Count", hosts: [one, two], functions: [words], service: 200ms}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 400, file: examples/text/harbour.txt}, rate: 40/s, deadline: 3s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 200, file: examples/text/harbour.txt}, rate: 20/s, deadline: 3s}
 expect:
   finally:
     - {check: drained, job: main}

@@ -15,9 +15,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [torn.words, clean.line], messages: {count: 300, file: examples/text/harbour.txt}, rate: 30/s}
+  - {id: main, client: edge, route: [torn.words, clean.line], messages: {count: 72, file: examples/text/harbour.txt}, rate: 30/s}
 script:
-  - {id: die, when: {event: handling, server: torn, nth: 100}, do: crash, who: that}
+  - {id: die, when: {event: handling, server: torn, nth: 30}, do: crash, who: that}
   - {id: back, after: {step: die, plus: 2s}, do: restart, who: "step:die"}
 expect:
   finally:

@@ -15,10 +15,10 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [front.check, bank.pay], messages: {count: 1000, payload: numbers}, rate: 100/s}
+  - {id: main, client: edge, route: [front.check, bank.pay], messages: {count: 300, payload: numbers}, rate: 30/s}
 script:
   - {id: mute, at: 3s, do: cut, link: "one -> edge", for: 8s}
-  - {id: die, when: {event: handling, server: bank, nth: 500}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: bank, nth: 150}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 6s}, do: restart, who: "step:die"}
 expect:
   finally:

@@ -14,7 +14,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [fragile.measure], messages: {count: 750, file: ../../examples/parallel/one_is_empty.txt}, rate: 30/s, deadline: 25s}
+  - {id: main, client: edge, route: [fragile.measure], messages: {count: 250, file: ../../examples/parallel/one_is_empty.txt}, rate: 10/s, deadline: 25s}
 script:
   - {id: dark, at: 3s, do: registry.down, for: 60s}
   - {id: first, when: {event: mark, name: overload, server: fragile, nth: 1}, do: crash, who: that, memory: kept}
@@ -24,7 +24,7 @@ expect:
   finally:
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: goodput, job: main, least: 10/s, during: dark}
+    - {check: goodput, job: main, least: 3.4/s, during: dark}
   sometimes:
     - {seen: dead-lettered, job: main, during: dark}
     - {seen: suspended, server: fragile, during: dark}

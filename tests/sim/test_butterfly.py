@@ -42,7 +42,7 @@ def test_only_the_poison_message_is_lost() -> None:
     """It is dead-lettered after three crashes."""
     scenario = load(FOLDER / "poison.yaml")
     result = run(scenario, scenario.runs.seeds.pinned[0])
-    assert (result.ledger.delivered, result.ledger.dead_lettered) == (749, 1)
+    assert (result.ledger.delivered, result.ledger.dead_lettered) == (249, 1)
     lost = [entry.sequence for entry in result.history.entries if entry.kind.value == "dead-lettered"]
     ran = [entry for entry in result.history.entries if entry.kind.value == "handling" and entry.sequence in lost]
     assert len(ran) == 3

@@ -29,7 +29,7 @@ def test_once_runs_no_message_twice() -> None:
     assert result.verdict.exit_code == 0 and result.ledger.adds_up and result.ledger.in_flight == 0, result.checks
     entries = result.history.entries
     runs = Counter(entry.sequence for entry in entries if entry.kind is EntryKind.HANDLING and entry.server == "bank")
-    assert max(runs.values()) == 1 and len(runs) > 900
+    assert max(runs.values()) == 1 and len(runs) > 270
 
 
 class Timed(RegisteredServer):

@@ -8,7 +8,7 @@ import pytest
 
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run
-from palm.scenario.scenario import Scenario, load
+from palm.scenario.scenario import Scenario, parse
 
 ROOT = Path(__file__).parents[2]
 PARTITION = ROOT / "scenarios" / "partition.yaml"
@@ -16,7 +16,9 @@ PARTITION = ROOT / "scenarios" / "partition.yaml"
 
 @pytest.fixture(scope="module")
 def scenario() -> Scenario:
-    return load(PARTITION)
+    """The file's faults and duration, with a fifth of its messages. `nox -s sweep` sends them all."""
+    text = PARTITION.read_text().replace("count: 5000", "count: 1000").replace("rate: 75/s", "rate: 15/s")
+    return parse(text.replace("nth: 250", "nth: 50"), str(PARTITION))
 
 
 def test_partition_loses_nothing(scenario: Scenario) -> None:
@@ -24,4 +26,4 @@ def test_partition_loses_nothing(scenario: Scenario) -> None:
     result = run(scenario, scenario.runs.seeds.pinned[0])
     assert [check for check in result.checks if check.verdict is not Verdict.HOLDS] == []
     assert result.verdict is Verdict.HOLDS
-    assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == 5_000
+    assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == 1_000
