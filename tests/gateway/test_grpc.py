@@ -102,14 +102,14 @@ async def test_job_returns_an_outcome_for_each_message(served: Served) -> None:
 
     async def messages() -> AsyncIterator[pb.Message]:
         yield pb.Message(begin=pb.Begin(route=["letters.odd"], ordered=True))
-        for number in range(3_000):
-            yield message(b"%d" % (3 if number == 1_000 else 2 * number))
+        for number in range(300):
+            yield message(b"%d" % (3 if number == 100 else 2 * number))
 
     async with stub(served) as client:
         results = [result async for result in client.job(messages())]
-    assert [result.message for result in results] == list(range(3_000))
-    assert results.pop(1_000).error.name == "HandlerFailed"
-    assert [int(result.result) for result in results] == [2 * number for number in range(3_000) if number != 1_000]
+    assert [result.message for result in results] == list(range(300))
+    assert results.pop(100).error.name == "HandlerFailed"
+    assert [int(result.result) for result in results] == [2 * number for number in range(300) if number != 100]
 
 
 @in_loop

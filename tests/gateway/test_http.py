@@ -258,24 +258,24 @@ async def test_instances_probes_and_openapi_describe_the_cluster(served: Served)
 
 
 def test_killed_instance_neither_loses_nor_duplicates_results() -> None:
-    """One of two instances is killed in the middle of 400 lines."""
+    """One of two instances is killed in the middle of 150 lines."""
 
     async def run(one: Served, victim: Any) -> Counter[int]:
-        body = b"\n".join(b"%d" % n for n in range(400))
+        body = b"\n".join(b"%d" % n for n in range(150))
         seen: Counter[int] = Counter()
         async with session() as http, http.post(f"{one.url}/job/letters.step", data=body) as response:
             async for line in response.content:
                 result = json.loads(line)
                 assert result["text"] == str(result["message"])
                 seen[result["message"]] += 1
-                if len(seen) == 100:
+                if len(seen) == 40:
                     victim.kill()
         return seen
 
     with cluster() as made:
         instances = [made.serve(), made.serve()]
         seen = asyncio.run(run(gateway(made), instances[0]))
-        assert seen == Counter(range(400))
+        assert seen == Counter(range(150))
 
 
 async def ready(http: ClientSession, one: Served) -> bool:

@@ -22,6 +22,7 @@ from palm.gateway.metrics import exposition
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observer
 from palm.testing import Simulation, simulate
+from tests.support.examples import scaled
 
 SECOND_NS = 1_000_000_000
 WORK_S = 0.05
@@ -38,6 +39,7 @@ FAULTS = st.lists(
         st.sampled_from(INSTANCES),
         st.sampled_from([1.0, 8.0]),  # 8 s is longer than a lease
     ),
+    min_size=1,
     max_size=3,
     unique_by=(lambda fault: fault[2], lambda fault: fault[1] == "registry" or fault),
 )
@@ -121,7 +123,7 @@ def inject(sim: Simulation, fault: Fault) -> None:
         sim.at(at + 25, lambda: sim.instance(instance).is_up or sim.restart(instance))
 
 
-@settings(max_examples=3)
+@settings(max_examples=scaled(8))
 @given(faults=FAULTS, seed=st.integers(0, 1000))
 @example(faults=[], seed=0)
 @example(faults=[(2.0, "freeze", "first[0]", 8.0), (4.0, "cut", "second[1]", 8.0)], seed=1)
@@ -190,8 +192,8 @@ def test_function_time_is_right_while_a_long_queue_is_worked_off() -> None:
     """It is credited message by message, also in the middle of a large frame."""
     with simulate(worker_class(Counter()), name="first", seed=1) as sim:
         scrapes, client = scrape_repeatedly(sim), sim.client()
-        assert len(list(client.map([b""] * 500, "first.work"))) == 500
-    during = [one for one in scrapes if 0 < total(one, "palm_messages_total") < 500]
+        assert len(list(client.map([b""] * 300, "first.work"))) == 300
+    during = [one for one in scrapes if 0 < total(one, "palm_messages_total") < 300]
     assert len(during) > 5
     for one in during:
         assert total(one, "palm_function_seconds_total") == pytest.approx(

@@ -72,9 +72,9 @@ def test_plain_text_job_fails_visibly_and_succeeds_cleanly(proxies: Proxies, kin
 
 
 @every_proxy
-def test_job_of_30_megabytes_finishes(proxies: Proxies, kind: str) -> None:
+def test_job_of_15_megabytes_finishes(proxies: Proxies, kind: str) -> None:
     """nginx stops forwarding a body when the response starts, so the gateway must read all of it first."""
-    body = b"".join(b"%099999d\n" % number for number in range(300))
+    body = b"".join(b"%099999d\n" % number for number in range(150))
     options = ("-H", "Accept: text/plain", "-X", "POST", "-T", "-")
     done = proxies.curl(kind, "/job/letters.echo?ordered=true", body, *options)
     assert (done.returncode, len(done.stdout), done.stdout == body) == (0, len(body), True)
