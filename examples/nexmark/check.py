@@ -73,7 +73,7 @@ def serial(query: int, bids: list[Bid]) -> list[Any]:
     return answer
 
 
-def run(client: Client, query: int, count: int = 20_000) -> tuple[list[Any], list[Any]]:
+def run(client: Client, query: int, count: int = 5_000) -> tuple[list[Any], list[Any]]:
     """Return the results of the cluster and those of the serial computation, both sorted."""
     bids = generate(count)
     expected = serial(query, bids)

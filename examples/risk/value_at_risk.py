@@ -10,7 +10,7 @@ OUTCOMES = 500
 """Outcomes per message. That is about 5 ms of work, enough to make the messaging overhead negligible."""
 
 
-def main(client, seeds=400):
+def main(client, seeds=100):
     messages = [b"%d %d" % (seed, OUTCOMES) for seed in range(seeds)]
     packed = b"".join(client.map(messages, "futures.losses", ordered=True))
     at_risk = risk(packed)
