@@ -32,18 +32,24 @@ BATCH = "python batch.py"
 SERVER = "palm run shop.py --workers 3 --journal sqlite:///shop.db"
 
 
-@pytest.fixture
-def folder(tmp_path: Path) -> Path:
+@pytest.fixture(scope="module")
+def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    folder = tmp_path_factory.mktemp("shop")
     for kind, text in BLOCKS:
         if kind == "python":
-            (tmp_path / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
-    return tmp_path
+            (folder / text.partition("\n")[0].removeprefix("# ")).write_text(text, encoding="utf-8")
+    return folder
 
 
-@pytest.fixture
+@pytest.fixture(scope="module")
 def running() -> Iterator[Cluster]:
     with cluster() as deployment:
         yield deployment
+
+
+@pytest.fixture(scope="module")
+def server(running: Cluster, folder: Path) -> Running:
+    return serve(running, folder, SERVER, instances=3)
 
 
 def serve(running: Cluster, folder: Path, command: str, instances: int) -> Running:
@@ -76,18 +82,16 @@ def pids(running: Cluster) -> set[int]:
     return {instance["pid"] for instance in json.loads(running.palm("ps", "--json").stdout)}
 
 
-def test_commands_print_what_the_page_shows(folder: Path, running: Cluster) -> None:
+def test_commands_print_what_the_page_shows(folder: Path, running: Cluster, server: Running) -> None:
     """This covers the calls, the Python client, the task and the simulator test."""
-    serve(running, folder, SERVER, instances=3)
     commands = [command for command in OUTPUTS if command != BATCH]
     assert len(commands) == 5
     for command in commands:
         assert_shown(command, start(command, folder, running).communicate(timeout=120)[0])
 
 
-def test_batch_has_the_same_output_when_a_worker_is_killed(folder: Path, running: Cluster) -> None:
+def test_batch_has_the_same_output_when_a_worker_is_killed(folder: Path, running: Cluster, server: Running) -> None:
     """The worker is killed after the first quarter of the job, and the supervisor replaces it."""
-    server = serve(running, folder, SERVER, instances=3)
     victim = min(pids(running))
     with start(BATCH, folder, running) as batch:
         assert batch.stdout is not None

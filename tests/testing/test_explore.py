@@ -138,7 +138,8 @@ def test_a_function_that_never_ends_is_a_failure() -> None:
         sim.serve(Work, name="work")
         list(sim.client().map(["a"], "work.wait_for_lock"))
 
-    assert re.search(r"wait_for_lock has been running for \d+ simulated seconds with `a`", failure_of(test))
+    text = failure_of(test, faults=["kill"])
+    assert re.search(r"wait_for_lock has been running for \d+ simulated seconds with `a`", text)
 
 
 @pytest.mark.parametrize(

@@ -47,13 +47,18 @@ def run_with_faults(script: list[Fault], inject: Callable[[Simulation, list[Faul
         return sim.trace_hash
 
 
-def test_befall_is_an_alias_of_inject_faults() -> None:
-    assert run_with_faults(FAULTS[:1], befall) == run_with_faults(FAULTS[:1]) != run_with_faults([])
+@pytest.fixture(scope="module")
+def trace_without_faults() -> str:
+    return run_with_faults([])
+
+
+def test_befall_is_an_alias_of_inject_faults(trace_without_faults: str) -> None:
+    assert run_with_faults(FAULTS[:1], befall) == run_with_faults(FAULTS[:1]) != trace_without_faults
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)
-def test_fault_changes_the_trace_and_loses_no_message(fault: Fault) -> None:
-    assert run_with_faults([fault]) != run_with_faults([])
+def test_fault_changes_the_trace_and_loses_no_message(fault: Fault, trace_without_faults: str) -> None:
+    assert run_with_faults([fault]) != trace_without_faults
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: type(fault).__name__)

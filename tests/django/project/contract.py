@@ -29,7 +29,7 @@ def until(condition):
     deadline = time.monotonic() + 90
     while not (value := condition()):
         assert time.monotonic() < deadline
-        time.sleep(0.02)
+        time.sleep(0.05)
     return value
 
 
