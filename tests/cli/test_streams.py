@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -49,17 +48,18 @@ def run_with_unread_output(stream_state: str, *argv: str, start=subprocess.Popen
 @pytest.mark.parametrize("stream_state", ["closed", "gone", "full"])
 def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
-    server = ["run", ordinary.__file__, "--name", stream_state, "--workers", "1", "--info", "--etcd", letters.endpoint]
+    options = ["--name", stream_state, "--functions", "logs", "--workers", "1", "--info", "--etcd", letters.endpoint]
     start = subprocess.Popen if stream_state == "closed" else forked.Popen  # the workers are new interpreters anyway
     with (
-        run_with_unread_output(stream_state, *server, start=start) as process,
-        Client(letters.endpoint, timeout=60) as client,
+        run_with_unread_output(stream_state, "run", ordinary.__file__, *options, start=start) as process,
+        Client(letters.endpoint, timeout=60, ready_timeout=60) as client,
     ):
-        first = int(client.call(f"{stream_state}.pid", b""))
-        os.kill(first, signal.SIGKILL)
+        workers = psutil.Process(process.pid).children
+        wait_until(lambda: bool(workers()), START_S, lambda: "no worker was started")
+        [first] = workers()
+        first.kill()
         assert list(client.map([b"x"] * LOUD, f"{stream_state}.logs")) == [b"x"] * LOUD
-        [worker] = psutil.Process(process.pid).children()
-        assert worker.pid != first
+        assert len(workers()) == 1 and first not in workers()
         process.terminate()
         assert process.wait(START_S) == 0
 

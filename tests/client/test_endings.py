@@ -23,7 +23,7 @@ SYNC = """
 import sys
 from palm import Client
 client = Client(sys.argv[-1])
-client.job((b"%d" % number for number in range(3000)), ["letters.{function}"])
+client.job((b"%d" % number for number in range(300)), ["letters.{function}"], window=100)
 client.submit()
 """
 
@@ -32,7 +32,7 @@ import asyncio, sys
 from palm import AsyncClient
 async def main():
     client = AsyncClient(sys.argv[-1])
-    client.job((b"%d" % number for number in range(3000)), ["letters.{function}"])
+    client.job((b"%d" % number for number in range(300)), ["letters.{function}"], window=100)
     client.submit()
 asyncio.run(main())
 """
@@ -46,7 +46,7 @@ client = Client(sys.argv[-1], timeout=20)
 def ask(number):
     return client.call("letters.echo", b"%d" % number), len(list(client.map([b"x"] * 100, "letters.shout")))
 
-results = client.map((b"%d" % number for number in range(3000)), "letters.echo")
+results = client.submit(client.job((b"%d" % number for number in range(300)), "letters.echo", window=100))
 assert next(results)
 with multiprocessing.get_context("fork").Pool(2) as pool:
     assert pool.map(ask, range(4)) == [(b"%d" % number, 100) for number in range(4)]
@@ -60,7 +60,7 @@ if not child:
     client.submit()
     sys.exit(5)
 assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 5
-assert len(list(results)) == 2999
+assert len(list(results)) == 299
 assert ask(7) == (b"7", 100)
 """
 
@@ -99,14 +99,14 @@ def test_program_that_exits_after_submit_sends_every_message(
     before = handled(client, "odd")
     program = letters.start(script=str(script), fresh=True)
     assert program.wait() == 0
-    assert handled(client, "odd") - before == 3000
-    assert "is odd" in program.output and "sent 3000  delivered 1500  failed 1500" in program.output
+    assert handled(client, "odd") - before == 300
+    assert "is odd" in program.output and "sent 300  delivered 150  failed 150" in program.output
 
 
 def test_interrupt_cancels_jobs_that_are_awaited_at_exit(letters: Cluster, client: Client, tmp_path: Path) -> None:
     """The program logs the job's counts, and exits with a failure status."""
     script = tmp_path / "script.py"
-    script.write_text(SYNC.format(function="step").replace("3000", "10**9"))
+    script.write_text(SYNC.format(function="step").replace("300", "10**9"))
     before = handled(client, "step")
     program = letters.start(script=str(script), fresh=True)
     wait_until(lambda: handled(client, "step") > before, 30, lambda: program.output)
@@ -165,11 +165,11 @@ async def test_abandoned_async_jobs_leak_nothing(letters: Cluster) -> None:
 async def test_coroutine_can_wait_for_a_job_without_reading_results(letters: Cluster) -> None:
     """Covers `await job.wait()`, and `aclose` for jobs that nobody awaits."""
     async with AsyncClient(letters.endpoint) as client:
-        job = client.job((b"%d" % number for number in range(3000)), "letters.echo")
+        job = client.job((b"%d" % number for number in range(300)), "letters.echo", window=100)
         client.submit()
-        assert tuple(await job.wait()) == (3000, 3000, 0, 0, 0, 0)
-        last = client.map([b"x"] * 3000, "letters.echo").job
-    assert last.ledger.delivered == 3000
+        assert tuple(await job.wait()) == (300, 300, 0, 0, 0, 0)
+        last = client.submit(client.job([b"x"] * 300, "letters.echo", window=100)).job
+    assert last.ledger.delivered == 300
 
 
 def test_discarded_client_finishes_its_job_and_leaks_nothing(letters: Cluster, client: Client) -> None:
@@ -178,13 +178,13 @@ def test_discarded_client_finishes_its_job_and_leaks_nothing(letters: Cluster, c
     def forgetful() -> None:
         one = Client(letters.endpoint)
         assert one.call("letters.echo", b"x") == b"x"
-        one.submit(one.job([b"0"] * 2000, "letters.nap"))
+        one.submit(one.job([b"0"] * 200, "letters.nap", window=100))
 
     before, ran = threading.active_count(), handled(client, "nap")
     for _ in range(2):
         forgetful()
     wait_until(lambda: threading.active_count() <= before, 20, lambda: str(threading.enumerate()))
-    assert handled(client, "nap") - ran == 4000
+    assert handled(client, "nap") - ran == 400
 
 
 def test_each_thread_submits_its_own_job(client: Client) -> None:

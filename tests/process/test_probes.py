@@ -57,7 +57,7 @@ def script(tmp_path: Path) -> str:
 
 def test_failing_health_check_fails_readiness_but_not_liveness(made: Cluster, script: str, tmp_path: Path) -> None:
     """The probe and `palm ps` give the reason, and everything recovers with the database."""
-    running = made.serve(script=script)
+    running = made.serve("--functions", "fetch", script=script)
     wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.output)
     (tmp_path / "outage").touch()
     running.wait_for("is unhealthy")
@@ -84,7 +84,7 @@ def test_restart_keeps_the_old_worker_if_the_new_one_is_unhealthy(made: Cluster,
 
 
 def test_hung_worker_is_replaced_with_its_store(made: Cluster, script: str) -> None:
-    running = made.serve("--workers", "1", script=script)
+    running = made.serve("--workers", "1", "--functions", "fetch", script=script)
     with Client(made.endpoint) as client:
         client.store("pages").put("colour", b"red")
         first = client.call("pages.fetch", b"")

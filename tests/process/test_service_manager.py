@@ -31,6 +31,7 @@ class Unit(RegisteredServer):
     def in_child(self, message):
         return self.here(message)
 """
+WITHOUT_CHILD = ("--functions", "here")
 
 
 @pytest.fixture(scope="module")
@@ -61,9 +62,9 @@ def in_flight(client: Client) -> int:
     return sum(one.pong.in_flight for one in client.survey() if one.pong is not None)
 
 
-def start_unit(made: Cluster, script: str, workers: int) -> Running:
+def start_unit(made: Cluster, script: str, workers: int, *options: str) -> Running:
     """Start a supervisor with that many workers, or a server without a supervisor if the number is 0."""
-    return made.start("run", script, *(["--workers", str(workers)] if workers else []))
+    return made.start("run", script, *options, *(["--workers", str(workers)] if workers else []))
 
 
 def stop(unit: Running) -> None:
@@ -97,7 +98,7 @@ def test_unit_notifies_readiness_and_finishes_its_work_on_stop(
 @pytest.mark.parametrize("workers", [0, 1])
 def test_server_drains_on_sighup(made: Cluster, script: str, workers: int, tmp_path: Path) -> None:
     """Closing a terminal window or an ssh connection sends SIGHUP."""
-    unit = start_unit(made, script, workers)
+    unit = start_unit(made, script, workers, *WITHOUT_CHILD)
     unit.wait_for("serves at")
     call = made.start("call", "unit.here", str(tmp_path / "go"))
     with Client(made.endpoint) as client:
@@ -141,7 +142,7 @@ def test_health_reports_whether_local_instances_accept_messages(
         monkeypatch.setenv("TMPDIR", folder)
         nothing = (1, "no server is running on this machine (only processes with your user and TMPDIR are found)\n")
         assert health() == nothing
-        unit = made.serve(script=script)
+        unit = made.serve(*WITHOUT_CHILD, script=script)
         assert health("unit")[0] == 0 and health()[1].endswith("takes messages\n")
         assert health("other")[1].startswith("no instance of other is running")
         unit.process.send_signal(signal.SIGSTOP)
@@ -155,6 +156,6 @@ def test_health_reports_whether_local_instances_accept_messages(
         assert code == 1 and "takes no messages" in said
         (tmp_path / "go").touch()
         assert call.wait() == unit.wait() == 0
-        killed = made.serve(script=script)
+        killed = made.serve(*WITHOUT_CHILD, script=script)
         killed.kill()
         assert health() == nothing
