@@ -10,17 +10,17 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 40ms, p99: 120ms}}}
+    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 100ms, p99: 300ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 600, file: ../../examples/parallel/limits.txt}, rate: 25/s, deadline: 60s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 240, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
 script:
   - {id: fast, at: 1s, do: drift, who: "primes[0]", ppm: 300, for: 25s}
   - {id: slow, at: 1s, do: drift, who: "primes[1]", ppm: -300, for: 25s}
   - {id: forward, at: 3s, do: jump-clock, who: half(primes), by: 1h}
   - {id: back, at: 5s, do: jump-clock, who: leader(primes), by: -1h}
-  - {id: stop, when: {event: answered, server: primes, nth: 125}, do: freeze, who: leader(primes), for: 10s}
+  - {id: stop, when: {event: answered, server: primes, nth: 50}, do: freeze, who: leader(primes), for: 10s}
   - {id: nap, at: 19s, do: freeze, who: leader(primes), for: 4900ms}
 expect:
   always:

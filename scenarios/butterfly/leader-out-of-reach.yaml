@@ -15,9 +15,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: direct, client: edge, route: [primes.below], messages: {count: 200, file: ../../examples/parallel/limits.txt}, rate: 20/s, deadline: 60s}
-  - {id: staged, client: edge, route: [clean.line, primes.below], messages: {count: 200, file: ../../examples/parallel/limits.txt}, rate: 20/s, deadline: 60s}
-  - {id: other, client: west, route: [primes.below], messages: {count: 200, file: ../../examples/parallel/limits.txt}, rate: 20/s, deadline: 60s}
+  - {id: direct, client: edge, route: [primes.below], messages: {count: 100, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
+  - {id: staged, client: edge, route: [clean.line, primes.below], messages: {count: 100, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
+  - {id: other, client: west, route: [primes.below], messages: {count: 100, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
 script:
   - {id: two-goes, at: 100ms, do: crash, who: two}
   - {id: three-goes, at: 100ms, do: crash, who: three}

@@ -13,16 +13,16 @@ world:
   hosts: {edge: {}, one: {}, two: {}, three: {}}
   servers:
     desk: {run: "../../examples/async/desk.py:Desk", hosts: [one, two], functions: [price, price_all]}
-    stock: {run: "../../examples/async/stock.py:Stock", hosts: [two, three], service: {lognormal: {p50: 12ms, p99: 20ms}}}
+    stock: {run: "../../examples/async/stock.py:Stock", hosts: [two, three], service: {lognormal: {p50: 30ms, p99: 50ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [desk.price], messages: {count: 300, payload: words}, rate: 20/s, deadline: 60s}
+  - {id: main, client: edge, route: [desk.price], messages: {count: 120, payload: words}, rate: 8/s, deadline: 60s}
 script:
-  - {id: die, when: {event: mark, name: asks, server: desk, nth: 100}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: mark, name: asks, server: desk, nth: 40}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 6s}, do: restart, who: "step:die"}
   - {id: away, at: 2s, do: cut, link: "one <-> three", for: 2500ms}
-  - {id: fall, when: {event: mark, name: counts, server: stock, nth: 225}, do: crash, who: that, memory: lost}
+  - {id: fall, when: {event: mark, name: counts, server: stock, nth: 90}, do: crash, who: that, memory: lost}
   - {id: rise, after: {step: fall, plus: 6s}, do: restart, who: "step:fall"}
   # Servers forget a silent caller within a minute, so this step keeps the run going until then.
   - {id: compact, at: 80s, do: registry.compact}

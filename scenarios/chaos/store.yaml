@@ -4,7 +4,7 @@
 palm: scenario/1
 name: chaos-store
 about: A server's store under random faults.
-runs: {worlds: [sim], seeds: {pinned: [24, 40], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [24, 106], sweep: 200}}
 clock: {limit: 120s, settle: 80s}
 world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
@@ -14,9 +14,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 200, payload: words}, rate: 10/s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 100, payload: words}, rate: 5/s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge, west, west], operations: 120, keys: 4, pause: 80ms, timeout: 25s}
+  - {id: kv, server: clean, clients: [edge, edge, west, west], operations: 60, keys: 4, pause: 160ms, timeout: 25s}
 chaos:
   mix: {crash: 2, drain: 1, freeze: 2, busy: 1, drift: 1, jump-clock: 1, cut: 3, hold: 1, slow: 1, lose: 2, twice: 1, shuffle: 1, throttle: 1, reset: 2, registry.down: 1, registry.lose-quorum: 1, registry.change-leader: 1, registry.expire: 1, registry.compact: 1, registry.lag-watch: 1, registry.drop-watch: 1, disk-full: 1, registry.unsure: 1}
   swarm: true

@@ -10,12 +10,12 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one, two], service: {lognormal: {p50: 2ms, p99: 10ms}}}
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one, two], service: {lognormal: {p50: 5ms, p99: 25ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 25ms, p99: 100ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 500, payload: words}, rate: 25/s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 200, payload: words}, rate: 10/s}
 chaos:
   mix: {crash: 2, freeze: 2, busy: 1, drift: 1, jump-clock: 1, cut: 3, hold: 1, slow: 1, lose: 2, twice: 1, shuffle: 1, reset: 2, registry.down: 1, registry.lose-quorum: 1, registry.change-leader: 1, registry.expire: 1, registry.compact: 1, registry.lag-watch: 1, registry.drop-watch: 1, registry.unsure: 1}
   swarm: true

@@ -15,9 +15,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 2ms, p99: 15ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 500, file: examples/text/harbour.txt}}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 150, file: examples/text/harbour.txt}}
 script:
-  - {id: stop, when: {event: answered, server: count, job: main, nth: 470}, do: cancel, job: main}
+  - {id: stop, when: {event: answered, server: count, job: main, nth: 141}, do: cancel, job: main}
 expect:
   finally:
     - {check: drained, job: main}

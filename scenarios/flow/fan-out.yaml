@@ -18,16 +18,16 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [lines.split, words.shout], messages: {count: 500, file: ../../examples/text/harbour.txt}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [lines.split, words.shout], messages: {count: 100, file: ../../examples/text/harbour.txt}, rate: 8/s, deadline: 60s}
 script:
-  - {id: die, when: {event: handling, server: lines, nth: 120}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: lines, nth: 24}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 3s}, do: restart, who: "step:die"}
   - {id: one-way, at: 6s, do: cut, link: "one -> three", for: 3s}
   - {id: stop, at: 12s, do: freeze, who: "words[0]", for: 4s}
 expect:
   finally:
     - {check: exactly-once, job: main}
-    - {check: results, job: main, file: words-of-500-lines.txt}
+    - {check: results, job: main, file: words-of-100-lines.txt}
     - {check: drained, job: main}
     - {check: no-orphans}
   sometimes:

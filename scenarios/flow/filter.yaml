@@ -12,15 +12,15 @@ world:
   hosts: {edge: {}, one: {}, two: {}}
   servers:
     tee: {run: "../../examples/flow/words.py:Tee", hosts: [one], instances: 1}
-    words: {run: "../../examples/flow/words.py:Words", hosts: [two], instances: 1, service: {lognormal: {p50: 1ms, p99: 5ms}}}
+    words: {run: "../../examples/flow/words.py:Words", hosts: [two], instances: 1, service: {lognormal: {p50: 2ms, p99: 12ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [tee.copy, {long: [words.long], short: [words.short, words.shout]}], messages: {count: 250, file: ../../examples/text/harbour.txt}, rate: 20/s, deadline: 60s}
+  - {id: main, client: edge, route: [tee.copy, {long: [words.long], short: [words.short, words.shout]}], messages: {count: 100, file: ../../examples/text/harbour.txt}, rate: 8/s, deadline: 60s}
 script:
   - {id: there, at: 3s, do: cut, link: "one -> two", for: 3s}
   - {id: answers, at: 7s, do: cut, link: "two -> edge", for: 3s}
-  - {id: die, when: {event: handling, server: words, nth: 500}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: words, nth: 200}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 6s}, do: restart, who: "step:die"}
 expect:
   finally:

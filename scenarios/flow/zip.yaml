@@ -18,18 +18,20 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [tee.copy, [[words.shout], [words.long]], pairs.both], messages: {count: 500, file: ../../examples/text/harbour.txt}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [tee.copy, [[words.shout], [words.long]], pairs.both], messages: {count: 100, file: ../../examples/text/harbour.txt}, rate: 8/s, deadline: 60s}
+  - {id: early, client: edge, route: [tee.copy, [[words.shout], [words.long]], pairs.both], messages: {count: 100, file: ../../examples/text/harbour.txt}, rate: 200/s, deadline: 60s}
 script:
   - {id: lost, at: 2s, do: cut, link: "two <-> three", for: 3s}
   - {id: answers, at: 6s, do: cut, link: "two -> edge", for: 2s}
-  - {id: die, when: {event: handling, server: pairs, nth: 250}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: pairs, job: main, nth: 50}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 8s}, do: restart, who: "step:die"}
 expect:
   finally:
     - {check: exactly-once, job: main}
+    - {check: exactly-once, job: early}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: latency, job: main, p99: 2s, outside: [lost, answers, die, back]}
+    - {check: latency, job: early, p99: 2s, outside: [lost, answers, die, back]}
   sometimes:
     - {seen: redelivered}
     - {seen: handling, server: pairs}

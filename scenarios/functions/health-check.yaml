@@ -7,11 +7,11 @@ clock: {limit: 60s, settle: 15s}
 world:
   hosts: {edge: , one: , two: , three: }
   servers:
-    shop: {run: "sick.py:Shop", hosts: [one, two, three], service: 20ms}
+    shop: {run: "sick.py:Shop", hosts: [one, two, three], service: 40ms}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [shop.price], messages: {count: 600, payload: numbers}, rate: 60/s}
+  - {id: main, client: edge, route: [shop.price], messages: {count: 300, payload: numbers}, rate: 30/s}
 expect:
   finally:
     - {check: exactly-once, job: main}

@@ -13,7 +13,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [front.check, pages.fetch], messages: {count: 300, payload: numbers}, deadline: 20s}
+  - {id: main, client: edge, route: [front.check, pages.fetch], messages: {count: 200, payload: numbers}, deadline: 20s}
   - {id: stuck, client: edge, route: [pages.silent], messages: {count: 1, payload: numbers}, start: 1s}
   - {id: later, client: edge, route: [front.check, pages.fetch], messages: {count: 100, payload: numbers}, rate: 25/s, start: 8s, deadline: 5s}
 expect:

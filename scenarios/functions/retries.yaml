@@ -13,9 +13,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [bank.often], messages: {count: 1000, payload: numbers}, rate: 100/s, deadline: 60s}
+  - {id: main, client: edge, route: [bank.often], messages: {count: 300, payload: numbers}, rate: 30/s, deadline: 60s}
 script:
-  - {id: die, when: {event: handling, server: bank, nth: 500}, do: crash, who: that, memory: lost}
+  - {id: die, when: {event: handling, server: bank, nth: 150}, do: crash, who: that, memory: lost}
   - {id: back, after: {step: die, plus: 6s}, do: restart, who: "step:die"}
 expect:
   finally:

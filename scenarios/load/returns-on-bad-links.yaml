@@ -15,10 +15,10 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 200us, p99: 1ms}}}
 load:
-  - {id: later-once, client: edge, route: [front.on, work.uneven], messages: {count: 150, payload: numbers}, at_most_once: true, start: 1s}
-  - {id: later, client: edge, route: [front.on, work.flaky], messages: {count: 100, payload: numbers}, start: 1s}
-  - {id: shared-once, client: edge, route: [parallel.uneven], messages: {count: 150, payload: numbers}, at_most_once: true, start: 1s}
-  - {id: shared, client: edge, route: [parallel.flaky], messages: {count: 100, payload: numbers}, start: 1s}
+  - {id: later-once, client: edge, route: [front.on, work.uneven], messages: {count: 90, payload: numbers}, at_most_once: true, start: 1s}
+  - {id: later, client: edge, route: [front.on, work.flaky], messages: {count: 60, payload: numbers}, start: 1s}
+  - {id: shared-once, client: edge, route: [parallel.uneven], messages: {count: 90, payload: numbers}, at_most_once: true, start: 1s}
+  - {id: shared, client: edge, route: [parallel.flaky], messages: {count: 60, payload: numbers}, start: 1s}
 script:
   - {id: doubled, at: 1s, do: twice, link: "* <-> *", chance: 60%, for: 6s}
   - {id: reordered, at: 1s, do: shuffle, link: "* <-> *", chance: 30%, for: 6s}

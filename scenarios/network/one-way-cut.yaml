@@ -9,12 +9,12 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one], instances: 1, service: {lognormal: {p50: 2ms, p99: 10ms}}}
-    count: {run: "../../examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 5ms, p99: 20ms}}}
+    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one], instances: 1, service: {lognormal: {p50: 8ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 20ms, p99: 80ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 500, payload: words}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 125, payload: words}, rate: 10/s, deadline: 60s}
 script:
   - {id: there, at: 3s, do: cut, link: "one -> two", for: 6s}
   - {id: answers, at: 9s, do: lose, link: "zone:b -> edge", chance: 50%, for: 2s}

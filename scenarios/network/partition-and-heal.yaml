@@ -10,11 +10,11 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 40ms, p99: 160ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 700, payload: words}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 175, payload: words}, rate: 10/s, deadline: 60s}
 script:
   - {id: apart, at: 3s, do: cut, link: "zone:a <-> zone:b", for: 9s}
   - {id: deaf, at: 3s, do: cut, link: "zone:b <-> registry", for: 9s}

@@ -10,17 +10,17 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one], instances: 1, service: {lognormal: {p50: 2ms, p99: 10ms}}}
-    count: {run: "../../examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one], instances: 1, service: {lognormal: {p50: 5ms, p99: 25ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 25ms, p99: 100ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 500, payload: words}, rate: 80/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 200, payload: words}, rate: 32/s, deadline: 60s}
 script:
   - {id: here, at: 1s, do: reset, link: "* <-> *"}
   - {id: there, at: 3s, do: reset, link: "one <-> zone:b"}
   - {id: registry, at: 4s, do: registry.drop-watch}
-  - {id: all, when: {event: answered, server: count, nth: 300}, do: reset, link: "* <-> *"}
+  - {id: all, when: {event: answered, server: count, nth: 120}, do: reset, link: "* <-> *"}
 expect:
   finally:
     - {check: exactly-once, job: main}

@@ -14,7 +14,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 800, payload: words}, window: 64, takes: 15ms, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 400, payload: words}, window: 64, takes: 15ms, deadline: 60s}
 script:
   - {id: away, at: 3s, do: cut, link: "edge <-> three", for: 2s}
 expect:

@@ -15,7 +15,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [slow.line, fast.line, slow.line], messages: {count: 400, payload: words}, window: 64}
+  - {id: main, client: edge, route: [slow.line, fast.line, slow.line], messages: {count: 160, payload: words}, window: 64}
 script:
   - {id: tired, at: 1s, do: busy, who: slow, by: 20ms, for: 2s}
 expect:

@@ -11,13 +11,13 @@ world:
   registry: {lease: {ttl: 2s, renew: 600ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 10ms, p99: 30ms}}}
+    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 30ms, p99: 90ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 840, file: examples/parallel/limits.txt}, rate: 60/s, deadline: 40s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 280, file: examples/parallel/limits.txt}, rate: 20/s, deadline: 40s}
 script:
-  - {id: first, when: {event: answered, server: primes, nth: 80}, do: crash, who: leader(primes), memory: lost}
+  - {id: first, when: {event: answered, server: primes, nth: 27}, do: crash, who: leader(primes), memory: lost}
   - {id: first-back, after: {step: first, plus: 3s}, do: restart, who: "step:first"}
   - {id: second, at: 8500ms, do: crash, who: leader(primes), memory: lost}
   - {id: forgotten, at: 10s, do: registry.forget, for: 500ms}

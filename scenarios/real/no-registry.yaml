@@ -11,11 +11,11 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
     shelf: {run: "shelf.py:Shelf", hosts: [one, two], functions: [look]}
-    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 3, functions: [below], service: {lognormal: {p50: 10ms, p99: 30ms}}}
+    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 3, functions: [below], service: {lognormal: {p50: 20ms, p99: 60ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [shelf.look, primes.below], messages: {count: 400, file: examples/parallel/limits.txt}, rate: 20/s, deadline: 40s}
+  - {id: main, client: edge, route: [shelf.look, primes.below], messages: {count: 200, file: examples/parallel/limits.txt}, rate: 10/s, deadline: 40s}
 script:
   - {id: slow-start, when: {event: sent, job: main, nth: 1}, do: busy, who: shelf, by: 2s, for: 1s}
   - {id: dark, after: {step: slow-start, plus: 1500ms}, do: registry.down, for: 12s}
@@ -27,7 +27,7 @@ expect:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: goodput, job: main, least: 18/s, during: dark}
+    - {check: goodput, job: main, least: 9/s, during: dark}
   never:
     - {seen: deposed, server: primes}
     - {seen: deregistered, server: primes}

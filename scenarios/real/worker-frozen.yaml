@@ -10,13 +10,13 @@ world:
   registry: {lease: {ttl: 2s, renew: 600ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 10ms, p99: 30ms}}}
+    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 40ms, p99: 120ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 640, file: examples/parallel/limits.txt}, rate: 80/s, deadline: 40s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 160, file: examples/parallel/limits.txt}, rate: 20/s, deadline: 40s}
 script:
-  - {id: stop, when: {event: handling, server: primes, nth: 80}, do: freeze, who: that, for: 6s}
+  - {id: stop, when: {event: handling, server: primes, nth: 20}, do: freeze, who: that, for: 6s}
 expect:
   always:
     - {check: one-holder, server: primes}

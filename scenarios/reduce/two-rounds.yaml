@@ -15,7 +15,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [sum.add, join.lines], messages: {count: 760, payload: numbers}, rate: 50/s}
+  - {id: main, client: edge, route: [sum.add, join.lines], messages: {count: 310, payload: numbers}, rate: 20/s}
 script:
   - {id: sum-dies, at: 4s, do: crash, who: leader(sum), memory: lost}
   - {id: sum-back, after: {step: sum-dies, plus: 3s}, do: restart, who: "step:sum-dies"}
@@ -24,7 +24,7 @@ script:
   - {id: join-back, after: {step: join-dies, plus: 3s}, do: restart, who: "step:join-dies"}
 expect:
   finally:
-    - {check: results, job: main, file: sums-of-760.txt}
+    - {check: results, job: main, file: sums-of-310.txt}
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}

@@ -9,13 +9,13 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 20ms, p99: 80ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 500, payload: words}, rate: 60/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 250, payload: words}, rate: 30/s, deadline: 60s}
 script:
-  - {id: gone, when: {event: answered, server: count, nth: 60}, do: lose, link: "* -> edge", chance: 40%, for: 2s}
+  - {id: gone, when: {event: answered, server: count, nth: 30}, do: lose, link: "* -> edge", chance: 40%, for: 2s}
   - {id: again, at: 6s, do: lose, link: "zone:b -> edge", chance: 60%, for: 1s}
 expect:
   finally:

@@ -14,11 +14,11 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 15ms, p99: 30ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 1600, payload: words}, rate: 250/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 640, payload: words}, rate: 100/s, deadline: 60s}
 script:
-  - {id: die, when: {event: handling, server: count, nth: 200}, do: crash, who: that}
+  - {id: die, when: {event: handling, server: count, nth: 80}, do: crash, who: that}
   - {id: back, after: {step: die, plus: 2s}, do: restart, who: "step:die"}
-  - {id: die-too, when: {event: handling, server: count, nth: 1200}, do: crash, who: that}
+  - {id: die-too, when: {event: handling, server: count, nth: 480}, do: crash, who: that}
   - {id: back-too, after: {step: die-too, plus: 1s}, do: restart, who: "step:die-too"}
 expect:
   finally:

@@ -10,12 +10,12 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}, start: 5s}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 30ms, p99: 120ms}}, start: 5s}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 300, payload: words}, rate: 60/s, deadline: 60s}
-  - {id: second, client: one, route: [count.words], messages: {count: 200, payload: words}, rate: 60/s, start: 8s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 100, payload: words}, rate: 20/s, deadline: 60s}
+  - {id: second, client: one, route: [count.words], messages: {count: 67, payload: words}, rate: 20/s, start: 8s, deadline: 60s}
 script:
   - {id: cut, at: 9s, do: cut, link: "one -> two", for: 2s}
 expect:

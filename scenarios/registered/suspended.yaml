@@ -11,13 +11,13 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 25ms, p99: 100ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 700, payload: words}, rate: 50/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 280, payload: words}, rate: 20/s, deadline: 60s}
 script:
-  - {id: lid, when: {event: handling, server: count, nth: 100}, do: crash, who: that, memory: kept}
+  - {id: lid, when: {event: handling, server: count, nth: 40}, do: crash, who: that, memory: kept}
   - {id: open, after: {step: lid, plus: 9s}, do: restart, who: "step:lid"}
 expect:
   eventually:

@@ -9,14 +9,14 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 30ms, p99: 120ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 600, payload: words}, rate: 60/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 200, payload: words}, rate: 20/s, deadline: 60s}
 script:
-  - {id: first, when: {event: handling, server: count, nth: 100}, do: crash, who: that}
-  - {id: second, when: {event: handling, server: count, nth: 250}, do: crash, who: that}
+  - {id: first, when: {event: handling, server: count, nth: 33}, do: crash, who: that}
+  - {id: second, when: {event: handling, server: count, nth: 83}, do: crash, who: that}
   - {id: first-back, after: {step: first, plus: 8s}, do: restart, who: "step:first"}
   - {id: second-back, after: {step: second, plus: 7s}, do: restart, who: "step:second"}
 expect:

@@ -11,11 +11,11 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 3, functions: [below], service: {lognormal: {p50: 10ms, p99: 30ms}}}
+    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 3, functions: [below], service: {lognormal: {p50: 40ms, p99: 120ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 500, file: ../../examples/parallel/limits.txt}, rate: 20/s, deadline: 20s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 125, file: ../../examples/parallel/limits.txt}, rate: 5/s, deadline: 20s}
 script:
   - {id: saved, at: 1s, do: registry.backup}
   - {id: die, at: 1500ms, do: crash, who: leader(primes)}

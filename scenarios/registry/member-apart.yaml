@@ -10,11 +10,11 @@ world:
   registry: {members: 3, lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 25ms, p99: 100ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 450, payload: words}, rate: 25/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 180, payload: words}, rate: 10/s, deadline: 60s}
 script:
   - {id: apart, at: 2s, do: cut, link: "registry.leader <-> registry", for: 16s}
   - {id: die, at: 4s, do: crash, who: "count[0]"}

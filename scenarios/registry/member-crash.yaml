@@ -10,11 +10,11 @@ world:
   registry: {members: 3, lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 20ms, p99: 60ms}}}
+    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 100ms, p99: 300ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 450, file: ../../examples/parallel/limits.txt}, rate: 25/s, deadline: 60s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 90, file: ../../examples/parallel/limits.txt}, rate: 5/s, deadline: 60s}
 script:
   - {id: first, at: 2s, do: crash, who: registry.leader}
   - {id: first-back, at: 7s, do: restart, who: "step:first"}

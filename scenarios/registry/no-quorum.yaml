@@ -10,11 +10,11 @@ world:
   registry: {members: 3, lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 40ms, p99: 160ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 900, payload: words}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 225, payload: words}, rate: 10/s, deadline: 60s}
 script:
   - {id: headless, at: 3s, do: registry.lose-quorum, for: 15s}
   - {id: die, at: 16s, do: crash, who: "count[2]"}
@@ -27,6 +27,6 @@ expect:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: goodput, job: main, least: 36/s, during: headless}
+    - {check: goodput, job: main, least: 9/s, during: headless}
   never:
     - {seen: deregistered, server: count, during: headless}

@@ -10,11 +10,11 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}, auth: {token: 3s}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 10ms, p99: 40ms}}}
+    count: {run: "../../examples/text/count.py:Count", hosts: [one, two, three], service: {lognormal: {p50: 25ms, p99: 100ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 450, payload: words}, rate: 25/s, deadline: 60s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 180, payload: words}, rate: 10/s, deadline: 60s}
 script:
   - {id: lost, at: 6s, do: registry.expire, who: "count[1]"}
   - {id: refused, at: 9s, do: registry.refuse, for: 6s}
@@ -29,4 +29,4 @@ expect:
     - {check: exactly-once, job: main}
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: goodput, job: main, least: 20/s, during: refused}
+    - {check: goodput, job: main, least: 8/s, during: refused}

@@ -10,11 +10,11 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one, two, three], instances: 4, service: {lognormal: {p50: 20ms, p99: 60ms}}}
+    clean: {run: "../../examples/text/clean.py:Clean", hosts: [one, two, three], instances: 4, service: {lognormal: {p50: 100ms, p99: 300ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 350, payload: words}, rate: 25/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 70, payload: words}, rate: 5/s, deadline: 60s}
 stores:
   - {id: kv, server: clean, clients: [edge, edge], operations: 60, keys: 4, pause: 200ms, timeout: 25s}
 script:

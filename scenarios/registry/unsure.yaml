@@ -10,11 +10,11 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 20ms, p99: 60ms}}}
+    primes: {run: "../../examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 80ms, p99: 240ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 500, file: ../../examples/parallel/limits.txt}, rate: 40/s, deadline: 60s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 125, file: ../../examples/parallel/limits.txt}, rate: 10/s, deadline: 60s}
 script:
   - {id: doubt, at: 1ms, do: registry.unsure, writes: 6}
   - {id: die, at: 6s, do: crash, who: leader(primes)}

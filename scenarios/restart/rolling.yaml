@@ -11,22 +11,22 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    clean: {run: "examples/text/clean.py:Clean", hosts: [one, two], functions: [line], service: {lognormal: {p50: 2ms, p99: 10ms}}}
-    count: {run: "examples/text/count.py:Count", hosts: [two, three], instances: 10, functions: [words], service: {lognormal: {p50: 30ms, p99: 400ms}}}
+    clean: {run: "examples/text/clean.py:Clean", hosts: [one, two], functions: [line], service: {lognormal: {p50: 10ms, p99: 50ms}}}
+    count: {run: "examples/text/count.py:Count", hosts: [two, three], instances: 4, functions: [words], service: {lognormal: {p50: 60ms, p99: 400ms}}}
     primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], instances: 4, functions: [below], service: {lognormal: {p50: 10ms, p99: 60ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: text, client: edge, route: [clean.line, count.words], messages: {count: 750, file: examples/text/harbour.txt}, rate: 25/s}
-  - {id: sums, client: edge, route: [primes.below], messages: {count: 750, file: examples/parallel/limits.txt}, rate: 25/s}
+  - {id: text, client: edge, route: [clean.line, count.words], messages: {count: 125, file: examples/text/harbour.txt}, rate: 5/s}
+  - {id: sums, client: edge, route: [primes.below], messages: {count: 125, file: examples/parallel/limits.txt}, rate: 5/s}
 script:
   - {id: clean-0, at: 3s, do: drain, who: "clean[0]"}
   - {id: clean-0-back, after: {step: clean-0, plus: 2s}, do: restart, who: "clean[0]"}
   - {id: clean-1, after: {step: clean-0-back, plus: 1s}, do: drain, who: "clean[1]"}
   - {id: clean-1-back, after: {step: clean-1, plus: 2s}, do: restart, who: "clean[1]"}
-  - {id: count-0, when: {event: handling, server: count, nth: 75}, do: drain, who: that}
+  - {id: count-0, when: {event: handling, server: count, nth: 15}, do: drain, who: that}
   - {id: count-0-back, after: {step: count-0, plus: 2s}, do: restart, who: "step:count-0"}
-  - {id: count-1, when: {event: handling, server: count, nth: 175}, do: drain, who: that}
+  - {id: count-1, when: {event: handling, server: count, nth: 35}, do: drain, who: that}
   - {id: count-1-back, after: {step: count-1, plus: 2s}, do: restart, who: "step:count-1"}
   - {id: first-leader, at: 5s, do: drain, who: leader(primes)}
   - {id: first-leader-back, after: {step: first-leader, plus: 2s}, do: restart, who: "step:first-leader"}

@@ -14,10 +14,10 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [words.count], messages: {count: 150, file: examples/text/harbour.txt}, rate: 12/s, deadline: 60s}
+  - {id: main, client: edge, route: [words.count], messages: {count: 50, file: examples/text/harbour.txt}, rate: 4/s, deadline: 60s}
 script:
-  - {id: first, when: {event: answered, server: words, nth: 100}, do: crash, who: that, memory: lost}
-  - {id: second, when: {event: handling, server: words, nth: 750}, do: crash, who: that, memory: lost}
+  - {id: first, when: {event: answered, server: words, nth: 33}, do: crash, who: that, memory: lost}
+  - {id: second, when: {event: handling, server: words, nth: 250}, do: crash, who: that, memory: lost}
   - {id: first-back, after: {step: first, plus: 9s}, do: restart, who: "step:first"}
   - {id: second-back, after: {step: second, plus: 9s}, do: restart, who: "step:second"}
 expect:

@@ -14,9 +14,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [search.find], messages: {count: 300, file: examples/scatter/queries.txt}, rate: 40/s, deadline: 5s}
+  - {id: main, client: edge, route: [search.find], messages: {count: 170, file: examples/scatter/queries.txt}, rate: 20/s, deadline: 5s}
 script:
-  - {id: stop, when: {event: handling, server: search, nth: 600}, do: freeze, who: that, for: 3s}
+  - {id: stop, when: {event: handling, server: search, nth: 300}, do: freeze, who: that, for: 3s}
 expect:
   finally:
     - {check: exactly-once, job: main}

@@ -9,14 +9,14 @@ clock: {limit: 40s, settle: 20s}
 world:
   hosts: {edge: , one: , two: , three: }
   servers:
-    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], functions: [below], service: {lognormal: {p50: 3ms, p99: 15ms}}}
-    clean: {run: "examples/text/clean.py:Clean", hosts: [one, two, three], service: 1ms}
+    primes: {run: "examples/parallel/primes.py:Primes", hosts: [one, two, three], functions: [below], service: {lognormal: {p50: 8ms, p99: 38ms}}}
+    clean: {run: "examples/text/clean.py:Clean", hosts: [one, two, three], service: 2ms}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 300, file: examples/parallel/limits.txt}, rate: 50/s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 120, file: examples/parallel/limits.txt}, rate: 20/s}
 stores:
-  - {id: kv, server: clean, clients: [edge], operations: 100, keys: 4, pause: 50ms}
+  - {id: kv, server: clean, clients: [edge], operations: 40, keys: 4, pause: 125ms}
 script:
   - {id: locked, at: 2s, do: secure}
 expect:

@@ -9,12 +9,12 @@ clock: {limit: 50s, settle: 25s}
 world:
   hosts: {edge: , one: , two: , three: }
   servers:
-    clean: {run: "examples/text/clean.py:Clean", hosts: [one], port: 7000, service: 1ms}
-    count: {run: "examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 3ms, p99: 15ms}}}
+    clean: {run: "examples/text/clean.py:Clean", hosts: [one], port: 7000, service: 5ms}
+    count: {run: "examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 15ms, p99: 75ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 500, payload: words}, rate: 50/s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 100, payload: words}, rate: 10/s}
 script:
   - {id: locked, at: 1s, do: secure}
   - {id: die, at: 4s, do: crash, who: clean}

@@ -9,11 +9,11 @@ clock: {limit: 40s, settle: 20s}
 world:
   hosts: {edge: , one: , two: }
   servers:
-    count: {run: "examples/text/count.py:Count", hosts: [one, two], service: {lognormal: {p50: 30ms, p99: 90ms}}}
+    count: {run: "examples/text/count.py:Count", hosts: [one, two], service: {lognormal: {p50: 75ms, p99: 225ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 600, payload: words}, rate: 50/s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 240, payload: words}, rate: 20/s}
 script:
   - {id: locked, at: 1s, do: secure}
   - {id: denied, at: 4s, do: read-only, who: "count[0]", for: 6s}

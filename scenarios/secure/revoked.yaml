@@ -9,12 +9,12 @@ clock: {limit: 40s, settle: 20s}
 world:
   hosts: {edge: , elsewhere: , one: , two: }
   servers:
-    count: {run: "examples/text/count.py:Count", hosts: [one, two], service: {lognormal: {p50: 3ms, p99: 15ms}}}
+    count: {run: "examples/text/count.py:Count", hosts: [one, two], service: {lognormal: {p50: 8ms, p99: 38ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 400, payload: words}, rate: 50/s}
-  - {id: revoked, client: elsewhere, route: [count.words], messages: {count: 400, payload: words}, rate: 50/s, deadline: 3s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 160, payload: words}, rate: 20/s}
+  - {id: revoked, client: elsewhere, route: [count.words], messages: {count: 160, payload: words}, rate: 20/s, deadline: 3s}
 script:
   - {id: locked, at: 1s, do: secure}
   - {id: out, at: 4s, do: revoke, job: revoked}

@@ -9,12 +9,12 @@ clock: {limit: 40s, settle: 20s}
 world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    clean: {run: "examples/text/clean.py:Clean", hosts: [one, two], service: 1ms}
-    count: {run: "examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 3ms, p99: 15ms}}}
+    clean: {run: "examples/text/clean.py:Clean", hosts: [one, two], service: 4ms}
+    count: {run: "examples/text/count.py:Count", hosts: [two, three], service: {lognormal: {p50: 11ms, p99: 56ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 900, payload: words}, rate: 150/s, at_most_once: true}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 240, payload: words}, rate: 40/s, at_most_once: true}
 script:
   - {id: locked, at: 1500ms, do: secure}
   - {id: opened, at: 4s, do: open}

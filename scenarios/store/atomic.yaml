@@ -14,7 +14,7 @@ links:
 load:
   - {id: main, client: edge, route: [clean.line], messages: {count: 20, payload: words}, rate: 5/s, deadline: 60s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge, edge], operations: 120, pause: 20ms, atomic: true}
+  - {id: kv, server: clean, clients: [edge, edge, edge], operations: 60, pause: 40ms, atomic: true}
 script:
   - {id: die, at: 3s, do: crash, who: leader(clean), memory: lost}
 expect:

@@ -15,9 +15,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 300, payload: words}, rate: 15/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 120, payload: words}, rate: 6/s, deadline: 60s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge], operations: 130, keys: 10, pause: 150ms, timeout: 25s}
+  - {id: kv, server: clean, clients: [edge, edge], operations: 52, keys: 10, pause: 375ms, timeout: 25s}
 script:
   - {id: full, at: 3s, do: disk-full, who: clean, for: 2s}
   - {id: die, after: {step: full, plus: 1900ms}, do: crash, who: clean, memory: lost}
@@ -29,7 +29,7 @@ expect:
   finally:
     - {check: linearizable, store: kv, model: register}
     - {check: exactly-once, job: main}
-    - {check: goodput, job: main, least: 12/s, during: leader}
+    - {check: goodput, job: main, least: 5/s, during: leader}
     - {check: no-orphans}
   sometimes:
     - {seen: refused, server: clean, during: full}

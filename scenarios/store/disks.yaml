@@ -14,7 +14,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 200, payload: words}, rate: 10/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 40, payload: words}, rate: 2/s, deadline: 60s}
 stores:
   - {id: kv, server: clean, clients: [edge, edge, edge, edge, edge, edge], operations: 80, keys: 4, pause: 1ms, timeout: 25s}
 script:

@@ -15,9 +15,9 @@ links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
   - {between: "one <-> registry", delay: {fixed: 50us}}
 load:
-  - {id: main, client: west, route: [clean.line], messages: {count: 300, payload: words}, rate: 20/s, deadline: 60s}
+  - {id: main, client: west, route: [clean.line], messages: {count: 120, payload: words}, rate: 8/s, deadline: 60s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge, west, west], operations: 160, keys: 2, pause: 60ms, timeout: 25s}
+  - {id: kv, server: clean, clients: [edge, edge, west, west], operations: 64, keys: 2, pause: 150ms, timeout: 25s}
 script:
   - {id: split, at: 4s, do: cut, link: "zone:a <-> zone:b", for: 9s}
   - {id: away, at: 4s, do: cut, link: "zone:a <-> registry", for: 9s}

@@ -15,8 +15,8 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: keep, client: edge, route: [notes.keep], messages: {count: 100, payload: numbers}, rate: 10/s}
-  - {id: look, client: edge, route: [notes.look], messages: {count: 100, payload: numbers}, start: 20s}
+  - {id: keep, client: edge, route: [notes.keep], messages: {count: 50, payload: numbers}, rate: 5/s}
+  - {id: look, client: edge, route: [notes.look], messages: {count: 50, payload: numbers}, start: 20s}
 script:
   - {id: lost, at: 4s, do: registry.forget, for: 2s}
   - {id: late, at: 4s, do: cut, link: "two <-> registry", for: 2700ms}

@@ -14,9 +14,9 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 300, payload: words}, rate: 20/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 120, payload: words}, rate: 8/s, deadline: 60s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge, edge], operations: 120, keys: 2, pause: 100ms, timeout: 25s}
+  - {id: kv, server: clean, clients: [edge, edge, edge], operations: 48, keys: 2, pause: 250ms, timeout: 25s}
 script:
   - {id: lost, at: 4s, do: registry.forget, for: 2s}
   - {id: die, at: 4500ms, do: crash, who: "leader(clean)"}

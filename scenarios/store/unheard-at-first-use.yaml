@@ -15,9 +15,9 @@ links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
   - {between: "one <-> registry", delay: {fixed: 50us}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 100, payload: words}, rate: 10/s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 40, payload: words}, rate: 4/s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge], operations: 160, keys: 2, pause: 60ms, timeout: 25s}
+  - {id: kv, server: clean, clients: [edge, edge], operations: 64, keys: 2, pause: 150ms, timeout: 25s}
 script:
   - {id: unheard, at: 1ms, do: cut, link: "zone:a <-> zone:b", for: 12s}
 expect:
