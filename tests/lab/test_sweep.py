@@ -13,6 +13,7 @@ import pytest
 from palm.lab.sweep import SweepTask, derived_seeds, sweep
 from palm.scenario.checks.coverage import Coverage, combinations_of
 from palm.sim.history import Entry, EntryKind, History, Interval
+from tests.support import forked
 from tests.support.cluster import wait_gone
 
 ROOT = Path(__file__).parents[2]
@@ -85,13 +86,13 @@ def test_derived_seeds_depend_on_commit_and_scenario():
 def test_no_process_outlives_a_killed_sweep() -> None:
     """SIGKILL allows no cleanup, so the workers must notice by themselves."""
     command = [sys.executable, "-m", "palm", "simulate", FAIR, "--seeds", "1..500", "--jobs", "2"]
-    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
+    with forked.Popen(command, cwd=ROOT, stdout=subprocess.DEVNULL) as process:
         deadline = time.monotonic() + 30
         workers: list[psutil.Process] = []
         while len(workers) < 2 and time.monotonic() < deadline:
             children = psutil.Process(process.pid).children()
             workers = [child for child in children if "spawn_main" in " ".join(child.cmdline())]
-            time.sleep(0.05)
+            time.sleep(0.25)
         process.kill()
     assert len(workers) == 2
     wait_gone(workers)

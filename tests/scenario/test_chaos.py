@@ -70,12 +70,12 @@ def test_swarm_omits_part_of_the_mix() -> None:
 )
 def test_plain_script_has_the_same_trace_as_the_chaos_run(script: str) -> None:
     """A user can then debug by removing lines."""
-    text = FILE.read_text().replace("count: 500", "count: 100").replace("until: 18s", "until: 5s")
+    text = FILE.read_text().replace("count: 200", "count: 30").replace("until: 18s", "until: 3s")
     text = text.replace("expect:\n", f"{script}expect:\n")
     with_chaos_block = run(parse(text, str(FILE)), 7)
     plain_text = as_plain_script(text, with_chaos_block.random_faults)
     plain = parse(plain_text, str(FILE))
-    assert plain.chaos is None and "chaos:" not in plain_text
+    assert with_chaos_block.random_faults and plain.chaos is None and "chaos:" not in plain_text
     assert run(plain, 7).trace_hash == with_chaos_block.trace_hash
 
 

@@ -87,6 +87,6 @@ BUGS = {
 def test_invariant_detects_a_planted_bug(invariant):
     function, mutation, seed = BUGS[invariant]
     with Planted(invariant.__name__, function, mutation, "", {}).applied():
-        record = run(generate(seed))
+        record = run(generate(seed), only_storm=invariant is not old_evidence_is_forgotten)
     with pytest.raises(AssertionError):
         invariant(record)

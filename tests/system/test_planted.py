@@ -20,8 +20,9 @@ CASES = {
 
 
 @pytest.mark.parametrize("bug", CASES)
-def test_planted_bug_is_detected(bug: str) -> None:
+def test_planted_bug_is_detected(bug: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """The case passes without the bug."""
+    monkeypatch.setattr("tests.system.runner.TIMEOUT_S", 30)  # a stalled job would send heartbeats for ten minutes
     run_case(CASES[bug])
     with planted(bug), pytest.raises(Exception):  # noqa: B017 any failure counts
         run_case(CASES[bug])

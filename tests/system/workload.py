@@ -86,14 +86,18 @@ class Record:
     calm_job: list[Answer] = field(default_factory=list)
 
 
-def run(workload: Workload) -> Record:
+def run(workload: Workload, *, only_storm: bool = False) -> Record:
     record = Record(workload)
     logging.disable(logging.CRITICAL)
     try:
         with Simulation(seed=workload.seed) as sim:
             _serve(sim, record)
             sim.run(2)
-            sim.complete(_Driver(sim, record).run())
+            driver = _Driver(sim, record)
+            sim.complete(driver.run_storm())
+            if not only_storm:
+                sim.run(REST_S)
+                sim.complete(driver.use_idle_cluster())
     finally:
         logging.disable(logging.NOTSET)
     return record
@@ -169,7 +173,7 @@ class _Driver:
         self.visitor = sim.async_client(host="visitor")
         self.sent = 0
 
-    async def run(self) -> None:
+    async def run_storm(self) -> None:
         for at_s, kind, instance in self.workload.faults:
             self.sim.at(self.sim.now + at_s, lambda kind=kind, instance=instance: self.inject(kind, instance))
         count = 2 * self.workload.workers
@@ -180,8 +184,6 @@ class _Driver:
             self.record.storm += answers
         visits.cancel()
         await visiting
-        await asyncio.sleep(REST_S)
-        await self.use_idle_cluster()
 
     def inject(self, kind: str, instance: str) -> None:
         sim = self.sim
