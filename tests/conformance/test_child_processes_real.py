@@ -17,21 +17,31 @@ from tests.conformance.child_processes import CHECKS, Check
 from tests.support import child_process_servers
 from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until
 
+POLL_S = 0.1
+"""The pause between two surveys, each of which queries every instance."""
+
+
+@pytest.fixture
+def deployment() -> Iterator[Cluster]:
+    """A cluster for one test, because stuck instances and failing children use CPU time until they are killed."""
+    with cluster() as deployment:
+        yield deployment
+
 
 @pytest.fixture(scope="module")
-def served() -> Iterator[Cluster]:
+def client() -> Iterator[Client]:
     with cluster() as deployment:
         deployment.serve("--name", "offloaded", script=f"{child_process_servers.__file__}:Offloaded")
         for _ in range(2):
             deployment.serve("--name", "parallel", script=f"{child_process_servers.__file__}:Parallel")
-        yield deployment
+        with Client(deployment.endpoint, timeout=60) as client:
+            yield client
 
 
 @pytest.mark.conformance
 @pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_child_processes_on_processes(served: Cluster, check: Check) -> None:
-    with Client(served.endpoint, timeout=60) as client:
-        check(client)
+def test_child_processes_on_processes(client: Client, check: Check) -> None:
+    check(client)
 
 
 def children_of(running: Running) -> list[int]:
@@ -39,24 +49,25 @@ def children_of(running: Running) -> list[int]:
 
 
 @pytest.mark.conformance
-def test_children_share_the_cores(served: Cluster) -> None:
+def test_children_share_the_cores(client: Client) -> None:
     """With up to three children, each child's numeric libraries get a third of the cores."""
-    with Client(served.endpoint, timeout=60) as client:
-        child, *_ = client.call("offloaded.in_child", b"x").split()
+    child, *_ = client.call("offloaded.in_child", b"x").split()
     assert psutil.Process(int(child)).environ()["OMP_NUM_THREADS"] == str(max(1, cores() // 3))
 
 
 @pytest.mark.conformance
-def test_child_holding_the_gil_does_not_block_its_instance(served: Cluster) -> None:
+def test_child_holding_the_gil_does_not_block_its_instance(deployment: Cluster) -> None:
     """The instance stays registered as busy for longer than a lease, and serves other calls. It is started with `python
     server.py run`.
     """
-    gil_in_child = served.start("run", script=child_process_servers.__file__)
+    gil_in_child = deployment.start("run", script=child_process_servers.__file__)
     gil_in_child.wait_for("serves at")
-    with Client(served.endpoint, timeout=60) as client:
+    with Client(deployment.endpoint, timeout=60) as client:
         [before] = [instance.peer for instance in client.instances() if instance.server == "gil_in_child"]
-        served.start("call", "gil_in_child.search", "x")
-        wait_until(lambda: state_of(client, "gil_in_child") == "busy", 30, lambda: state_of(client, "gil_in_child"))
+        deployment.start("call", "gil_in_child.search", "x")
+        wait_until(
+            lambda: state_of(client, "gil_in_child") == "busy", 30, lambda: state_of(client, "gil_in_child"), POLL_S
+        )
         end = time.monotonic() + 6  # a lease lasts 5 s
         while time.monotonic() < end:
             assert client.call("gil_in_child.echo", b"x") == b"x"
@@ -78,20 +89,26 @@ def state_of(client: Client, server: str) -> str:
 
 
 @pytest.mark.conformance
-def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluster, tmp_path: Path) -> None:
+def test_holding_the_gil_without_a_child_makes_the_instance_stuck(deployment: Cluster, tmp_path: Path) -> None:
     """Timeout errors report the instance as stuck, and its messages go to another instance when its lease expires."""
     for _ in range(2):
-        served.serve("--name", "gil_in_parent", script=f"{child_process_servers.__file__}:GilInParent")
-    with Client(served.endpoint, timeout=60) as client:
+        deployment.serve("--name", "gil_in_parent", script=f"{child_process_servers.__file__}:GilInParent")
+    with Client(deployment.endpoint, timeout=60) as client:
         payloads = [os.fsencode(tmp_path / "found"), *[b""] * 50]
         results = client.submit(client.job(payloads, "gil_in_parent.search"))
         wait_until(
-            lambda: "stuck" in states_of(client, "gil_in_parent"), 30, lambda: str(states_of(client, "gil_in_parent"))
+            lambda: "stuck" in states_of(client, "gil_in_parent"),
+            30,
+            lambda: str(states_of(client, "gil_in_parent")),
+            POLL_S,
         )
         assert sorted(results) == sorted(payloads)
         # The message may be resent just before the instance's record disappears.
         wait_until(
-            lambda: states_of(client, "gil_in_parent") == ["idle"], 60, lambda: str(states_of(client, "gil_in_parent"))
+            lambda: states_of(client, "gil_in_parent") == ["idle"],
+            60,
+            lambda: str(states_of(client, "gil_in_parent")),
+            POLL_S,
         )
         waiting = client.submit(client.job([os.fsencode(tmp_path / "other")], "gil_in_parent.search"), timeout=0.4)
         error_text = ""
@@ -102,15 +119,15 @@ def test_holding_the_gil_without_a_child_makes_the_instance_stuck(served: Cluste
 
 
 @pytest.mark.conformance
-def test_killed_child_is_replaced(served: Cluster) -> None:
+def test_killed_child_is_replaced(deployment: Cluster) -> None:
     """The child is killed once while idle and once during a call."""
-    server = served.serve("--name", "killed", script=f"{child_process_servers.__file__}:Offloaded")
+    server = deployment.serve("--name", "killed", script=f"{child_process_servers.__file__}:Offloaded")
     [first] = children_of(server)
     os.kill(first, signal.SIGKILL)
-    with Client(served.endpoint, timeout=60) as client:
+    with Client(deployment.endpoint, timeout=60) as client:
         assert client.call("killed.in_child", b"x").split()[1] == b"1"
         results = client.submit(client.job([b"3"], "killed.naps"))
-        wait_until(lambda: state_of(client, "killed") != "idle", 30, lambda: "nothing runs")
+        wait_until(lambda: state_of(client, "killed") != "idle", 30, lambda: "nothing runs", POLL_S)
         [second] = children_of(server)
         os.kill(second, signal.SIGKILL)
         assert list(results) == [b"%d" % pid for pid in children_of(server)] != [b"%d" % second]
@@ -118,10 +135,10 @@ def test_killed_child_is_replaced(served: Cluster) -> None:
 
 
 @pytest.mark.conformance
-def test_message_for_a_frozen_child_goes_to_another_child(served: Cluster) -> None:
+def test_message_for_a_frozen_child_goes_to_another_child(deployment: Cluster) -> None:
     """The call had not started, so the function's timeout does not apply and the message ends once."""
-    server = served.serve("--name", "stopped", script=f"{child_process_servers.__file__}:Offloaded")
-    with Client(served.endpoint, timeout=60) as client:
+    server = deployment.serve("--name", "stopped", script=f"{child_process_servers.__file__}:Offloaded")
+    with Client(deployment.endpoint, timeout=60) as client:
         assert client.call("stopped.overruns", b"0") == b"0"
         for child in children_of(server):
             os.kill(child, signal.SIGSTOP)
@@ -152,14 +169,14 @@ class Still(palm.RegisteredServer):
 
 
 @pytest.mark.conformance
-def test_child_frozen_during_startup_is_replaced(served: Cluster, tmp_path: Path) -> None:
+def test_child_frozen_during_startup_is_replaced(deployment: Cluster, tmp_path: Path) -> None:
     """The waiting message then runs."""
     script = tmp_path / "still.py"
     script.write_text(FREEZING_SERVER.replace("STARTED", str(tmp_path / "started")))
-    server = served.serve(script=str(script))
+    server = deployment.serve(script=str(script))
     [first] = children_of(server)
     os.kill(first, signal.SIGKILL)
-    with Client(served.endpoint, timeout=60) as client:
+    with Client(deployment.endpoint, timeout=60) as client:
         pid = client.call("still.in_parent", b"x")
     assert pid == b"%d" % children_of(server)[0]
     assert " was not ready: it took " in server.output
@@ -180,16 +197,16 @@ class Model(palm.RegisteredServer):
 
 
 @pytest.mark.conformance
-def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cluster, tmp_path: Path) -> None:
+def test_instance_whose_children_cannot_restart_leaves_work_to_others(deployment: Cluster, tmp_path: Path) -> None:
     """The cluster survey shows the reason, and the instance takes work again once a child starts."""
     servers = []
     for name in ("one", "two"):
         (tmp_path / name).touch()
         script = tmp_path / f"{name}.py"
         script.write_text(MODEL_LOSING_SERVER.replace("MODEL", str(tmp_path / name)))
-        servers.append(served.serve("--name", "model", script=str(script)))
+        servers.append(deployment.serve("--name", "model", script=str(script)))
     one, two = (os.fsencode(tmp_path / name) for name in ("one", "two"))
-    with Client(served.endpoint, timeout=60) as client:
+    with Client(deployment.endpoint, timeout=60) as client:
         os.unlink(one)
         [child] = children_of(servers[0])
         os.kill(child, signal.SIGKILL)
@@ -197,7 +214,10 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cl
         servers[0].wait_for("was not ready: it did not start: FileNotFoundError")
         reason = "in starting a child process (the last one did not start: FileNotFoundError: "
         wait_until(
-            lambda: any(reason in one.detail for one in client.survey()), 30, lambda: str(states_of(client, "model"))
+            lambda: any(reason in one.detail for one in client.survey()),
+            30,
+            lambda: str(states_of(client, "model")),
+            POLL_S,
         )
         Path(os.fsdecode(one)).touch()
         os.unlink(two)
@@ -207,22 +227,22 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(served: Cl
 
 
 @pytest.mark.conformance
-def test_ctrl_c_lets_children_finish_their_messages(served: Cluster) -> None:
+def test_ctrl_c_lets_children_finish_their_messages(deployment: Cluster) -> None:
     """A terminal sends SIGINT to its foreground process group, which the children are not in."""
-    server = served.serve("--name", "left", script=f"{child_process_servers.__file__}:Offloaded")
+    server = deployment.serve("--name", "left", script=f"{child_process_servers.__file__}:Offloaded")
     [child] = children_of(server)
-    with Client(served.endpoint, timeout=60) as client:
+    with Client(deployment.endpoint, timeout=60) as client:
         results = client.submit(client.job([b"3"], "left.naps"))
-        wait_until(lambda: state_of(client, "left") != "idle", 30, lambda: "nothing runs")
+        wait_until(lambda: state_of(client, "left") != "idle", 30, lambda: "nothing runs", POLL_S)
         os.killpg(server.pid, signal.SIGINT)
         assert list(results) == [b"%d" % child]
         assert server.wait() == 0 and not is_alive(child)
 
 
 @pytest.mark.conformance
-def test_instance_fails_to_start_if_its_child_cannot(served: Cluster) -> None:
+def test_instance_fails_to_start_if_its_child_cannot(deployment: Cluster) -> None:
     """The output gives the child's error and source location."""
-    server = served.start("run", f"{child_process_servers.__file__}:NoModel")
+    server = deployment.start("run", f"{child_process_servers.__file__}:NoModel")
     assert server.wait() == 1
     assert (
         "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.output

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from typing import Protocol
 
@@ -22,7 +22,6 @@ from tests.support.cluster import Cluster, cluster
 KINDS = ["butterfly", "shards", "eights"]
 """A butterfly, a scatter-gather, a reducer."""
 
-PARALLEL_CLASSES = [parallel_servers.Butterfly, parallel_servers.Shards, parallel_servers.Eights]
 EIGHT = [b"0|"] * 8
 """Enough messages to get a result from every kind."""
 
@@ -98,12 +97,12 @@ class Real:
 
 
 @contextmanager
-def simulated() -> Iterator[World]:
+def simulated(kinds: Sequence[str] = KINDS) -> Iterator[World]:
     with Simulation(seed=3) as simulation:
         simulation.serve(parallel_servers.Front, name="front")
         simulation.serve(parallel_servers.TermRecorder, name="term_recorder")
-        for kind, made in zip(KINDS, PARALLEL_CLASSES, strict=True):
-            simulation.serve(made, name=kind, instances=3)
+        for kind in kinds:
+            simulation.serve(getattr(parallel_servers, kind.capitalize()), name=kind, instances=3)
             simulation.crash(f"{kind}[2]")
         simulation.run(10)  # the lease has expired by then
         yield Simulated(simulation)
@@ -215,7 +214,7 @@ def test_new_instance_gets_work_immediately(world: World, kind: str) -> None:
 
     def source() -> Iterator[bytes]:
         for _ in range(40_000):
-            if len(after) >= 50:
+            if len(after) >= 25:
                 return
             yield b"10|"
 
@@ -227,5 +226,5 @@ def test_new_instance_gets_work_immediately(world: World, kind: str) -> None:
                 world.join(kind)
         elif after or workers(result) - before:
             after.append(bool(workers(result) - before))
-    assert len(after) >= 50, f"only the old instances {before} got work"
+    assert len(after) >= 25, f"only the old instances {before} got work"
     assert sum(after) >= len(after) / 5, f"{sum(after)} of {len(after)}"

@@ -17,12 +17,12 @@ pytestmark = pytest.mark.conformance
 
 def test_abandoned_calls_run_if_the_notification_is_disabled() -> None:
     """With this planted bug, the next call waits for all of them."""
-    with planted("given-up-and-run"), simulated() as world:
+    with planted("given-up-and-run"), simulated([]) as world:
         assert seconds_after_giving_up(world, "front") > 50
 
 
 def test_cancelled_work_runs_if_the_notification_is_disabled() -> None:
     """With this planted bug, the only worker stays busy and the next job times out."""
-    with planted("cancelled-and-run"), simulated() as world:
+    with planted("cancelled-and-run"), simulated(["butterfly"]) as world:
         with pytest.raises(WaitTimeout, match="is busy in add_pid for 59"):
             seconds_after_a_cancel(world, "butterfly")

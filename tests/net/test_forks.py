@@ -80,7 +80,7 @@ def test_function_can_set_an_alarm(client: Client) -> None:
 
 def test_child_that_outlives_the_server_does_not_hold_its_port(deployment: Cluster, client: Client) -> None:
     """Clients would otherwise connect to a server that no longer exists."""
-    server = deployment.serve("--name", "parent", script=ordinary.__file__)
+    server = deployment.serve("--name", "parent", "--functions", "stays", script=ordinary.__file__)
     [address] = [instance.address for instance in client.instances() if instance.server == "parent"]
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     child = int(client.call("parent.stays", b""))

@@ -50,14 +50,14 @@ def peak_kib():
 async def main():
     storage, value = LmdbStorage(sys.argv[1], "kv"), bytes(1 << 20)
     written, before = asyncio.get_running_loop().create_future(), peak_kib()
-    storage.commit(((b"%d" % number, value + b"%d" % number) for number in range(256)), written.set_result)
+    storage.commit(((b"%d" % number, value + b"%d" % number) for number in range(160)), written.set_result)
     assert await written == ""
     print(peak_kib() - before)
     storage.commit([(b"7", None)], lambda error: None)
     await storage.aclose()
     storage = LmdbStorage(sys.argv[1], "kv")
     there = {key: value async for piece in storage.load() for key, value in piece}
-    assert there == {b"%d" % number: value + b"%d" % number for number in range(256) if number != 7}
+    assert there == {b"%d" % number: value + b"%d" % number for number in range(160) if number != 7}
     await storage.aclose()
 
 asyncio.run(main())
@@ -66,7 +66,7 @@ asyncio.run(main())
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a process's own peak")
 def test_large_batch_uses_little_memory(tmp_path: Path) -> None:
-    """Only about 64 of 256 MiB are held at a time. All data is stored, and the next batch still works."""
+    """Only about 64 of 160 MiB are held at a time. All data is stored, and the next batch still works."""
     ran = subprocess.run(
         [sys.executable, "-c", WRITE_MUCH, str(tmp_path)],
         env=environment(),

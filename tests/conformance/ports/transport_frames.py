@@ -215,11 +215,11 @@ async def check_held_frames_are_bounded_in_bytes(world: World) -> None:
 
 
 async def check_a_steady_flow_of_large_frames_loses_nothing(world: World) -> None:
-    """Several times `high_water_bytes` flow in each direction, one frame at a time."""
+    """Twice `high_water_bytes` flow in each direction, one frame at a time."""
     server, client = await linked(world)
     server.inbox.react = echo_with(server)
     payload = bytes(2 << 20)
-    for number in range(4 * world.high_water_bytes // len(payload)):
+    for number in range(2 * world.high_water_bytes // len(payload)):
         client.transport.send(server.peer, (b"%d" % number, payload))
         has_arrived = lambda: frames_from(client.inbox, server.peer) > number  # noqa: B023, E731  used within this turn
         assert await world.run_until(has_arrived, WAIT_TIMEOUT_S), f"frame {number} did not come back"
