@@ -13,15 +13,15 @@ world:
     clean: {run: "examples/text/clean.py:Clean", hosts: [one], service: {lognormal: {p50: 500us, p99: 3ms}}}
     count: {run: "examples/text/count.py:Count", hosts: [two, three], instances: 2, service: {lognormal: {p50: 3ms, p99: 15ms}}}
 links:
-  - {between: "* <-> *", delay: {lognormal: {p50: 15ms, p99: 40ms}}}
+  - {between: "* <-> *", delay: {lognormal: {p50: 45ms, p99: 120ms}}}
   - {between: "* <-> registry", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 900, file: examples/text/harbour.txt}, rate: 90/s, deadline: 40s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 300, file: examples/text/harbour.txt}, rate: 30/s, deadline: 40s}
 stores:
-  - {id: notes, server: clean, clients: [edge], operations: 100, keys: 3, pause: 50ms, timeout: 25s}
+  - {id: notes, server: clean, clients: [edge], operations: 60, keys: 3, pause: 100ms, timeout: 25s}
 script:
   - {id: doubt, at: 10ms, do: registry.unsure, writes: 2}
-  - {id: once, when: {event: handling, server: count, nth: 120}, do: reset, link: "* <-> *"}
+  - {id: once, when: {event: handling, server: count, nth: 40}, do: reset, link: "* <-> *"}
   - {id: again, after: {step: once, plus: 1s}, do: reset, link: "* <-> *"}
   - {id: late, at: 3s, do: registry.lag-watch, by: 900ms, for: 6s}
   - {id: full, at: 4s, do: disk-full, who: registry, for: 5s}

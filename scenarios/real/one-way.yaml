@@ -16,7 +16,7 @@ links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
   - {between: "zone:a <-> zone:b", delay: {lognormal: {p50: 2ms, p99: 15ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 600, file: examples/text/harbour.txt}, rate: 75/s, deadline: 40s}
+  - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 200, file: examples/text/harbour.txt}, rate: 25/s, deadline: 40s}
 script:
   - {id: doubled, at: 500ms, do: twice, link: "edge <-> one", chance: 30%, for: 6s}
   - {id: one-way, at: 1s, do: cut, link: "one -> two", for: 3s}

@@ -15,8 +15,8 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: hellos, client: edge, route: [greet.hello], messages: {count: 400, payload: words}, rate: 50/s, deadline: 40s}
-  - {id: looks, client: edge, route: [shelf.look], messages: {count: 400, payload: words}, rate: 50/s, deadline: 40s}
+  - {id: hellos, client: edge, route: [greet.hello], messages: {count: 160, payload: words}, rate: 20/s, deadline: 40s}
+  - {id: looks, client: edge, route: [shelf.look], messages: {count: 160, payload: words}, rate: 20/s, deadline: 40s}
 script:
   - {id: fast, at: 500ms, do: drift, who: "greet[0]", ppm: 50000, for: 5s}
   - {id: slow, at: 500ms, do: drift, who: "greet[1]", ppm: -50000, for: 5s}

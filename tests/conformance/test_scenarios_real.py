@@ -5,8 +5,6 @@ The simulated runs are in `tests/scenarios`.
 
 from __future__ import annotations
 
-import re
-import shutil
 import sys
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -37,9 +35,6 @@ LONG = ("worker-crash", "worker-frozen", "leader-crash", "no-registry", "under-l
 the same faults on real processes.
 """
 
-PACED_LOAD = re.compile(r"count: (?P<count>\d+)(?P<between>.*)rate: (?P<rate>\d+)/s")
-LOAD_DIVISOR = 3
-
 MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
 
@@ -58,43 +53,28 @@ def with_bug(name: str) -> list[str]:
     return [sys.executable, "-m", "tests.support.planted_process", name]
 
 
-def edited_copy(path: Path, name: str, old: str, new: str) -> Path:
-    """Return a copy of the scenario file, in the same folder, with `old` replaced by `new`."""
+def edited_copy(path: Path, folder: Path, old: str, new: str) -> Path:
+    """Return a copy of the scenario file with `old` replaced by `new`."""
     text = path.read_text()
     assert old in text
-    copy = path.with_stem(name)
+    folder.mkdir()
+    (folder / "examples").symlink_to(ROOT / "examples")
+    copy = folder / path.name
     copy.write_text(text.replace(old, new))
     return copy
 
 
-def lighter(load: re.Match[str]) -> str:
-    return f"count: {int(load['count']) // LOAD_DIVISOR}{load['between']}rate: {int(load['rate']) // LOAD_DIVISOR}/s"
-
-
 @pytest.fixture(scope="module")
-def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
-    """Copies of the files that are not long, in which jobs last as long but send fewer messages per second."""
-    root = tmp_path_factory.mktemp("scenarios")
-    (root / "examples").symlink_to(ROOT / "examples")
-    copies = {}
-    for name, path in {**FILES, "revoked": REVOKED}.items():
-        if name not in LONG:
-            copy = copies[name] = root / path.relative_to(ROOT)
-            if not copy.exists():
-                shutil.copytree(path.parent, copy.parent)
-            copy.write_text(PACED_LOAD.sub(lighter, path.read_text()))
-    return copies
-
-
-@pytest.fixture(scope="module")
-def real(files: dict[str, Path]) -> Iterator[dict[str, Future[RealResult]]]:
+def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
     """Start this file's real runs, except the long ones, a few at a time. Yield their futures by name."""
-    one_way = files["one-way"]
+    one_way = FOLDER / "one-way.yaml"
+    folder = tmp_path_factory.mktemp("changed")
     # One run gets shorter limits, because it is expected to time out. The other duplicates every answer.
-    short = edited_copy(one_way, "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
-    twice = edited_copy(one_way, "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
+    short = edited_copy(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
+    twice = edited_copy(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
     with ThreadPoolExecutor(MAX_CONCURRENT_RUNS) as pool:
-        runs = {name: pool.submit(run_by_itself, path) for name, path in files.items()}
+        files = {name: path for name, path in FILES.items() if name not in LONG}
+        runs = {name: pool.submit(run_by_itself, path) for name, path in {**files, "revoked": REVOKED}.items()}
         runs["no retries"] = pool.submit(run_real, load(short), str(short), 7, command=with_bug("no-retry"))
         runs["no memory"] = pool.submit(
             run_real, load(twice), str(twice), 7, command=with_bug("no-dedup-at-the-client")
@@ -105,13 +85,11 @@ def real(files: dict[str, Path]) -> Iterator[dict[str, Future[RealResult]]]:
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in FILES])
-def test_scenario_passes_on_real_processes(
-    name: str, files: dict[str, Path], real: dict[str, Future[RealResult]]
-) -> None:
+def test_scenario_passes_on_real_processes(name: str, real: dict[str, Future[RealResult]]) -> None:
     """No check is skipped, and the ledger is exact."""
     result = real[name].result() if name in real else run_by_itself(FILES[name])
     assert failed_checks(result) == [] and result.skipped == () and result.unsupported == ()
-    count = sum(job.messages.count for job in load(files.get(name, FILES[name])).load)
+    count = sum(job.messages.count for job in load(FILES[name]).load)
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == count
 
 
