@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.dedup import Answer, DedupTable
 from palm.core.delivery.parts import divide
 from palm.core.message import Failure, Status
 from tests.core.nodes import HEADER, peer_of
+from tests.support.examples import scaled
 
 
 def test_message_is_new_only_once() -> None:
@@ -85,6 +86,7 @@ def test_rejected_message_is_new_when_it_arrives_again() -> None:
     assert table.cached_answer(1) == Answer(b"r", Status.OK)
 
 
+@settings(max_examples=scaled(100))
 @given(
     st.lists(
         st.one_of(

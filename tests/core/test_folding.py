@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import reduce
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.dedup import DedupTable
@@ -25,6 +25,7 @@ from palm.core.reduction.folding import (
 )
 from palm.core.route import parse_route
 from palm.wire.fold import decode_parts, decode_tables, encode_partial, encode_parts, encode_table
+from tests.support.examples import scaled
 
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 1)
 
@@ -106,6 +107,7 @@ def test_value_is_validated_before_it_is_first_folded() -> None:
     assert spans(made) == [(0, 2)]
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(st.lists(st.sampled_from([b"a", b"b", b"c"]), max_size=4), min_size=1, max_size=20), st.data())
 def test_any_split_into_partial_results_equals_the_serial_fold(
     messages: list[list[bytes]], data: st.DataObject

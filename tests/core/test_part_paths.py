@@ -7,7 +7,7 @@ from itertools import product
 from random import Random
 from typing import Any
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.parts import (
@@ -23,6 +23,7 @@ from palm.core.delivery.parts import (
     ranges_of,
 )
 from tests.core.nodes import weight_of
+from tests.support.examples import scaled
 
 # A tree of fan-outs: a leaf, or two to four trees below it.
 trees: st.SearchStrategy[Any] = st.recursive(
@@ -39,12 +40,14 @@ def leaves(tree: Any, item: int, fork: int, depth: int = 0) -> list[int]:
     return [leaf for part, below in zip(parts, tree, strict=True) for leaf in leaves(below, part, fork, depth + 1)]
 
 
+@settings(max_examples=scaled(100))
 @given(trees)
 def test_weights_of_all_parts_add_up_to_one(tree: Any) -> None:
     """This holds however deep and uneven the splits are."""
     assert sum(map(weight_of, leaves(tree, 7, fork=1)), Fraction(0)) == 1
 
 
+@settings(max_examples=scaled(100))
 @given(splits, st.randoms(use_true_random=False), st.data())
 def test_part_tree_completes_with_the_last_part_and_yields_in_order(
     tree: Any, random: Random, data: st.DataObject
@@ -64,6 +67,7 @@ def test_part_tree_completes_with_the_last_part_and_yields_in_order(
     assert gathering.values == list(range(len(parts)))
 
 
+@settings(max_examples=scaled(100))
 @given(splits, splits, st.randoms(use_true_random=False))
 def test_two_attempts_are_never_mixed(first: Any, second: Any, random: Random) -> None:
     """All the yielded values come from one attempt."""

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.quarantine import CRASH_WINDOW_NS, MAX_CLEARING_NS, MAX_SUSPECTS, Quarantine
+from tests.support.examples import scaled
 
 
 def release_all(trials: Quarantine[int], living: set[int]) -> list[int]:
@@ -66,6 +67,7 @@ def test_suspect_that_ended_while_waiting_is_dropped() -> None:
     assert 1 in trials and release_all(trials, set()) == [] and not trials
 
 
+@settings(max_examples=scaled(100))
 @given(st.sets(st.integers(0, 30), min_size=1, max_size=2), st.data())
 def test_only_poison_messages_reach_three_deaths(killers: set[int], data: st.DataObject) -> None:
     """A whole window starts with one death, and every suspect that runs with a poison message gets another."""

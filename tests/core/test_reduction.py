@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.client import reduction as module
 from palm.core.client.reduction import FAN_IN, MAX_TABLES_PER_ROUND, Group, Reduction, Round
 from palm.core.reduction.folding import Span
+from tests.support.examples import scaled
 
 
 def absorbed(reduction: Reduction, *spans: tuple[int, int]) -> None:
@@ -108,6 +109,7 @@ def test_stored_partial_results_grow_logarithmically() -> None:
     assert most <= 5 * FAN_IN and work <= 4 * 10_000
 
 
+@settings(max_examples=scaled(100))
 @given(st.data(), st.integers(1, 60), st.sampled_from([0, 1, 3, 7]))
 def test_spans_in_any_order_give_the_serial_fold(data: st.DataObject, sent: int, every: int) -> None:
     """This holds with gaps and delayed rounds."""

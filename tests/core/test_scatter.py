@@ -15,6 +15,7 @@ from palm.core.kinds import Partial, ScatterPolicy
 from palm.core.message import Batch, Death, Failure, Header, PartFailed, Payload, Split, Status, TaskKind
 from palm.core.parallel.scatter import GATHER_BYTES, MAX_STALE_DEADLINES, Scatter, ScatterUpdate, Task
 from tests.core.nodes import CLIENT, FIRST, JOB, batch_of, weight_of
+from tests.support.examples import scaled
 
 HEADER = Header(JOB, FIRST, 0)
 RAISED = Failure("HANDLER_RAISED", "ValueError", "no", "", "one", "f", "x", 1)
@@ -408,7 +409,7 @@ class ScatterMachine(RuleBasedStateMachine):
 
 
 TestScatter = ScatterMachine.TestCase
-TestScatter.settings = settings(max_examples=60, stateful_step_count=30, deadline=None)
+TestScatter.settings = settings(max_examples=scaled(80), stateful_step_count=30, deadline=None)
 
 
 def test_tasks_carry_their_messages_attempt_and_watermark() -> None:

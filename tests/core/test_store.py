@@ -40,6 +40,7 @@ from palm.wire import store as words
 from palm.wire.codec import Codec
 from tests.core.nodes import BEGIN, instance_of, peer_of
 from tests.core.store_world import SERVER, Disk, Process, World, rows_of
+from tests.support.examples import scaled
 
 KEYS = st.sampled_from(["a", "b", "s/a", "s/b", "t/a"])
 VALUES = st.binary(max_size=3)
@@ -174,7 +175,7 @@ class StoreMachine(RuleBasedStateMachine):
         assert len(self.store) == len(self.model)
 
 
-StoreMachine.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+StoreMachine.TestCase.settings = settings(max_examples=scaled(80), stateful_step_count=40, deadline=None)
 TestStoreAgainstADictionary = StoreMachine.TestCase
 
 

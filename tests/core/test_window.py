@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.client.window import (
@@ -14,10 +14,12 @@ from palm.core.client.window import (
     Unset,
     Window,
 )
+from tests.support.examples import scaled
 
 COUNTS = st.integers(0, 2_000)
 
 
+@settings(max_examples=scaled(100))
 @given(
     st.integers(1, 500),
     st.integers(1, 10_000),

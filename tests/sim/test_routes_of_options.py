@@ -15,6 +15,7 @@ import palm
 from palm import RegisteredServer
 from palm.core.peers.callers import FORGET_SILENT_CALLER_NS
 from palm.testing.simulate import simulate
+from tests.support.examples import scaled
 
 MESSAGES = 20
 # A server that dies during a nested call is a silent caller. These are checked once per period, so forgetting one takes
@@ -75,7 +76,7 @@ def composed(route: list[str], message: bytes) -> bytes:
 FAULTS = st.tuples(st.sampled_from(["crash", "freeze", "cut"]), st.integers(0, 2), st.floats(0.2, 4), st.floats(0.5, 6))
 
 
-@settings(max_examples=12, deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=scaled(20), deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @example(route=["nested"], faults=[("crash", 0, 1.0, 1.0)], seed=0)
 @given(
     st.lists(st.sampled_from(sorted(MODELS)), min_size=1, max_size=4),

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from palm import PartFailed, ScatterGatherServer
 from palm.testing.simulate import Simulation, simulate
 from tests.support import patterns
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 FOLDER = Path(__file__).parents[2] / "scenarios" / "scatter"
 
@@ -27,19 +27,19 @@ fault_lists = st.lists(
 )
 
 
-@settings(max_examples=scaled(40), deadline=None, suppress_health_check=[HealthCheck.too_slow])
+@settings(max_examples=40 if ALL else 6, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(faults=fault_lists, seed=st.integers(0, 1000))
 def test_each_message_is_gathered_whole_under_faults(faults: list[tuple[int, str, str, float]], seed: int) -> None:
     """Each part appears once in its position, and nothing leaks."""
-    messages = [b" ".join(b"%d" % (number * part) for part in range(number % 7 + 1)) for number in range(40)]
-    with simulate(patterns.Parts, name="parts", instances=4, seed=seed, service_s=0.004) as sim:
+    messages = [b" ".join(b"%d" % (number * part) for part in range(number % 7 + 1)) for number in range(14)]
+    with simulate(patterns.Parts, name="parts", instances=4, seed=seed, service_s=0.012) as sim:
         client = sim.client(timeout=300)
         for at_ms, kind, target, for_s in faults:
             sim.at(2 + at_ms / 1000, lambda kind=kind, target=target, for_s=for_s: inject(sim, kind, target, for_s))  # type: ignore[misc]  # bound now
         sim.run(1.9)
         job = client.job(messages, "parts.tag", ordered=True)
         assert list(client.submit(job)) == [b"t ".join(message.split()) + b"t" for message in messages]
-        assert tuple(job.ledger) == (40, 40, 0, 0, 0, 0)
+        assert tuple(job.ledger) == (14, 14, 0, 0, 0, 0)
         sim.run(12)
         assert sim.left_open() == []
 

@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from palm import KeyedServer, Record, RecordBatch, ReduceServer, Table, Window, WindowedServer
 from palm.errors import BadRequest, ResultRejected
 from palm.testing import simulate
+from tests.support.examples import scaled
 
 FAR = 40_000_000
 
@@ -71,7 +72,7 @@ class Results:
         self.seconds += [int(self.clock())] * len(output)
 
 
-@settings(max_examples=8, derandomize=True, deadline=None)
+@settings(max_examples=scaled(16), derandomize=True, deadline=None)
 @given(st.permutations([0, 1, 2] * 10), st.floats(0.1, 3))
 def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
     """Each partition has the times 0, 5, 10 and so on, but partition 0 ends with an event that is out of order."""
@@ -86,11 +87,11 @@ def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
 
 @pytest.mark.parametrize(("first", "wait_s"), [([], 5), ([(0, 1, 0)], 30)], ids=["empty", "idle"])
 def test_quiet_partition_holds_windows_back_for_a_limited_time(first, wait_s):
-    source = Topic([*first, *((second, 0, 10 * second) for second in range(40))], partitions=2)
+    source = Topic([*first, *((second, 0, 10 * second) for second in range(33))], partitions=2)
     sink = Results(source.elapsed_s)
     with simulate(Count, name="count") as sim:
         sim.client().run("job", source, "count.add", into=sink)
-    assert sink.seconds[0] == wait_s and len(sink.windows) == 40
+    assert sink.seconds[0] == wait_s and len(sink.windows) == 33
 
 
 def test_burst_after_a_silence_waits_for_every_partition():

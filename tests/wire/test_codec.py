@@ -40,7 +40,7 @@ from palm.wire.fold import encode_table
 from palm.wire.fragments import PART_BYTES
 from palm.wire.frame import Body, unpack
 from palm.wire.palm_pb2 import Table
-from tests.support.examples import scaled
+from tests.support.examples import ALL, scaled
 from tests.wire.shapes import CONTROLS, FAILURES, batches, headers
 
 HEADER = Header(JobId(Peer("client-000000000"), 7, 1), parse_route(["one.f", "two.g"]), 0)
@@ -87,7 +87,7 @@ def rows(given_batches: list[Batch]) -> list[Row]:
     return found
 
 
-@settings(max_examples=scaled(300))
+@settings(max_examples=300 if ALL else 40)
 @given(st.lists(batches(), min_size=1, max_size=5))
 def test_batches_round_trip(given_batches: list[Batch]) -> None:
     """Every column of every kind of batch survives in order, alone or merged with other batches."""
@@ -95,7 +95,7 @@ def test_batches_round_trip(given_batches: list[Batch]) -> None:
     assert rows(decoded(frames)) == rows(given_batches)
 
 
-@settings(max_examples=60)
+@settings(max_examples=scaled(60))
 @given(headers(), st.data())
 def test_batches_share_an_identical_header(header: Header, data: st.DataObject) -> None:
     """The header is sent once per frame, and decodes to a single object."""

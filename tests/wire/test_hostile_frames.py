@@ -22,7 +22,7 @@ from palm.wire.codec import MAX_RECEIVED_ITEMS, MAX_TIME_US, Codec
 from palm.wire.control import encode_control
 from palm.wire.frame import MAX_BODY_BYTES, VERSION, Body, pack, unpack
 from palm.wire.header import is_peer
-from tests.support.examples import scaled
+from tests.support.examples import ALL, scaled
 from tests.wire.shapes import CONTROLS, WIRE_STATUSES, batches
 
 GOOD = pb.Message(
@@ -110,7 +110,7 @@ def test_random_envelopes_are_bad_frames(envelope: bytes) -> None:
         Codec().decode((envelope,))
 
 
-@settings(max_examples=scaled(400), deadline=None)
+@settings(max_examples=400 if ALL else 30, deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3), st.data())
 def test_flipped_bit_is_a_bad_frame(given_batches: list[Batch], data: st.DataObject) -> None:
     envelope = bytearray(data.draw(st.sampled_from(list(Codec().encode(given_batches))))[0])
@@ -130,7 +130,7 @@ def test_truncated_or_extended_frame_is_a_bad_frame(contents: list[Batch] | Cont
     assert read((envelope[:cut],)) is None and read((envelope + b"x",)) is None
 
 
-@settings(max_examples=scaled(1_000), deadline=None)
+@settings(max_examples=1_000 if ALL else 125, deadline=None)
 @given(st.lists(batches(), min_size=1, max_size=3) | CONTROLS, st.data())
 def test_modified_body_with_a_valid_checksum_is_validated(contents: list[Batch] | Control, data: st.DataObject) -> None:
     """An attacker who can compute checksums still cannot produce a batch that violates its invariants."""

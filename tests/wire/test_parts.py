@@ -5,7 +5,7 @@ from __future__ import annotations
 from functools import reduce
 
 import pytest
-from hypothesis import example, given
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.parts import FanOut, PartRanges, Path, concatenate_ids, divide, item_at, path_of, ranges_of
@@ -16,6 +16,7 @@ from palm.wire import palm_pb2 as pb
 from palm.wire.codec import Codec
 from palm.wire.frame import Body, pack
 from palm.wire.part_paths import decode_paths, encode_paths_field
+from tests.support.examples import scaled
 
 JOB = JobId(Peer("client-000000000"), 7, 1)
 LINEAR = (Stage("a", "f"), Stage("b", "g"))
@@ -32,6 +33,7 @@ paths: st.SearchStrategy[Path] = st.lists(steps(), min_size=1, max_size=5).map(t
 items = st.builds(item_at, st.integers(0, 2**63), paths)
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(items, min_size=1, max_size=300), st.booleans(), st.integers(0, 40))
 def test_parts_keep_their_paths(parts: list[int], branching: bool, plain: int) -> None:
     """This holds in tables and singles, next to whole messages, and when a table is split."""
@@ -99,6 +101,7 @@ def canonical(part: int) -> pb.Path:
     return pb.Path(stage=stages, fork=forks, place=positions, parts=counts)
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(items, min_size=1, max_size=5))
 @example([item_at(1, (FanOut(0, 1, 0, 24), FanOut(1, 2, 0, 20_000)))])  # ends with what looks like a padded position
 def test_paths_are_ordinary_protobuf_in_both_directions(parts: list[int]) -> None:

@@ -11,11 +11,12 @@ from typing import Annotated, Any, Iterator
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.wire import palm_pb2
 from palm.wire.payloads import BadPayload, codec_of, encode_value, items_hint, result_hint
+from tests.support.examples import scaled
 
 
 @dataclasses.dataclass
@@ -50,6 +51,7 @@ def test_values_round_trip_for_every_hint(hint: Any, values: st.SearchStrategy[A
     codec = codec_of(hint)
     assert codec is not None
 
+    @settings(max_examples=scaled(100))
     @given(values)
     def check(value: Any) -> None:
         assert codec.decode(codec.encode(value)) == value

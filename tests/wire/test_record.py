@@ -35,6 +35,7 @@ def changed(**fields: Any) -> bytes:
     return json.dumps(record).encode()
 
 
+@settings(max_examples=scaled(100))
 @given(
     st.builds(
         Instance,

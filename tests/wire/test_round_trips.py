@@ -23,6 +23,7 @@ from hypothesis.extra import numpy as arrays
 
 from palm.client.payloads import ResultDecoder, encoded_payload
 from palm.wire.payloads import BadPayload, codec_of, encode_value, form_of
+from tests.support.examples import scaled
 
 
 class Colour(enum.StrEnum):
@@ -125,7 +126,7 @@ def as_result(value: Any, hint: Any, returns: Any) -> Any:
     return values.decode(0, codec.encode(value), "stage")
 
 
-@settings(max_examples=120, deadline=None)
+@settings(max_examples=scaled(200), deadline=None)
 @given(st.data())
 def test_value_arrives_equal_in_both_directions(data: st.DataObject) -> None:
     hint, values = data.draw(TYPES)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.parts import FanOut, item_at
@@ -27,6 +27,7 @@ from palm.errors import BadFrame
 from palm.wire import palm_pb2 as pb
 from palm.wire.codec import Codec
 from palm.wire.frame import Body, pack
+from tests.support.examples import scaled
 
 JOB = JobId(Peer("client-000000000"), 7, 1)
 ROUTE = tuple(Stage(name, "f") for name in "abcd")
@@ -54,12 +55,14 @@ def round_trip(header: Header, payloads: list[Payload], statuses: list[int] | No
     return found
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(splits, min_size=1, max_size=200))
 def test_multiple_results_keep_their_stages_and_execution(results: list[Split]) -> None:
     """This holds for both tables and singles."""
     assert round_trip(ANSWER, list(results), [Status.MANY] * len(results)) == results
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(joined, min_size=1, max_size=20))
 def test_parts_keep_their_indexes_on_the_way_to_gather(messages: list[Joined]) -> None:
     """This covers parts with results, parts without, and failed parts."""

@@ -6,7 +6,7 @@ import subprocess
 import sys
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.message import JobId, Peer
@@ -28,6 +28,7 @@ from palm.core.store_data.rows import (
 from palm.errors import BadFrame
 from palm.process.palm_command import environment
 from palm.wire import store as store_codec
+from tests.support.examples import scaled
 
 numbers = st.integers(0, (1 << 63) - 1)
 texts = st.text(st.characters(exclude_categories=("Cs",)), max_size=8)
@@ -72,12 +73,14 @@ appends = st.builds(Append, numbers, positions, st.lists(entries, max_size=3).ma
 states = st.builds(State, numbers, names, st.booleans(), positions, numbers, texts)
 
 
+@settings(max_examples=scaled(100))
 @given(requests, replies)
 def test_requests_and_replies_round_trip(request: Request, reply: Reply) -> None:
     assert store_codec.read_request(store_codec.write_request(request)) == request
     assert store_codec.read_reply(store_codec.write_reply(reply)) == reply
 
 
+@settings(max_examples=scaled(100))
 @given(st.builds(TermRequest, numbers) | appends | images | fetches, images | states)
 def test_replication_messages_round_trip(
     command: TermRequest | Append | SnapshotChunk | Fetch, answer: SnapshotChunk | State
@@ -86,6 +89,7 @@ def test_replication_messages_round_trip(
     assert store_codec.read_answer(store_codec.write_answer(answer)) == answer
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(rows, max_size=6))
 def test_disk_rows_round_trip(
     changed: list[KeyRow | ReplyRow | CallerRow | PositionRow],

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.core.delivery.dedup import DedupTable
@@ -13,6 +13,7 @@ from palm.core.message import Header, JobId
 from palm.core.server import outbox as module
 from palm.core.server.outbox import Outbox, QueuedBatch
 from tests.core.nodes import BOTH, CLIENT, JOB, OTHER_CLIENT, batch_of
+from tests.support.examples import scaled
 
 HEADER = Header(JOB, BOTH, 1)
 OTHER = replace(HEADER, job=JobId(OTHER_CLIENT, 7, 1))
@@ -108,6 +109,7 @@ STEPS = st.tuples(
 )
 
 
+@settings(max_examples=scaled(100))
 @given(st.lists(STEPS, max_size=25))
 def test_counts_always_match_the_contents(steps: list[tuple[str, Header, set[int]]]) -> None:
     outbox = Outbox(100)
