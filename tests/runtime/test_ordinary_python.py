@@ -7,7 +7,6 @@ import contextvars
 import functools
 import json
 import logging
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
@@ -21,6 +20,7 @@ from palm.cli.loading import program_of
 from palm.errors import BadRequest
 from palm.runtime.user_code.declarations.decorated import keep_async
 from palm.testing import simulate
+from tests.support import forked
 from tests.support.cluster import cluster
 
 USER = contextvars.ContextVar("user", default="nobody")
@@ -142,7 +142,7 @@ def test_sentry_receives_the_exception_of_a_failed_function(caplog: pytest.LogCa
 
 
 def run_python(code: str, folder: Path) -> str:
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=folder)
+    ended = forked.run([sys.executable, "-c", code], capture_output=True, text=True, cwd=folder)
     assert ended.returncode == 0, ended.stderr
     return ended.stdout
 

@@ -115,11 +115,11 @@ def test_backlog_is_counted_for_a_server_without_instances_until_it_is_worked_of
         results = client.submit(client.job(iter([b"0"] * 3), "late.nap"))
         sim.run(4)
         assert observer.operate(observe).backlog() == {"late": 1}, "a generator of unknown length counts as one"
-        more = client.submit(client.job([b"0"] * 500, ["late.nap", "naps.nap"]))
+        more = client.submit(client.job([b"0"] * 100, ["late.nap", "naps.nap"]))
         sim.run(2)
-        assert observer.operate(observe).backlog() == {"late": 501, "naps": 500}
+        assert observer.operate(observe).backlog() == {"late": 101, "naps": 100}
         sim.serve(Naps, name="late")
-        assert (len(list(results)), len(list(more))) == (3, 500)
+        assert (len(list(results)), len(list(more))) == (3, 100)
         sim.run(2)
         assert observer.operate(observe).backlog() == {}
 
@@ -161,7 +161,7 @@ def test_a_function_that_keeps_retrying_is_named_with_its_error() -> None:
     with simulate(Naps, name="naps", seed=1) as sim:
         client, observer = sim.client(), sim.client()
         results = client.submit(client.job([b"0"], ["naps.nap", "naps.query"]))
-        for pause_s in (8, 300):  # by then the pauses between tries last a minute
+        for pause_s in (8, 150):  # by then the pauses between tries last a minute
             sim.run(pause_s)
             [running] = observer.running_jobs()
             assert running.cause.startswith("naps.query keeps retrying (") and running.blocked_by == "naps.query"

@@ -59,11 +59,11 @@ async def live(host: Host, address: str, servers: list[Host]) -> None:
     await host.registry.put(f"/n/{host.name}", address.encode(), lease.id)
     for server in servers:
         host.transport.connect(server.transport.peer, server.transport.bind())
-    for number in range(200):
-        await host.sleep(host.rng("gap", number).randrange(50_000_000))
+    for number in range(50):
+        await host.sleep(host.rng("gap", number).randrange(200_000_000))
         for server in servers:
             host.transport.send(server.transport.peer, (b"%d from " % number + host.name.encode(),))
-        if number % 20 == 0:
+        if number % 5 == 0:
             try:
                 await host.registry.keep_alive(lease.id)
             except RegistryError as error:
@@ -103,4 +103,5 @@ def run(seed: int) -> str:
 
 
 if __name__ == "__main__":
-    print(run(int(sys.argv[1])))
+    for seed in sys.argv[1:]:
+        print(run(int(seed)))

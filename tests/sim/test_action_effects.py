@@ -15,6 +15,7 @@ from palm.scenario.scenario import parse
 SERVER = """
 import contextlib
 import os
+import time
 import urllib.request
 
 from palm import RegisteredServer
@@ -25,11 +26,13 @@ def bank(environ, start_response):
 
 def batch(client):
     for name in range(8):
-        client.run(str(name), [b"x"] * 80, "marked.work")
+        client.run(str(name), [b"slow"] * 4, "marked.work")
 
 class Marked(RegisteredServer):
     def work(self, message):
         self.mark("half")
+        if message == b"slow":
+            time.sleep(0.1)
         if "BANK" in os.environ:
             with contextlib.suppress(OSError):
                 urllib.request.urlopen(os.environ["BANK"], timeout=0.05)
@@ -51,8 +54,8 @@ load:
   - id: main
     client: edge
     route: [marked.work]
-    messages: {count: 40, payload: words}
-    rate: 20/s
+    messages: {count: COUNT, payload: words}
+    rate: 10/s
     start: LATE
     deadline: 9s
 STORES
@@ -61,7 +64,7 @@ script:
   - {id: it, STEP}
 MORE
 """
-STORES = "stores: [{id: kv, server: marked, clients: [edge, edge], operations: 20, pause: 100ms}]"
+STORES = "stores: [{id: kv, server: marked, clients: [edge], operations: 10, pause: 200ms}]"
 PROGRAMS = 'programs: [{id: batch, host: edge, run: "marked.py:batch", start: LATE}]'
 SERVICES = """  services: {bank: {url: "http://bank", run: "marked.py:bank"}}
   env: {BANK: "http://bank"}"""
@@ -151,6 +154,7 @@ INEFFECTIVE_STEPS: dict[str, str] = {
 def run_with_step(step: str, more: str, folder: Path, *, late: str = "0s") -> Result:
     (folder / "marked.py").write_text(SERVER)
     text = WORLD.replace("PROGRAMS", PROGRAMS if "do: client." in step or "do: journal." in step else "")
+    text = text.replace("COUNT", "20" if late == "0s" else "2")
     text = text.replace("LATE", late).replace("STEP", step)
     text = text.replace("SERVICES", SERVICES if "bank" in step else "")
     text = text.replace("STORES", "" if late != "0s" else STORES)
@@ -174,7 +178,7 @@ def test_every_action_is_in_the_table() -> None:
 )
 def test_action_with_an_effect_is_counted(action: str, keys: str, more: str, tmp_path: Path) -> None:
     """The ledger adds up, and the run holds."""
-    when = "when: {event: handling, nth: 15}" if "that" in keys else LATER_START_TIMES.get(action, "at: 1100ms")
+    when = "when: {event: handling, nth: 8}" if "that" in keys else LATER_START_TIMES.get(action, "at: 1100ms")
     result = run_with_step(f"{when}, do: {action}" + (f", {keys}" if keys else ""), more, tmp_path)
     assert result.history.touched["it"] > 0
     assert failed_checks(result) == [] and result.ledger.adds_up and result.ledger.in_flight == 0

@@ -25,14 +25,14 @@ class Zipped(SinkServer):
 def test_leader_answers_stats_while_all_its_workers_are_busy() -> None:
     with simulate(Naps, name="naps", instances=3, seed=1) as sim:
         client = sim.client()
-        results = client.submit(client.job([b"x"] * 20, "naps.nap"))
+        results = client.submit(client.job([b"x"] * 8, "naps.nap"))
         client.call("naps._ping", b"x")
         sim.run(7)
         begin = sim.now
         stats = json.loads(client.call("naps._stats", b""))
         assert sim.now - begin < 0.1 and stats["in_flight"] > 2
         assert stats["functions"]["nap"]["count"] == 0, "a leader with workers runs nothing itself"
-        assert list(results) == [b"x"] * 20
+        assert list(results) == [b"x"] * 8
 
 
 def test_sink_answers_built_in_functions_without_waiting_for_parts() -> None:

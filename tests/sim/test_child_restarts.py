@@ -132,7 +132,7 @@ def test_frozen_child_is_replaced(sim: Simulation) -> None:
 
 def test_child_may_start_as_slowly_as_earlier_ones(sim: Simulation) -> None:
     """The first child has no limit, but a slow start is logged. Later ones get three times as long as it took."""
-    Starts.takes[:] = [0, 100, 250]
+    Starts.takes[:] = [0, 40, 100]
     client = sim.client(timeout=400)
     lose_a_child(client)
     assert client.call("starts.naps", b"0") == b"0"
@@ -141,7 +141,7 @@ def test_child_may_start_as_slowly_as_earlier_ones(sim: Simulation) -> None:
 
 
 def test_startup_timeout_grows_for_a_slower_child(sim: Simulation) -> None:
-    Starts.takes[:] = [0, 0, *[100] * 3]
+    Starts.takes[:] = [0, 0, *[70] * 3]
     client = sim.client(timeout=400)
     lose_a_child(client)
     assert client.call("starts.naps", b"0") == b"0"

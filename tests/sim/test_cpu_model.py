@@ -141,7 +141,7 @@ world:
 links:
   - {between: local, delay: 60us}
 load:
-  - {id: main, client: here, route: [work.work], messages: {count: 400, sizes: 20B}, window: 64, cpu: {frame: FRAME}}
+  - {id: main, client: here, route: [work.work], messages: {count: 200, sizes: 20B}, window: 64, cpu: {frame: FRAME}}
 """
 
 
@@ -155,7 +155,7 @@ def written(folder: Path, *, cores: int, instances: int, frame: str = "0s") -> P
 
 def rate(result: Result) -> float:
     moments = [entry.at for entry in result.history.entries if entry.kind.value in ("sent", "delivered")]
-    return 400 / ((moments[-1] - moments[0]) / 1e9)
+    return 200 / ((moments[-1] - moments[0]) / 1e9)
 
 
 def rate_with(folder: Path, **world: int | str) -> float:

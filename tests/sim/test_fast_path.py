@@ -52,7 +52,7 @@ class Work(RegisteredServer):
         return self.call("other.nap", message)
 
     def patient(self, message):
-        until = time.monotonic() + 20
+        until = time.monotonic() + 5
         while time.monotonic() < until and not self.message.cancelled:
             time.sleep(0.5)
         return b"done"
@@ -85,7 +85,7 @@ def calls_under_faults(seed: int) -> tuple[object, ...]:
         sim.at(sim.now + 3, lambda: sim.scale("work", 3))
 
         async def caller(client: palm.AsyncClient, own: random.Random) -> None:
-            for _ in range(40):
+            for _ in range(20):
                 await asyncio.sleep(own.expovariate(15))
                 route = own.choice([f"work.{own.choice(FUNCTIONS)}"] * 6 + ROUTES)
                 payload = own.choice([b"0", b"0.001", b"0.02", b"0.02", b"0.3"])

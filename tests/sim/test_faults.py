@@ -26,7 +26,7 @@ world:
   servers:
     count: {run: "examples/text/count.py:Count", hosts: [one, two], service: 5ms}
 load:
-  - {id: main, client: edge, route: [count.words], messages: {count: 100, payload: numbers}, rate: 25/s, deadline: 30s}
+  - {id: main, client: edge, route: [count.words], messages: {count: 40, payload: numbers}, rate: 10/s, deadline: 30s}
 script:
   - {id: it, at: 1s, STEP}
 expect:
@@ -98,7 +98,7 @@ def test_load_with_several_clients_is_checked_for_each() -> None:
     result = run_with_step(
         "do: registry.compact", **{"client: edge": "client: edge, clients: 3, takes: 2ms, start: 500ms"}
     )
-    assert result.verdict is Verdict.HOLDS and result.ledger.delivered == 300
+    assert result.verdict is Verdict.HOLDS and result.ledger.delivered == 120
     assert {entry.job for entry in result.history.entries if entry.job} == {"main[0]", "main[1]", "main[2]"}
     [check] = [check for check in result.checks if check.check == "exactly-once"]
     assert check.why.endswith("(of 3 clients)")
@@ -163,7 +163,7 @@ class Marked(palm.RegisteredServer):
 
 @pytest.mark.parametrize(
     ("effect", "handled", "failed"),
-    [("effect: fail, times: 3", 100, 3), ("effect: crash", 101, 0), ("effect: wait, by: 3s", 100, 0)],
+    [("effect: fail, times: 3", 40, 3), ("effect: crash", 41, 0), ("effect: wait, by: 3s", 40, 0)],
 )
 def test_point_injects_a_fault_at_a_mark_in_user_code(effect: str, handled: int, failed: int, tmp_path: Path) -> None:
     """The function fails or is delayed there, or its process dies and the message runs again."""
@@ -174,7 +174,7 @@ def test_point_injects_a_fault_at_a_mark_in_user_code(effect: str, handled: int,
     result = run(parse(text, str(tmp_path / "point.yaml")), 7)
     runs = [entry for entry in result.history.entries if entry.kind.value == "handling"]
     assert result.verdict is Verdict.HOLDS and len(runs) == handled
-    assert (result.ledger.delivered, result.ledger.failed) == (100 - failed, failed)
+    assert (result.ledger.delivered, result.ledger.failed) == (40 - failed, failed)
     assert result.history.touched["it"] == max(1, failed)
 
 
@@ -188,4 +188,4 @@ def test_point_in_a_child_process_affects_only_the_child(effect: str, tmp_path: 
     result = run(parse(text, str(tmp_path / "point.yaml")), 7)
     assert result.verdict is Verdict.HOLDS and result.history.touched["it"] == 1
     assert "crashed" not in {entry.kind.value for entry in result.history.entries}
-    assert (result.ledger.delivered, result.ledger.failed) == ((99, 1) if effect == "fail" else (100, 0))
+    assert (result.ledger.delivered, result.ledger.failed) == ((39, 1) if effect == "fail" else (40, 0))

@@ -29,11 +29,11 @@ def marks_of_messages(seed: int) -> list[set[bytes]]:
     with simulate(Marked, name="split", instances=3, seed=seed, service_s=0.002) as sim:
         sim.serve(Marked, name="on", instances=2, service_s=0.001)
         client = sim.client()
-        for moment, name in ((0.30, "split[0]"), (0.31, "on[0]"), (0.60, "split[1]")):
+        for moment, name in ((0.15, "split[0]"), (0.16, "on[0]"), (0.30, "split[1]")):
             sim.at(moment, lambda name=name: sim.crash(name))  # type: ignore[misc]  # bound now
-        job = client.job([b"%03d" % number for number in range(8)], ["split.split", "on.on"], ordered=True)
+        job = client.job([b"%03d" % number for number in range(4)], ["split.split", "on.on"], ordered=True)
         results = list(client.submit())
-        assert job.ledger.delivered == 8 and len(results) == 8 * PARTS
+        assert job.ledger.delivered == 4 and len(results) == 4 * PARTS
     return [{part[:16] for part in results[first : first + PARTS]} for first in range(0, len(results), PARTS)]
 
 

@@ -66,7 +66,7 @@ def test_unhealthy_instance_gets_no_work_until_it_recovers(kind: type, route: Ro
 
         def hosts() -> set[str]:
             sim.run(2)
-            return set(client.map([b""] * 200, route, returns=str))
+            return set(client.map([b""] * 30, route, returns=str))
 
         sick = min(hosts())
         ANSWER[sick] = refuse

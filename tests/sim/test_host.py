@@ -345,15 +345,15 @@ SCRIPT = Path(__file__).with_name("small_world.py")
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
     """A different simulation seed does change it."""
 
-    def trace(seed: int, hash_seed: str) -> str:
+    def traces(*seeds: str, hash_seed: str) -> list[str]:
         environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        command = [sys.executable, str(SCRIPT), str(seed)]
+        command = [sys.executable, str(SCRIPT), *seeds]
         done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=60)
-        return done.stdout
+        return done.stdout.splitlines()
 
-    first = trace(7, "0")
-    assert first == trace(7, "1") and len(first) > 32
-    assert trace(8, "0") != first
+    first, other = traces("7", "8", hash_seed="0")
+    assert traces("7", hash_seed="1") == [first] and len(first) > 32
+    assert other != first
 
 
 def test_idle_process_uses_under_eight_kilobytes() -> None:

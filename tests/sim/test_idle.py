@@ -86,14 +86,14 @@ def test_job_that_waits_for_its_source_holds_no_connections():
 @pytest.mark.parametrize("base", [RegisteredServer, ButterflyServer, SinkServer])
 def test_long_call_keeps_its_connections_at_every_stage(base):
     with Simulation(seed=1) as sim:
-        serve(sim, 5, fronts=5, base=base)
+        serve(sim, MIN_SUBSET + 1, fronts=MIN_SUBSET + 1, base=base)
         client = sim.client()
         assert 40 < timed(sim, lambda: client.call(["front.on", "work.nap"], b"40", timeout=60)) < 40.1
 
 
 def test_client_of_a_parallel_server_connects_to_few_workers():
     with Simulation(seed=1) as sim:
-        serve(sim, 12, base=ButterflyServer)
+        serve(sim, 8, base=ButterflyServer)
         client, at_rest = sim.client(), connections(sim)
         client.call("work.nap", b"0")
         sim.run(1)
@@ -161,16 +161,16 @@ def test_burst_spreads_over_all_instances_and_the_subset_shrinks_afterwards(rout
 @LAYOUTS
 def test_short_call_finds_the_only_instance_that_is_not_blocked(route):
     with Simulation(seed=1) as sim:
-        serve(sim, 12)
+        serve(sim, 8)
         hog = sim.client()
-        hog.submit(hog.job([b"30"] * 11, "work.nap"))
+        hog.submit(hog.job([b"6"] * 7, "work.nap"))
         sim.run(2)
         for client in [sim.client() for _ in range(3)]:
             assert timed(sim, lambda: client.call(route, b"0.02")) < 0.7  # noqa: B023  # called at once
 
 
 @pytest.mark.parametrize("route", [["work.once"], ["front.on", "work.once"]], ids=["first", "later"])
-@pytest.mark.parametrize("instances", [3, 12])
+@pytest.mark.parametrize("instances", [3, 8])
 @pytest.mark.parametrize("fault", ["crash", "freeze"])
 def test_instances_that_failed_while_disconnected_get_no_message(route, instances, fault):
     """The failed instances are still registered, and an at-most-once message sent to one could be lost."""

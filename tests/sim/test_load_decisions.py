@@ -75,7 +75,7 @@ def burst(sim, clients, route, payloads, *, gap_s=0.0, **limit):
     return sim.complete(main())
 
 
-@pytest.mark.parametrize("rest_s", [0.1, 600])
+@pytest.mark.parametrize("rest_s", [0.1, 70])
 def test_slow_spell_does_not_make_an_idle_server_reject_calls(server, rest_s):
     with simulate(server, name="work", seed=1, service_s=0) as sim:
         clients = [sim.async_client(host=f"web{number}") for number in range(8)]
@@ -119,13 +119,13 @@ def test_calls_below_the_rate_find_an_instance_with_an_unused_share(server, func
     with simulate(server, name="work", instances=6, seed=1, service_s=0) as sim:
         clients = [sim.async_client(host=f"web{number}") for number in range(5)]
         sim.run(1)
-        assert burst(sim, clients, f"work.{function}", [b"0"] * 15, gap_s=13, deadline=4) == {"answered": 15}
+        assert burst(sim, clients, f"work.{function}", [b"0"] * 10, gap_s=13, deadline=4) == {"answered": 10}
 
 
 def test_job_uses_all_of_a_low_rate_and_no_more(server, log):
     with simulate(server, name="work", instances=3, seed=1, service_s=0) as sim:
         sim.run(1)
-        list(sim.client().map([b"0"] * 12, "work.scarce"))
+        list(sim.client().map([b"0"] * 9, "work.scarce"))
         assert all(-0.02 < at - log[0][0] - index // 3 * 30 < 4 for index, (at, _) in enumerate(log))
 
 

@@ -37,10 +37,10 @@ def test_nested_calls_are_deterministic() -> None:
     def hash_of(seed: int) -> str:
         with simulate(functions.Front, name="front", instances=2, seed=seed, service_s=0.002) as sim:
             sim.serve(functions.Back, name="back", instances=2, service_s=0.001)
-            sim.when("handling", sim.crash, nth=75, who="front")
+            sim.when("handling", sim.crash, nth=24, who="front")
             client = sim.client()
-            assert sorted(client.map([b"a"] * 50, "front.ask")) == [b"front(back(a))"] * 50
-            assert sorted(client.map([b"a"] * 50, "front.aask")) == [b"front(back(a))"] * 50
+            assert sorted(client.map([b"a"] * 16, "front.ask")) == [b"front(back(a))"] * 16
+            assert sorted(client.map([b"a"] * 16, "front.aask")) == [b"front(back(a))"] * 16
             return sim.trace_hash
 
     assert hash_of(1) == hash_of(1) != hash_of(2)

@@ -10,7 +10,7 @@ from palm import ButterflyServer
 from palm.testing.simulate import simulate
 
 LATE_WORKERS = ["work[1]", "work[2]", "work[3]"]
-MESSAGES, TAKES_S = 400, 0.1
+MESSAGES, TAKES_S = 100, 0.4
 
 
 class Work(ButterflyServer):

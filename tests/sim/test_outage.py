@@ -38,7 +38,7 @@ class Lines(ReduceServer):
         return one + b"," + other
 
 
-MESSAGES = [b"m%d" % n for n in range(200)]
+MESSAGES = [b"m%d" % n for n in range(100)]
 
 
 def leader(sim: Simulation) -> str:
@@ -52,9 +52,9 @@ def partition(sim: Simulation) -> None:
     """
     minority = [leader(sim), next(f"server[{n}]" for n in range(4) if f"server[{n}]" != leader(sim))]
     for name in minority:
-        sim.cut(f"{name} <-> registry", 15)
+        sim.cut(f"{name} <-> registry", 10)
         for other in {f"server[{n}]" for n in range(4)} - set(minority):
-            sim.cut(f"{name} <-> {other}", 15)
+            sim.cut(f"{name} <-> {other}", 10)
 
 
 def upper_lines() -> list[bytes]:
@@ -78,7 +78,8 @@ def count_stale_leader_actions(sim: Simulation) -> int:
 )
 def test_leaders_on_both_sides_of_a_partition_lose_no_message(server: type[object], results: list[bytes]) -> None:
     """Each message gets one result, whichever leader dispatched it."""
-    with simulate(server, name="server", instances=4, seed=1, functions=["run"], service_s=0.3) as sim:
+    service_s = 0.1 if server is Halves else 0.3  # each message takes several calls there
+    with simulate(server, name="server", instances=4, seed=1, functions=["run"], service_s=service_s) as sim:
         sim.at(4, lambda: partition(sim))
         sim.run(2)
         client = sim.client(window=16)

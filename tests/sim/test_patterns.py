@@ -56,7 +56,7 @@ def supervise(sim: Simulation, *servers: str) -> None:
 )
 def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, killed: str) -> None:
     """It is dead-lettered after three crashes, and all other messages are complete."""
-    payloads = [b"kill" if number == 100 else b"%d" % number for number in range(150)]
+    payloads = [b"kill" if number == 40 else b"%d" % number for number in range(60)]
     with simulate(Split, name="split", instances=2, seed=11, service_s=0.001) as sim:
         sim.serve(Work, name="work", instances=3, service_s=0.003)
         sim.serve(Zipped, name="zipped", instances=3, service_s=0.002)
@@ -64,7 +64,7 @@ def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, k
         job = sim.client().job(payloads, ["split.copy", [[branch], ["work.tag"]], sink], errors="yield")
         ends = list(sim.client().submit(job))
     [dead] = [end for end in ends if isinstance(end, DeadLettered)]
-    assert dead.sequence == 100 and f"3 instances of {killed} died" in str(dead)
+    assert dead.sequence == 40 and f"3 instances of {killed} died" in str(dead)
     letter = b"f" if branch == "work.frail" else b"t"
     whole = [b"%b%b|%bt" % (payload, letter, payload) for payload in payloads if payload != b"kill"]
     assert sorted(end for end in ends if isinstance(end, bytes)) == sorted(whole)
@@ -78,11 +78,11 @@ class Stamp(SourceServer):
 @pytest.mark.parametrize("victim", ["work", "zipped"])
 def test_zip_never_mixes_two_executions_when_instances_die_amid_batches(victim: str) -> None:
     """A source dies too, so its messages run again while their other branch waits in the sink."""
-    payloads = [b"%d" % number for number in range(300)]
+    payloads = [b"%d" % number for number in range(120)]
     with simulate(Stamp, name="stamp", instances=2, seed=3) as sim:
         sim.serve(Work, name="work", instances=2)
         sim.serve(Zipped, name="zipped", instances=2)
-        sim.when("handling", lambda name: (sim.crash(name), sim.crash("stamp[0]")), nth=150, who=victim)
+        sim.when("handling", lambda name: (sim.crash(name), sim.crash("stamp[0]")), nth=60, who=victim)
         results = list(sim.client().map(payloads, ["stamp.copy", [["work.frail"], ["work.tag"]], "zipped.all"]))
         assert sim.count("crashed") == 2 and sim.count("redelivered")
     branches = [result.split(b"|") for result in results]

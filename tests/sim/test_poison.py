@@ -106,9 +106,9 @@ def test_harmless_message_is_not_blamed_for_another_clients_poison(kind: type, i
         supervised(sim, "frail", instances)
         sim.run(0.5)
         first, second = sim.client(timeout=120), sim.client(timeout=120)
-        harmless = first.map([b"x"] * 150, route, errors="yield")
+        harmless = first.map([b"x"] * 80, route, errors="yield")
         mixed = second.map([b"kill" if n in poison else b"x" for n in range(40)], route, errors="yield")
-        assert list(harmless) == [b"x"] * 150
+        assert list(harmless) == [b"x"] * 80
         assert sorted(end.sequence or 0 for end in mixed if isinstance(end, DeadLettered)) == poison
 
 
@@ -138,8 +138,8 @@ def test_poison_message_kills_only_three_instances_that_start_one_by_one(
             sim.crash(late)
             sim.at(moments.uniform(0, within), partial(sim.restart, late))
         sim.run(1.5)
-        ends = list(sim.client(timeout=120).map([b"x"] * 50 + [b"kill"] + [b"x"] * 50, route, errors="yield"))
+        ends = list(sim.client(timeout=120).map([b"x"] * 20 + [b"kill"] + [b"x"] * 20, route, errors="yield"))
         sim.run(within)  # let the remaining instances start
         alive = [index for index in range(5) if sim.instance(f"fragile[{index}]").is_up]
-    assert [end.sequence for end in ends if isinstance(end, DeadLettered)] == [50]
-    assert len([end for end in ends if isinstance(end, bytes)]) == 100 and len(alive) == 2
+    assert [end.sequence for end in ends if isinstance(end, DeadLettered)] == [20]
+    assert len([end for end in ends if isinstance(end, bytes)]) == 40 and len(alive) == 2

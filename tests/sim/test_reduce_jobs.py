@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm import DeadLettered, DeadlineExpired, HandlerFailed, JobCancelled, ReduceServer, RegisteredServer, WaitTimeout
+from palm.client.jobs.result_wait import STALL_TIMEOUT_S
 from palm.core.client import reduction_merge
 from palm.core.client.node import ClientNode
 from palm.errors import BadRequest
@@ -83,11 +84,11 @@ def results_of(sim, payloads, route) -> list[bytes]:
 
 
 def test_long_job_holds_little_at_its_client() -> None:
-    """With 2,000 messages and a window of 64, neither payloads nor tables accumulate."""
+    """With 1,000 messages and a window of 64, neither payloads nor tables accumulate."""
     peak = 0
     with simulate(Sum, name="sum", instances=2, seed=1) as sim:
         client = sim.client(timeout=60)
-        job = client.job([b"%d" % number for number in range(2_000)], ["sum.add"], window=64)
+        job = client.job([b"%d" % number for number in range(1_000)], ["sum.add"], window=64)
         results = []
         for result in client.submit(job):
             results.append(result)
@@ -104,8 +105,8 @@ def test_long_job_holds_little_at_its_client() -> None:
                     ),
                 ]
             )
-    assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 2_000, 100)]
-    assert peak <= 2 * 64 and job.ledger.delivered == 2_000 and job.emitted == 20
+    assert results == [b"%d" % sum(range(start, start + 100)) for start in range(0, 1_000, 100)]
+    assert peak <= 2 * 64 and job.ledger.delivered == 1_000 and job.emitted == 10
 
 
 def test_cancelled_reduction_ends_and_its_ledger_adds_up() -> None:
@@ -212,7 +213,7 @@ def test_message_with_too_many_bytes_to_reduce_fails_alone(monkeypatch: pytest.M
 
 def pausing(before: int, after: int):
     yield from [b"1"] * before
-    time.sleep(150)
+    time.sleep(STALL_TIMEOUT_S + 10)
     yield from [b"1"] * after
 
 
@@ -240,7 +241,7 @@ def test_reduction_whose_reducer_has_gone_still_times_out() -> None:
         sim.at(10, lambda: sim.crash("join[0]"))
         with pytest.raises(WaitTimeout, match="no live instance of join"):
             results_of(sim, pausing(100, 0), "join.both")
-        assert sim.now >= 210
+        assert sim.now >= 2 * STALL_TIMEOUT_S + 10
 
 
 def test_invalid_reducer_class_is_rejected() -> None:

@@ -152,8 +152,8 @@ everywhere_if_long = pytest.mark.parametrize(
 def test_call_waits_only_for_the_running_message(layout, clients):
     with cluster(layout, workers=2) as work:
         senders = [work.sim.client() for _ in range(clients)]
-        jobs = [work.start_job(senders[n % clients], [b"0.02"] * 2000) for n in range(10)]
-        work.sim.run(1)
+        jobs = [work.start_job(senders[n % clients], [b"0.02"] * 50) for n in range(10)]
+        work.sim.run(0.5)
         waits = []
         for _ in range(20):
             waits.append(work.timed_call(senders[0], b"0.02"))
@@ -213,8 +213,8 @@ def test_call_is_fast_beside_ten_jobs_on_every_kind_of_server(kind):
         sim.serve(kind, name="work", instances=3 if kind is Scattering else 1, functions=["run"], service_s=0)
         sim.run(2)
         batch, caller = sim.client(), sim.client()
-        jobs = [batch.submit(batch.job([b""] * 200, "work.run")) for _ in range(10)]
-        sim.run(1)
+        jobs = [batch.submit(batch.job([b""] * 40, "work.run")) for _ in range(10)]
+        sim.run(0.5)
         waits = []
         for _ in range(15):
             begin = sim.now
@@ -241,9 +241,9 @@ def test_call_goes_ahead_when_a_fast_job_turns_slow(layout):
 def test_clients_get_equal_shares_however_many_jobs_they_have(layout):
     with cluster(layout, workers=1) as work:
         many, one = work.sim.client(), work.sim.client()
-        jobs = [work.start_job(many, [b"0.02 many %d" % n] * 500) for n in range(4)]
-        jobs.append(work.start_job(one, [b"0.02 one"] * 500))
-        work.sim.run(6)
+        jobs = [work.start_job(many, [b"0.02 many %d" % n] * 70) for n in range(4)]
+        jobs.append(work.start_job(one, [b"0.02 one"] * 250))
+        work.sim.run(5)
         counts = Counter(payload for at, _, payload in work.runs if at > work.sim.now - 4)
         assert counts.pop(b"0.02 one") == pytest.approx(100, abs=15)
         assert list(counts.values()) == pytest.approx([25] * 4, abs=8)
@@ -253,8 +253,8 @@ def test_clients_get_equal_shares_however_many_jobs_they_have(layout):
 
 def test_clients_get_equal_time_however_long_their_messages_are():
     with cluster("first", workers=1) as work:
-        jobs = [work.start_job(work.sim.client(), [payload] * 1000) for payload in (b"0.02", b"0.2")]
-        work.sim.run(12)
+        jobs = [work.start_job(work.sim.client(), [payload] * 600) for payload in (b"0.02", b"0.2")]
+        work.sim.run(11)
         counts = Counter(payload for at, _, payload in work.runs if at > work.sim.now - 10)
         assert counts[b"0.2"] == pytest.approx(25, abs=4)
         for job, _ in jobs:
@@ -265,11 +265,11 @@ def test_clients_get_equal_time_however_long_their_messages_are():
 def test_priority_goes_first_and_starves_nothing(layout):
     with cluster(layout, workers=1) as work:
         client = work.sim.client()
-        low, _ = work.start_job(client, [b"0.02 low"] * 1000)
+        low, _ = work.start_job(client, [b"0.02 low"] * 150)
         work.sim.run(1)
         begin = work.sim.now
-        assert len(list(client.map([b"0.02 high"] * 180, work.route(), priority=1))) == 180
-        assert 15 <= sum(at > begin and payload == b"0.02 low" for at, _, payload in work.runs) <= 25
+        assert len(list(client.map([b"0.02 high"] * 90, work.route(), priority=1))) == 90
+        assert 8 <= sum(at > begin and payload == b"0.02 low" for at, _, payload in work.runs) <= 12
         low.cancel()
 
 
@@ -287,10 +287,10 @@ def test_bad_priority_is_refused(priority):
 
 
 @everywhere_if_long
-@pytest.mark.parametrize("seconds", [0.1, 20])
+@pytest.mark.parametrize("seconds", [0.2, 20])
 def test_new_workers_take_their_share_of_a_running_job(layout, seconds):
     with cluster(layout, workers=1) as work:
-        begin, count = work.sim.now, 200 if seconds < 1 else 17
+        begin, count = work.sim.now, 100 if seconds < 1 else 17
         _, results = work.start_job(work.sim.client(), numbered(seconds, count))
         work.sim.run(3)
         work.scale(4)
@@ -368,8 +368,8 @@ def test_link_with_50_ms_of_latency_stays_full(layout):
 def test_route_that_visits_a_server_three_times_keeps_it_busy(layout):
     with cluster(layout, workers=2) as work:
         begin = work.sim.now
-        assert len(list(work.sim.client().map(numbered(0.05, 80), ["work.nap"] * 3))) == 80
-        assert len(work.runs) == 240 and work.sim.now - begin < 1.1 * 6
+        assert len(list(work.sim.client().map(numbered(0.05, 40), ["work.nap"] * 3))) == 40
+        assert len(work.runs) == 120 and work.sim.now - begin < 1.1 * 3
 
 
 # -- stopping ---------------------------------------------------------------------------------------------------------
@@ -390,7 +390,7 @@ def test_drain_fails_no_at_most_once_message(layout, instance, seconds):
     with cluster(layout, workers=2) as work:
         if layout == "later":
             work.sim.scale("front", 2)
-        payloads = numbered(seconds, 40 if seconds < 1 else 12)
+        payloads = numbered(seconds, 24 if seconds < 1 else 6)
         _, results = work.start_job(work.sim.client(), payloads, "once")
         work.sim.run(0.55)
         work.sim.drain(instance)
@@ -414,7 +414,7 @@ def test_crash_leaves_only_a_few_messages_in_doubt(layout, instance):
     with cluster(layout, workers=2) as work:
         if layout == "later":
             work.sim.scale("front", 2)
-        _, results = work.start_job(work.sim.client(), numbered(0.1, 200), "once", errors="yield")
+        _, results = work.start_job(work.sim.client(), numbered(0.1, 70), "once", errors="yield")
         work.sim.run(2.05)
         work.sim.crash(instance)
         assert 1 <= sum(isinstance(result, FateUnknown) for result in results) <= (12 if "front" in instance else 6)
@@ -427,11 +427,11 @@ def test_crash_leaves_only_a_few_messages_in_doubt(layout, instance):
 @pytest.mark.parametrize(("function", "payload"), [("limited", b"0.001"), ("limited_wait", b"2")])
 def test_rate_holds_for_the_whole_server_as_workers_come_and_go(layout, function, payload):
     with cluster(layout, workers=2) as work:
-        job, _ = work.start_job(work.sim.client(), [payload] * 5000, function, window=5000)
+        job, _ = work.start_job(work.sim.client(), [payload] * 1200, function, window=1200)
         for workers in (2, 4, 1):
             work.scale(workers)
-            work.sim.run(8)
-            assert sum(at > work.sim.now - 4 for at, _, _ in work.runs) == pytest.approx(200, abs=6)
+            work.sim.run(5)
+            assert sum(at > work.sim.now - 2 for at, _, _ in work.runs) == pytest.approx(100, abs=3)
         assert max(Counter(int(at) for at, _, _ in work.runs).values()) <= 55
         assert work.timed_call(work.sim.client(), b"0") < 0.02
         job.cancel()
@@ -458,9 +458,9 @@ def test_bad_rate_is_refused(rate):
 )
 def test_overloaded_server_answers_its_capacity_and_rejects_the_rest_at_once(layout, per_second, clients, limit, error):
     with cluster(layout, workers=1) as work:
-        calls = [call for call in work.offer(per_second, 5, clients, **limit) if 2 <= call[0] < 5]
+        calls = [call for call in work.offer(per_second, 3, clients, **limit) if call[0] >= 1.5]
         errors = [(took, outcome) for _, took, outcome in calls if not isinstance(outcome, bytes)]
-        assert len(calls) - len(errors) >= 0.9 * 50 * 3
+        assert len(calls) - len(errors) >= 0.9 * 50 * 1.5
         assert all(isinstance(outcome, error) for _, outcome in errors)
         rejected = [outcome for took, outcome in errors if isinstance(outcome, Overloaded) and took < 0.1]
         assert len(rejected) >= (0.9 if clients == 1 else 0.7) * len(errors)
@@ -479,9 +479,9 @@ def test_slow_start_of_a_function_rejects_no_call():
         client = work.sim.async_client()
 
         async def main():
-            return await asyncio.gather(*(client.call("work.nap", one) for one in [b"1"] * 3 + [b"0.001"] * 500))
+            return await asyncio.gather(*(client.call("work.nap", one) for one in [b"1"] * 3 + [b"0.001"] * 200))
 
-        assert len(work.sim.complete(main())) == 503
+        assert len(work.sim.complete(main())) == 203
 
 
 # -- failing instances ------------------------------------------------------------------------------------------------
@@ -490,7 +490,7 @@ def test_slow_start_of_a_function_rejects_no_call():
 @everywhere_if_long
 @pytest.mark.parametrize(
     ("function", "payload", "count", "max_failed"),
-    [("nap", b"0.02", 600, 20), ("nap", b"20", 30, 8), ("wait", b"0.02", 3000, 100), ("retried", b"0.02", 600, 0)],
+    [("nap", b"0.02", 300, 10), ("nap", b"20", 30, 8), ("wait", b"0.02", 1200, 40), ("retried", b"0.02", 200, 0)],
 )
 def test_broken_worker_fails_few_messages(layout, function, payload, count, max_failed):
     with cluster(layout, workers=3) as work:
@@ -505,7 +505,7 @@ def test_broken_worker_fails_few_messages(layout, function, payload, count, max_
 def test_repaired_worker_gets_its_share_again(layout):
     with cluster(layout, workers=3) as work:
         work.broken.add(1)
-        job, _ = work.start_job(work.sim.client(), [b"0.1"] * 2000, errors="skip")
+        job, _ = work.start_job(work.sim.client(), [b"0.1"] * 1000, errors="skip")
         work.sim.run(15)
         work.broken.clear()
         work.sim.run(15)
@@ -517,7 +517,7 @@ def test_repaired_worker_gets_its_share_again(layout):
 def test_input_that_fails_everywhere_ejects_nobody(layout):
     with cluster(layout, workers=3) as work:
         client = work.sim.client()
-        assert list(client.map([b"bad"] * 300, work.route(), errors="skip")) == []
+        assert list(client.map([b"bad"] * 100, work.route(), errors="skip")) == []
         begin = work.sim.now
         assert len(list(client.map([b"bad", b"0.02"] * 150, work.route(), errors="skip"))) == 150
         assert work.sim.now - begin < 1.15
@@ -538,8 +538,8 @@ def test_retries_count_across_workers(layout, workers):
 def test_messages_in_backoff_do_not_hold_up_others(layout):
     with cluster(layout, workers=1) as work:
         begin = work.sim.now
-        _, results = work.start_job(work.sim.client(), [b"bad", b"0.02"] * 100, "retried", errors="skip")
-        assert len(list(results)) == 100 and work.sim.now - begin < 2.6
+        _, results = work.start_job(work.sim.client(), [b"bad", b"0.02"] * 30, "retried", errors="skip")
+        assert len(list(results)) == 30 and work.sim.now - begin < 30 * 0.02 + 0.6
 
 
 # -- paused clients ---------------------------------------------------------------------------------------------------

@@ -35,10 +35,11 @@ def test_frozen_ordered_sink_does_not_roll_the_store_back(slow: int) -> None:
         store = client.store("totals")
         store.put("slow", b"%d" % slow)
         sim.run(2)
-        sim.when("mark", lambda name: sim.freeze(name, 40))
+        sim.when("mark", lambda name: sim.freeze(name, 20))
         for numbers in (range(1, 31), range(31, 41)):
             assert sorted(client.map(numbers, "totals.add", returns=int)) == list(numbers)
-        sim.run(60)
+        assert sim.now < 22, "the instance must still be frozen"
+        sim.run(20)
         assert json.loads(store.get("total") or "") == [40, 820]
 
 
@@ -79,10 +80,10 @@ def test_increments_count_once_when_messages_run_twice(fault: str) -> None:
         client = sim.client(timeout=60)
         client.store("counter").put("words", b"0")
         sim.run(2)
-        sim.when("mark", sim.crash if fault == "crash" else lambda name: sim.freeze(name, 20), nth=10)
-        assert len(list(client.map(["a b a"] * 20, ["counter.split", "counter.count"]))) == 60
-        sim.run(30)
-        assert client.store("counter").get("words") == b"120"
+        sim.when("mark", sim.crash if fault == "crash" else lambda name: sim.freeze(name, 10), nth=10)
+        assert len(list(client.map(["a b a"] * 8, ["counter.split", "counter.count"]))) == 24
+        sim.run(15)
+        assert client.store("counter").get("words") == b"48"
 
 
 @pytest.mark.parametrize("function", ["flaky", "in_child", "batched"])

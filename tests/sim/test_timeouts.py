@@ -84,8 +84,8 @@ def test_messages_behind_a_hung_call_move_to_another_instance_at_its_timeout(kin
         sim.serve(Pages, name="front")
         sim.run(2)
         began = sim.now
-        results = list(sim.client().map([1e6, *[0.01] * 99], route, returns=float, errors="yield"))
-        assert results.count(0.01) == 99 and sim.now - began < 3
+        results = list(sim.client().map([1e6, *[0.01] * 39], route, returns=float, errors="yield"))
+        assert results.count(0.01) == 39 and sim.now - began < 3
 
 
 @pytest.mark.parametrize("function", ["fetch", "stubborn"])

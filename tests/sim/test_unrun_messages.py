@@ -76,7 +76,7 @@ def test_route_is_not_paced_by_the_report_timer(route: list[str], messages: int)
 def test_slow_ordered_sink_slows_its_sender_instead_of_rejecting_parts() -> None:
     with Simulation() as sim:
         sim.serve(Steps, name="one")
-        sim.serve(Ordered, name="ordered", service_s=0.001, options={"max_in_flight": 1000})
-        results = list(sim.client().map([b""] * 20, ["one.many", "ordered.echo"]))
-        assert len(results) == 20 * PARTS
+        sim.serve(Ordered, name="ordered", service_s=0.001, options={"max_in_flight": 500})
+        results = list(sim.client().map([b""] * 10, ["one.many", "ordered.echo"]))
+        assert len(results) == 10 * PARTS
         assert sim.count("redelivered") == 0

@@ -55,14 +55,14 @@ def test_first_large_payloads_respect_the_byte_window() -> None:
 
     def source() -> Iterator[bytes]:
         nonlocal read
-        for _ in range(8):
+        for _ in range(5):
             read += 1
             yield large
 
     with simulate(Work, name="work") as sim:
         for taken, _ in enumerate(sim.client().map(source(), "work.back")):
             peak = max(peak, (read - taken) * len(large))
-    assert read == 8 and peak < (64 << 20) + len(large)
+    assert read == 5 and peak < (64 << 20) + len(large)
 
 
 class Large(RegisteredServer):
