@@ -14,31 +14,51 @@ from hypothesis import HealthCheck, Phase, given, note, settings
 
 from palm.sim.history import EntryKind
 from palm.testing.simulate import Simulation
-from tests.system.case import Case, Fault, Stage, cases
+from tests.system.case import Case, Fault, Fork, Stage, cases
 from tests.system.runner import run_case
 
 EXTRA_CASES = int(os.environ.get("PALM_SYSTEM_CASES", "0"))
-MIN_PINNED, MAX_PINNED = 10, 25
-"""CI stops after the minimum number of cases, once they have produced every required event twice."""
+PINNED = 10
 
 REQUIRED_EVENTS = {"redelivered", "remembered", "crashed", "stopped", "lease-expired", "elected"}
 """Events that the pinned cases must produce, because faults without an effect prove nothing."""
+FIXED_CASES = (
+    Case(
+        route=[Stage("work.two"), Stage("shards.every"), Stage("fours.join")],
+        instances=2,
+        faults=(
+            Fault(0.1, "cut", "client", 2.0),
+            Fault(0.1, "crash", "shards[0]", 7.0),
+            Fault(0.3, "drain", "fours[0]", 7.0),
+        ),
+        pause_s=0.05,
+        service_s=0.05,
+    ),
+    Case(
+        route=[Fork("split.deal", [Stage("butterfly.tag")], [Stage("children.pair")], "zipped.all")],
+        instances=2,
+        faults=(
+            Fault(0.1, "cut", "client", 2.0),
+            Fault(0.1, "crash", "zipped[0]", 7.0),
+            Fault(0.3, "drain", "butterfly[0]", 7.0),
+        ),
+        pause_s=0.05,
+        service_s=0.05,
+    ),
+)
+"""CI runs these too, because its few generated cases change with PALM's source and may miss a required event."""
 
 
 @pytest.mark.timeout(0 if EXTRA_CASES else 900)
 def test_any_cluster_matches_the_plain_python_model() -> None:
     """Each message has exactly the expected results in path order, the ledger is exact, and nothing leaks."""
     seen: Counter[str] = Counter()
-    started = passed = 0
-
-    def rare_events() -> set[str]:
-        return {word for word in REQUIRED_EVENTS if seen[word] < 2}
 
     def inspect(sim: Simulation) -> None:
         seen.update({entry.kind.value for entry in sim.cluster.recorder.entries})
 
     @settings(
-        max_examples=EXTRA_CASES or MAX_PINNED,
+        max_examples=EXTRA_CASES or PINNED,
         derandomize=not EXTRA_CASES,
         database=None,
         deadline=None,
@@ -48,16 +68,14 @@ def test_any_cluster_matches_the_plain_python_model() -> None:
     )
     @given(case=cases(max_calls=None if EXTRA_CASES else 150))
     def each(case: Case) -> None:
-        nonlocal started, passed
-        if not EXTRA_CASES and started == passed >= MIN_PINNED and not rare_events():
-            return  # never after a failure, which is then shrunk
-        started += 1
         note(f'replay: python -m tests.system "{case!r}"')
         run_case(case, inspect)
-        passed += 1
 
+    for case in () if EXTRA_CASES else FIXED_CASES:
+        run_case(case, inspect)
     each()
-    assert not rare_events() or 0 < EXTRA_CASES < MAX_PINNED, f"too few cases produced {rare_events()}: {seen}"
+    rare = {word for word in REQUIRED_EVENTS if seen[word] < 2 and not 0 < EXTRA_CASES < 25}
+    assert not rare, f"too few cases produced {rare}: {seen}"
 
 
 def test_messages_do_not_loop_while_an_instance_drains_unnoticed(monkeypatch: pytest.MonkeyPatch) -> None:
