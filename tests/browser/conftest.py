@@ -5,9 +5,11 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, sync_playwright
+from playwright.sync_api import Browser, Page, sync_playwright
 
 NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 """The first of these renders the same pages without browser windows, for a third of the CPU time."""
@@ -28,3 +30,30 @@ def browser() -> Iterator[Browser]:
         browser = playwright.chromium.launch(executable_path=program, args=["--no-sandbox"])
         yield browser
         browser.close()
+
+
+@pytest.fixture(scope="module")
+def shared_tab(browser: Browser) -> Page:
+    """A tab that accepts every dialog. It is shared, because each new one starts a renderer process."""
+    tab = browser.new_page()
+    tab.on("dialog", lambda dialog: dialog.accept())
+    return tab
+
+
+@pytest.fixture
+def tab(shared_tab: Page) -> Iterator[Page]:
+    """The shared tab, empty, 1280 by 720 pixels in size and with the light colour scheme."""
+    shared_tab.set_viewport_size({"width": 1280, "height": 720})
+    shared_tab.emulate_media(color_scheme="light")
+    yield shared_tab
+    shared_tab.goto("about:blank")
+
+
+@contextmanager
+def listening(tab: Page, listeners: dict[Any, Any]) -> Iterator[None]:
+    """Call a function for each kind of event during the block."""
+    for event, listener in listeners.items():
+        tab.on(event, listener)
+    yield
+    for event, listener in listeners.items():
+        tab.remove_listener(event, listener)

@@ -1,7 +1,8 @@
-"""The dashboard in a browser, with a real cluster."""
+"""The gateway in a browser, with a real cluster: the dashboard, and pages of the gateway's origin that call it."""
 
 from __future__ import annotations
 
+import json
 import os
 import re
 import threading
@@ -14,7 +15,7 @@ from typing import Any
 
 import msgspec
 import pytest
-from playwright.sync_api import Browser, Page, expect
+from playwright.sync_api import Browser, Page, Route, expect
 
 from palm import Client
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
@@ -26,10 +27,15 @@ from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import ClientView, Observation
 from palm.runtime.client.survey import InstanceStatus
 from palm.wire.client_record import ClientRecord, JobRecord
+from tests.browser.conftest import listening
 from tests.gateway.conftest import Served, gateway
+from tests.gateway.nginx import free_port, nginx, plain_server
 from tests.support.cluster import cluster
 
 EVIL = "<img src=x onerror='window.pwned=1'>"
+MARKUP = f"{EVIL}/#?"
+CLIENT = Path(__file__).parents[2] / "javascript"
+POST = "url => fetch(url, {method: 'POST', body: 'harbour'}).then(response => response.text())"
 TOKEN = "correct-horse"
 
 Open = Callable[..., Page]
@@ -47,23 +53,24 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
 
 
 @pytest.fixture
-def opened(browser: Browser) -> Iterator[Open]:
+def opened(tab: Page) -> Iterator[Open]:
     """Opens the page. The test fails if its script raised, or if it sent a request anywhere but to its gateway."""
     wrong: list[str] = []
-    contexts = []
+    allowed = ["data:"]
+    listeners: dict[Any, Any] = {
+        "pageerror": lambda error: wrong.append(str(error)),
+        "request": lambda asked: None if asked.url.startswith(tuple(allowed)) else wrong.append(asked.url),
+    }
 
     def open_(url: str, width: int = 1280, scheme: Any = "light") -> Page:
-        context = browser.new_context(viewport={"width": width, "height": 900}, color_scheme=scheme)
-        contexts.append(context)
-        shown = context.new_page()
-        shown.on("pageerror", lambda error: wrong.append(str(error)))
-        shown.on("request", lambda asked: None if asked.url.startswith((url, "data:")) else wrong.append(asked.url))
-        shown.goto(url)
-        return shown
+        allowed.append(url)
+        tab.set_viewport_size({"width": width, "height": 900})
+        tab.emulate_media(color_scheme=scheme)
+        tab.goto(url)
+        return tab
 
-    yield open_
-    for context in contexts:
-        context.close()
+    with listening(tab, listeners):
+        yield open_
     assert wrong == []
 
 
@@ -114,7 +121,6 @@ def test_dead_letters_are_replayed_and_purged(opened: Open, served: Served) -> N
     routes = ("letters.shout", "letters.odd", "letters.echo")
     store.save("client", 1, [DeadLetter(0, b"harbour", [route], "") for route in routes])
     shown = opened(served.url)
-    shown.on("dialog", lambda dialog: dialog.accept())
     for route, button, said in (
         ("letters.shout", "Replay", "Delivered to letters.shout: HARBOUR"),
         ("letters.odd", "Replay", "Replay failed: letters.odd raised"),
@@ -175,7 +181,7 @@ def test_page_fits_any_number_of_instances(opened: Open, served: Served, count: 
     # A single script, because the next event of the real cluster may arrive at any time.
     seen = shown.evaluate(
         """snapshot => {
-            palmGateway.show(snapshot);
+            palmGateway.show(JSON.parse(snapshot));
             const jobs = document.querySelector("#jobs");
             const seen = {width: document.documentElement.scrollWidth, jobs: jobs.innerText,
                 first: document.querySelector("#servers tbody tr").textContent,
@@ -185,9 +191,10 @@ def test_page_fits_any_number_of_instances(opened: Open, served: Served, count: 
             jobs.querySelector(".more")?.click();
             seen.all = jobs.querySelectorAll("tbody tr").length;
             seen.rows = document.querySelector("#servers tbody").rows.length;
+            document.body.style.display = "none";  // painting the long lists would be slow
             return seen;
         }""",
-        snapshot(observation, totals),
+        json.dumps(snapshot(observation, totals)),  # Playwright's own encoding would take seconds
     )
     assert seen["width"] <= width and EVIL in seen["jobs"] and "3 of 20 messages ended" in seen["jobs"]
     assert (seen["done"], seen["listed"], seen["all"]) == ("15%", min(len(jobs), 8), len(jobs))
@@ -195,11 +202,49 @@ def test_page_fits_any_number_of_instances(opened: Open, served: Served, count: 
     assert ("in render for 2.0 s" in seen["first"]) == (count > 7)
 
 
+def test_page_calls_and_streams_over_the_browser_websocket(browser: Browser, served: Served) -> None:
+    """The JavaScript client runs in a page with the gateway's origin, as it would behind a shared proxy."""
+
+    def give(route: Route) -> None:
+        name = route.request.url.rpartition("/")[2]
+        route.fulfill(content_type="text/javascript", body=(CLIENT / name).read_text())
+
+    # The gateway's page has a content security policy that blocks other scripts.
+    with browser.new_context(bypass_csp=True) as context:
+        page = context.new_page()
+        page.route("**/app/*", give)
+        page.goto(served.url)
+        said = page.evaluate(
+            """async () => {
+              const { PalmClient } = await import("/app/palm.js");
+              const client = new PalmClient(location.origin);
+              const one = new TextDecoder().decode(await client.call("letters.shout", "harbour"));
+              const refused = await client.call("letters.shuot", "harbour").catch((error) => error.name);
+              const numbers = Array.from({ length: 3000 }, (_, number) => String(number));
+              const results = [];
+              for await (const result of client.job("letters.echo", numbers, { ordered: true })) {
+                results.push(result.text());
+              }
+              client.close();
+              return [one, refused, results];
+            }"""
+        )
+    assert said == ["HARBOUR", "NoSuchFunction", [str(number) for number in range(3000)]]
+
+
+def test_page_behind_nginx_can_post_to_its_own_origin(browser: Browser, served: Served, tmp_path: Path) -> None:
+    """With its default settings, nginx replaces the Host header, so that it no longer matches the page's Origin."""
+    port = free_port()
+    with nginx(tmp_path, plain_server(port, served.url)), browser.new_context(bypass_csp=True) as context:
+        page = context.new_page()
+        page.goto(f"http://127.0.0.1:{port}/healthz")
+        assert page.evaluate(POST, "/call/letters.shout") == "HARBOUR"
+
+
 def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, served: Served) -> None:
     """The drained server's absence becomes the first problem, on the first screen, and holds up the job."""
     spare = served.cluster.serve("--name", "spare")
     shown = opened(served.url)
-    shown.on("dialog", lambda dialog: dialog.accept())
     with Client(served.cluster.endpoint, name="nightly") as client:
         with pytest.raises(HandlerFailed):
             client.call("spare.odd", EVIL.encode())
@@ -227,3 +272,58 @@ def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, 
         with pytest.raises(JobCancelled):
             list(results)
     assert shown.evaluate("window.pwned") is None
+
+
+def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(tab: Page, tmp_path: Path) -> None:
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made, Client(made.endpoint, journal=journal) as client:
+        made.serve("--journal", journal)
+        client.run(f"nightly {MARKUP}", [b"1", b"2", b"4"], "letters.odd")
+        client.every("0 3 * * *", "letters.echo", name="clean up", timezone="Europe/Madrid")
+        client.every("0 4 * * *", "letters.removed")
+        failing, stranded = client.enqueue("letters.fail", MARKUP, id=MARKUP), client.enqueue("mail.send", id="lonely")
+        with pytest.raises(HandlerFailed):
+            failing.result()
+        tab.goto(gateway(made, "--journal", journal).url)
+        expect(tab.locator("#problems")).to_contain_text("Tasks of mail have no dispatcher", timeout=30_000)
+        expect(tab.locator("#named-jobs tbody td")).to_contain_text(["finished", f"nightly {MARKUP}", "3", "2", "1"])
+        expect(tab.locator("#tasks")).to_contain_text("0 3 * * * Europe/Madrid")
+        tab.locator("#tasks .tasks tr", has_text=MARKUP).first.get_by_role("button", name="Replay").click()
+        expect(tab.locator("#tasks")).to_contain_text("attempt 2", timeout=30_000)
+        tab.locator("#tasks tr", has_text="lonely").get_by_role("button", name="Cancel").click()
+        expect(tab.locator("#tasks tr", has_text="lonely")).to_contain_text("cancelled", timeout=30_000)
+        expect(tab.locator("#tasks")).to_contain_text("No running instance has the function letters.removed.")
+        expect(tab.locator("#tasks h3:text('Errors of tasks') + table")).to_contain_text("letters.fail, latest")
+        found = tab.locator("#tasks h3:text('Found tasks') + div tbody tr")
+        tab.get_by_label("state").select_option("failed")
+        tab.get_by_label("function", exact=True).fill("mail.send")
+        tab.get_by_role("button", name="Find tasks").click()
+        expect(found).to_have_text([re.compile("cancelled.*lonely")])
+        tab.get_by_label("task id").fill(MARKUP)
+        tab.get_by_role("button", name="Find tasks").click()
+        expect(found.locator("details p")).to_have_count(2)
+        assert stranded.info().is_cancelled and tab.evaluate("window.pwned") is None
+
+
+def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(tab: Page, tmp_path: Path) -> None:
+    """A snapshot holds 50 failed tasks, and newer cancelled ones must not take their place."""
+    journal = f"sqlite:///{tmp_path}/journal.db"
+    with cluster() as made, Client(made.endpoint, journal=journal) as client:
+        made.serve("--journal", journal)
+        for task in client.enqueue_many("letters.fail", [f"x{number}" for number in range(93)]):
+            with pytest.raises(HandlerFailed):
+                task.result()
+        for task in client.enqueue_many("letters.echo", ["x"] * 7, delay=3600):
+            task.cancel()
+        tab.goto(gateway(made, "--journal", journal).url)
+        link = tab.get_by_role("navigation").get_by_role("link", name="Tasks 93 failed")
+        link.click(timeout=30_000)
+        expect(tab.locator("#tasks h2")).to_be_in_viewport()
+        expect(tab.get_by_role("navigation")).not_to_contain_text("Named jobs")
+        expect(tab.locator("#tasks .more")).to_have_text(["Show 50 of 93", "Show 50 of 93", "Show 50 of 100"])
+        tab.get_by_role("button", name="Show 50 of 93").last.click()
+        expect(tab.locator("#tasks h3:text('Failed tasks') + div tbody .state")).to_have_text(["failed"] * 50)
+        expect(tab.locator("#tasks")).to_contain_text("Showing 50 of 93. To see all, run palm tasks ls --state failed")
+        tab.get_by_role("navigation").get_by_role("link", name="Servers").click()
+        expect(tab.locator("#servers h2")).to_be_in_viewport()
+        expect(link).to_be_in_viewport()

@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from playwright.sync_api import Browser, CDPSession, Page, expect
+from playwright.sync_api import CDPSession, Page, expect
 
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
@@ -20,6 +20,8 @@ from palm.scenario.run.simulation import Result, run
 from palm.scenario.scenario import Scenario, parse
 from palm.sim.history import Entry, EntryKind, History, Interval
 from palm.wire.codec import Codec
+from tests.browser.conftest import listening
+from tests.support.cluster import wait_until
 
 ROOT = Path(__file__).parents[2]
 REPLAY = "palm simulate troubled.yaml --seed 7"
@@ -41,6 +43,7 @@ script:
   - {id: back, after: {step: die, plus: 1s}, do: restart, who: "step:die"}
 """
 EVIL = "</script><script>window.pwned=1</script><img src=x onerror='window.pwned=2'>"
+FOCUSED = "document.activeElement.id || document.activeElement.textContent"
 
 Open = Callable[..., Page]
 
@@ -57,33 +60,37 @@ def recorded(scenario: Scenario) -> tuple[Result, FrameLog]:
 
 
 @pytest.fixture
-def opened(browser: Browser, tmp_path: Path) -> Iterator[Open]:
+def opened(tab: Page, tmp_path: Path) -> Iterator[Open]:
     """Opens a report. The test fails if its script raised, or if it requested anything but its own file."""
     wrong: list[str] = []
-    contexts = []
+    path = tmp_path / "report.html"
+    listeners: dict[Any, Any] = {
+        "pageerror": lambda error: wrong.append(str(error)),
+        "console": lambda said: wrong.append(said.text) if said.type in ("error", "warning") else None,
+        "request": lambda asked: wrong.append(asked.url) if asked.url != path.as_uri() else None,
+    }
 
     def open_(text: str, width: int = 1280, height: int = 800, scheme: Any = "light") -> Page:
-        path = tmp_path / f"report-{len(contexts)}.html"
         path.write_text(text, encoding="utf-8")
-        context = browser.new_context(viewport={"width": width, "height": height}, color_scheme=scheme)
-        contexts.append(context)
-        shown = context.new_page()
-        shown.on("pageerror", lambda error: wrong.append(str(error)))
-        shown.on("console", lambda said: wrong.append(said.text) if said.type in ("error", "warning") else None)
-        shown.on("request", lambda asked: wrong.append(asked.url) if asked.url != path.as_uri() else None)
-        shown.goto(path.as_uri())
-        shown.wait_for_function("window.palmReport && palmReport.view.stats.draws > 0")
-        return shown
+        tab.set_viewport_size({"width": width, "height": height})
+        tab.emulate_media(color_scheme=scheme)
+        tab.goto(path.as_uri())
+        wait_until(lambda: tab.evaluate("window.palmReport?.view.stats.draws"), 30, lambda: f"not drawn: {wrong}", 0.1)
+        return tab
 
-    yield open_
-    for context in contexts:
-        context.close()
+    with listening(tab, listeners):
+        yield open_
     assert wrong == []
 
 
+@pytest.fixture(scope="module")
+def report(scenario: Scenario, recorded: tuple[Result, FrameLog]) -> str:
+    return page(scenario, *recorded, REPLAY)
+
+
 @pytest.fixture
-def shown(opened: Open, scenario: Scenario, recorded: tuple[Result, FrameLog]) -> Page:
-    return opened(page(scenario, *recorded, REPLAY))
+def shown(opened: Open, report: str) -> Page:
+    return opened(report)
 
 
 def window(shown: Page) -> float:
@@ -160,12 +167,15 @@ def test_keyboard_can_do_everything(shown: Page) -> None:
     expect(shown.locator("#followed-title")).to_contain_text("Message 1 of main")
     shown.keyboard.press("Escape")
     expect(shown.locator("#followed")).to_be_hidden()
-    reached = [shown.evaluate("document.activeElement.id || document.activeElement.textContent")]
+    reached = {shown.evaluate(FOCUSED)}
     shown.locator("#copy, #theme").first.focus()
+    wanted = {"Whole run", "Zoom in", "follow-number", "diagram"}
     for _ in range(40):
         shown.keyboard.press("Tab")
-        reached.append(shown.evaluate("document.activeElement.id || document.activeElement.textContent"))
-    assert {"Whole run", "Zoom in", "follow-number", "diagram"} <= set(reached)
+        reached.add(shown.evaluate(FOCUSED))
+        if wanted <= reached:
+            break
+    assert wanted <= reached
 
 
 def test_unknown_message_number_shows_the_valid_range(shown: Page) -> None:
@@ -246,11 +256,9 @@ def test_tags_in_names_and_reasons_are_text(
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [390, 1280, 1920])
-def test_page_is_readable_at_every_width(
-    opened: Open, scenario: Scenario, recorded: tuple[Result, FrameLog], width: int, scheme: str
-) -> None:
+def test_page_is_readable_at_every_width(opened: Open, report: str, width: int, scheme: str) -> None:
     """Nothing overflows sideways, text has a contrast of at least 4.5:1, and the canvases are not empty."""
-    shown = opened(page(scenario, *recorded, REPLAY), width=width, scheme=scheme)
+    shown = opened(report, width=width, scheme=scheme)
     assert shown.evaluate("document.documentElement.scrollWidth") <= width
     if width > 1000:
         wide = "[...document.querySelectorAll('section')].filter(one => one.scrollWidth > one.clientWidth).length"
