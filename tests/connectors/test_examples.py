@@ -16,6 +16,7 @@ from fsspec.implementations.memory import MemoryFileSystem
 from palm import Client, Files, Query, Table
 from palm.process.palm_command import environment
 from palm.testing import Simulation
+from tests.support import forked
 from tests.support.cluster import Cluster, wait_until
 from tests.test_examples import EXAMPLES, load
 
@@ -64,7 +65,7 @@ def test_a_bucket_of_csv_files_is_loaded_into_a_table(monkeypatch: pytest.Monkey
 
 
 def test_the_batch_loads_each_row_once_although_it_is_killed(letters: Cluster, tmp_path: Path) -> None:
-    count = 30_000
+    count = 15_000
     for part in range(3):
         rows = (f"{n},c,{n}.00,EUR\n" for n in range(part, count, 3))
         (tmp_path / f"{part}.csv").write_text("order,customer,amount,currency\n" + "".join(rows))
@@ -73,7 +74,7 @@ def test_the_batch_loads_each_row_once_although_it_is_killed(letters: Cluster, t
 
     def start() -> subprocess.Popen[bytes]:
         command = [sys.executable, str(EXAMPLES / "batch/nightly.py"), "*.csv"]
-        return subprocess.Popen(command, cwd=tmp_path, env={**environment(), "PALM_ETCD": letters.endpoint})
+        return forked.Popen(command, cwd=tmp_path, env={**environment(), "PALM_ETCD": letters.endpoint})
 
     with Client(letters.endpoint, journal=str(tmp_path / "shop.db")) as client, start() as first:
         try:

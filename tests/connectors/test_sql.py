@@ -23,6 +23,7 @@ from palm.client.durable.connector import JobContext, Output
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
 from palm.testing import Simulation
+from tests.connectors.pictures import Pictures
 from tests.support.cluster import Cluster
 from tests.support.etcd import free_ports
 
@@ -326,25 +327,15 @@ def test_the_types_of_a_source_outlive_the_run_that_read_it(simulated: Client, s
     assert target("SELECT data FROM t") == [(b"\0\xff",)]
 
 
-class Pictures(palm.RegisteredServer):
-    def draw(self, row: dict) -> dict:
-        return {"id": row["id"], "total": row["amount"], "image": b"\x89PNG"}
-
-    def redact(self, row: dict) -> dict:
-        return row | {"secret": "REDACTED", "preview": b"new"}
-
-    def copy(self, row: dict) -> dict:
-        return row
-
-    def forward(self, payload: bytes) -> bytes:
-        return payload
+@pytest.fixture(scope="module")
+def pictures(letters: Cluster) -> None:
+    letters.serve(script=str(Path(__file__).with_name("pictures.py")))
 
 
 @pytest.mark.parametrize("function", ["copy", "forward"])
 def test_a_decimal_keeps_its_trailing_zeros(
-    function: str, postgres_url: str, letters: Cluster, client: Client, tmp_path: Path
+    function: str, postgres_url: str, pictures: None, client: Client, tmp_path: Path
 ) -> None:
-    letters.serve(script=f"{__file__}:Pictures")
     db, other = Database(postgres_url), Database(f"sqlite:///{tmp_path}/shop.db")
     other("CREATE TABLE untyped (id PRIMARY KEY, price, prices)")
     query = Query("SELECT 1 AS id, 1.50 AS price, ARRAY[100.00, 0.000000100] AS prices", url=db.url)
@@ -362,8 +353,7 @@ def test_a_dict_keeps_new_bytes_and_the_digits_of_a_renamed_number(sim: Simulati
     assert db("SELECT total, image FROM t") == [("99999999999999.99", b"\x89PNG")]
 
 
-def test_text_that_replaces_bytes_in_a_dict_is_reported_once(letters: Cluster, client: Client, caplog: Any) -> None:
-    letters.serve(script=f"{__file__}:Pictures")
+def test_text_that_replaces_bytes_in_a_dict_is_reported_once(pictures: None, client: Client, caplog: Any) -> None:
     rows = [{"id": n, "image": b"old", "preview": b"old", "secret": b"old"} for n in range(3)]
     client.run("job", rows, "pictures.redact", into=Table("t"))
     [warning] = [message for message in caplog.messages if "base64" in message]

@@ -28,6 +28,7 @@ from palm import Client, Files, Query, Table
 from tests.connectors import typed_rows
 from tests.connectors.typed_rows import COLUMNS
 from tests.support.cluster import cluster
+from tests.support.examples import scaled
 
 MONEY = st.decimals(-(10**19), 10**19, places=2) | st.decimals(-10, 10, places=18)
 MOMENTS = st.datetimes(datetime(2, 1, 1), datetime(9998, 1, 1))
@@ -36,7 +37,7 @@ VALUES = {
     "count": st.integers(-(2**63), 2**63 - 1),
     "ratio": st.floats(),
     "amount": MONEY,
-    "name": st.text(st.characters(codec="utf-8", exclude_characters="\0")),
+    "name": st.text(st.characters(exclude_categories=["Cs"], exclude_characters="\0")),
     "data": st.binary(),
     "day": st.dates(),
     "clock": st.times(),
@@ -48,13 +49,19 @@ VALUES = {
     "document": st.dictionaries(st.sampled_from("abc"), st.none() | st.integers(0, 9) | st.text("x1", max_size=2)),
 }
 KNOWN_TRAPS = {
-    "ratio": [10.0, 10.5, math.nan, -math.inf],
-    "amount": [Decimal("99999999999999.99"), Decimal("1.123456789012345678"), Decimal("1.250")],
+    "flag": [False],
+    "count": [0],
+    "ratio": [10.0, 10.5, math.nan, -math.inf, 0.0],
+    "amount": [Decimal("99999999999999.99"), Decimal("1.123456789012345678"), Decimal("1.250"), Decimal("0.00")],
     "name": ["", " 007", '=1;"\r\n'],
     "data": [b"\x89PNG", b"abcd", b""],
     "instant": [datetime(2024, 1, 2, tzinfo=UTC)],
-    "span": [timedelta(-1, 3.5)],
+    "span": [timedelta(-1, 3.5), timedelta(0)],
+    "document": [{}],
 }
+TABLES = st.fixed_dictionaries({name: st.lists(one, min_size=1, max_size=4) for name, one in VALUES.items()}).filter(
+    lambda table: len(table["count"]) > 1  # skips Hypothesis's first example, whose zeros are among the known traps
+)
 
 # Each column's type in PostgreSQL, in SQLite and in Arrow.
 STORED_TYPES = {
@@ -172,9 +179,9 @@ def parse(column, stored):
 @pytest.mark.parametrize("function", ["unhinted", "mapping", "record", "model"])
 @pytest.mark.parametrize("source", ["list", "csv", "jsonl", "parquet", "sqlite", "postgresql"])
 @seed(1)
-@settings(max_examples=2, phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
+@settings(max_examples=scaled(4), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
 @example(table=KNOWN_TRAPS)
-@given(table=st.fixed_dictionaries({name: st.lists(one, min_size=1, max_size=4) for name, one in VALUES.items()}))
+@given(table=TABLES)
 def test_a_value_reaches_every_sink_unchanged_or_fails_with_its_column(
     source, function, table, client, postgres, tmp_path
 ):
