@@ -12,8 +12,9 @@ import pytest
 
 HERE = Path(__file__).parent
 JAVA = HERE.parents[1] / "java"
-JAVA_COMMAND = ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData"]
-"""The flags make the JVM start faster."""
+JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xms64m", "-Xmn16m"]
+"""A JVM that runs briefly uses less CPU time if it compiles little and reuses a small heap."""
+JAVA_COMMAND = ["java", *JVM_OPTIONS, "-XX:CompileThresholdScaling=10"]
 
 JUNIT = [
     Path("/usr/share/java", f"{name}.jar")
@@ -46,8 +47,6 @@ def _compile(folder: Path) -> Path:
         path = ":".join(map(str, JUNIT))
         sources += [*(JAVA / "junit/src").rglob("*.java"), *(HERE / "junit").glob("*.java")]
     lint = "-Xlint:all,-path"  # one of Debian's jars refers to a missing jar
-    quick_to_start = ["-J-XX:TieredStopAtLevel=1", "-J-XX:+UseSerialGC"]
-    subprocess.run(
-        ["javac", *quick_to_start, "-cp", path, "--release", "17", lint, "-Werror", "-d", folder, *sources], check=True
-    )
+    options = [*(f"-J{option}" for option in JVM_OPTIONS), "-proc:none", "--release", "17", lint, "-Werror"]
+    subprocess.run(["javac", *options, "-cp", path, "-d", folder, *sources], check=True)
     return folder

@@ -87,7 +87,7 @@ def until_in_flight(at: Served, count: int) -> None:
             return await in_flight(http, at) == count
 
         async with ClientSession() as http:
-            await until(has_count, 30)
+            await until(has_count, 30, every_s=0.25)
 
     asyncio.run(wait())
 

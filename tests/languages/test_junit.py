@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.languages.conftest import JUNIT
+from tests.languages.conftest import JAVA_COMMAND, JUNIT
 
 
 def test_failed_test_reports_its_seed_history_and_replay_command(classes: str, tmp_path: Path) -> None:
@@ -25,16 +25,7 @@ def test_failed_test_reports_its_seed_history_and_replay_command(classes: str, t
     chosen = [f"--select-method={test}(io.palm.junit.Simulation)" for test in tests]
     path = ":".join([classes, *map(str, JUNIT)])
     ended = subprocess.run(
-        [
-            "java",
-            "-XX:+UseSerialGC",
-            "-XX:TieredStopAtLevel=1",
-            f"-Dpalm.command={palm}",
-            "-cp",
-            path,
-            *console,
-            *chosen,
-        ],
+        [*JAVA_COMMAND, f"-Dpalm.command={palm}", "-cp", path, *console, *chosen],
         cwd=tmp_path,
         capture_output=True,
         text=True,

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.languages.conftest import JAVA_COMMAND
 from tests.net.test_children import MESSAGES, start
 
 
@@ -19,7 +20,7 @@ def test_unrelated_file_is_not_modified(classes: str, tmp_path: Path, monkeypatc
     monkeypatch.setattr(os, "symlink", lambda target, path: link(other, path))
 
     async def run_worker() -> None:
-        child, reports = start("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", classes, "Odd")
+        child, reports = start(*JAVA_COMMAND, "-cp", classes, "Odd")
         assert await reports.get() == "ready"
         child.submit("echo", [MESSAGES], None)
         report = await reports.get()

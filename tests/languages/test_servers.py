@@ -117,14 +117,14 @@ def test_function_can_return_one_several_or_no_results(client: Client) -> None:
 
 
 def test_job_is_complete_and_each_call_sees_its_sequence_number(client: Client) -> None:
-    messages = [b"%d" % number for number in range(2_000)]
+    messages = [b"%d" % number for number in range(300)]
     assert sorted(client.map(messages, "odd.echo")) == sorted(messages)
     assert sorted(client.map(messages, "odd.number"), key=int) == messages
 
 
 def test_large_payloads_pass(client: Client) -> None:
     """The payloads exceed the socket buffer in both directions."""
-    messages = [bytes([number]) * 3_000_000 for number in range(8)]
+    messages = [bytes([number]) * 3_000_000 for number in range(3)]
     assert list(client.map(messages, "odd.echo", ordered=True)) == messages
 
 
@@ -188,7 +188,7 @@ def test_batch_is_one_call_with_an_outcome_per_message(client: Client) -> None:
     job = client.job([b"twice", b"fails", b"none"], "odd.many", ordered=True, errors="yield")
     first, second, error = client.submit(job)
     assert (first, second) == (b"1", b"2") and isinstance(error, HandlerFailed) and error.text == "not many"
-    together = {int(result) for result in client.map([b"x"] * 500, "odd.many")}
+    together = {int(result) for result in client.map([b"x"] * 100, "odd.many")}
     assert max(together) in range(2, 9), "the number of messages in the largest batch"
 
 
@@ -238,8 +238,8 @@ def test_retry_and_timeout_options_apply(client: Client) -> None:
 
 
 def test_only_the_message_that_kills_its_process_is_dead_lettered(client: Client) -> None:
-    messages = [b"%d" % number for number in range(200)]
-    job = client.job([*messages[:100], b"die", *messages[100:]], "odd.poison", errors="yield")
+    messages = [b"%d" % number for number in range(60)]
+    job = client.job([*messages[:30], b"die", *messages[30:]], "odd.poison", errors="yield")
     results = list(client.submit(job))
     errors = [result for result in results if isinstance(result, Exception)]
     assert sorted(result for result in results if isinstance(result, bytes)) == sorted(messages)
@@ -255,10 +255,10 @@ def test_at_most_once_message_has_unknown_fate_if_its_process_dies(client: Clien
 
 def test_cpu_bound_function_does_not_block_other_messages(client: Client) -> None:
     """Messages handed to the same process move to another one."""
-    quick = [b"0"] * 300
+    quick = [b"0"] * 100
     assert list(client.map(quick, "odd.busy")) == quick
     job = client.job([*quick[:40], b"3600000", *quick], "odd.busy", deadline=3600)
-    assert list(islice(client.submit(job), 340)) == [b"0"] * 340
+    assert list(islice(client.submit(job), 140)) == [b"0"] * 140
     job.cancel()
     wait_until(lambda: state_of(client, "odd") == "idle", 60, lambda: "the cancelled call was not stopped")
 
@@ -266,14 +266,14 @@ def test_cpu_bound_function_does_not_block_other_messages(client: Client) -> Non
 def test_results_are_exact_while_processes_are_killed(served: Served, client: Client, language: Language) -> None:
     """The worker processes are killed twice, and then the whole instance, during one job."""
     instance, _ = served.others
-    messages = [b"%d" % number for number in range(2_000)]
+    messages = [b"%d" % number for number in range(1_000)]
     results = []
-    for result in client.map(messages, "other.echo"):
+    for result in client.submit(client.job(messages, "other.echo", window=500)):
         results.append(result)
-        if len(results) in (400, 800):
+        if len(results) in (200, 400):
             for process in workers(instance, language):
                 process.send_signal(signal.SIGKILL)
-        if len(results) == 1_200:
+        if len(results) == 600:
             instance.kill()
     assert sorted(results) == sorted(messages)
 

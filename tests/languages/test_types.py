@@ -17,5 +17,7 @@ def test_type_declarations_match_the_library() -> None:
     tsc = Path(shutil.which("tsc") or "").resolve()
     types = ["--types", "node", "--typeRoots", str(tsc.parents[2] / "@types")]
     options = ["--noEmit", "--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck"]
-    checked = subprocess.run([tsc, *options, *types, HERE / "types.mts"], capture_output=True, text=True)
+    options += ["--lib", "es2022"]  # without the DOM, whose declarations take a second to load
+    node = ["node", "--no-opt", "--single-threaded-gc"]
+    checked = subprocess.run([*node, tsc, *options, *types, HERE / "types.mts"], capture_output=True, text=True)
     assert (checked.stdout, checked.returncode) == ("", 0)
