@@ -151,7 +151,7 @@ async def test_cancelled_messages_that_have_not_started_are_not_run(served: Serv
             async def has_that_count() -> bool:
                 return await in_flight(http, served) == count
 
-            await until(has_that_count, 24)
+            await until(has_that_count, 24, every_s=0.25)
 
         job = client.job(messages())
         await wait_for_in_flight(2)  # the others wait in the gateway

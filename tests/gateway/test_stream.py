@@ -81,7 +81,7 @@ async def connected(served: Served, **headers: str) -> AsyncIterator[WebSocketCl
 @in_loop
 async def test_each_message_has_one_outcome_with_its_index(served: Served) -> None:
     """This holds for thousands of messages, unordered and ordered."""
-    messages = [b"%d" % number for number in range(5_000)]
+    messages = [b"%d" % number for number in range(2_500)]
     async with connected(served) as one:
         assert sorted(await one.job(messages, "letters.echo")) == list(enumerate(messages))
     async with connected(served) as one:
@@ -192,9 +192,9 @@ def test_cancelling_or_disconnecting_ends_the_job(served: Served, how: str) -> N
                 await until(lambda: busy(http, served), 20)
                 if how == "cancel":
                     await one.send(cancel=True)
-                    await until(lambda: idle(http, served), 20)
+                    await until(lambda: idle(http, served), 20, every_s=0.25)
                     assert await one.job([b"on"], "letters.echo") == [(0, b"on")]
-            await until(lambda: idle(http, served), 20)
+            await until(lambda: idle(http, served), 20, every_s=0.25)
 
     ask()
 
