@@ -271,8 +271,9 @@ def test_results_are_exact_while_processes_are_killed(served: Served, client: Cl
     for result in client.submit(client.job(messages, "other.echo", window=500)):
         results.append(result)
         if len(results) in (200, 400):
-            for process in workers(instance, language):
-                process.send_signal(signal.SIGKILL)
+            with suppress(psutil.NoSuchProcess):  # a worker that was killed the first time may be reaped just now
+                for process in workers(instance, language):
+                    process.send_signal(signal.SIGKILL)
         if len(results) == 600:
             instance.kill()
     assert sorted(results) == sorted(messages)
