@@ -105,11 +105,11 @@ class Paced:
 
 
 def main(client: Any) -> None:
-    events = clicks(300)
+    events = clicks(180)
     run = client.run("clicks", Paced(events, 0.25), ROUTE)
     expected = serial(events)
     assert observed(client, "clicks") == expected
-    assert run.ledger.failed == len(expected["late"]) and run.ledger.delivered == 300 - run.ledger.failed
+    assert run.ledger.failed == len(expected["late"]) and run.ledger.delivered == len(events) - run.ledger.failed
 
 
 def until_taken_over(client: Any) -> None:

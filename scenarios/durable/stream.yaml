@@ -14,12 +14,12 @@ world:
 programs:
   - {id: stream, host: edge, run: "stream.py:main"}
 script:
-  - {id: lost, when: {event: handling, nth: 10}, do: intercept, effect: COMMIT, nth: 2, fault: lose-reply}
-  - {id: kill, when: {event: handling, nth: 60}, do: client.crash, client: stream}
-  - {id: torn, when: {event: handling, nth: 110}, do: intercept, effect: COMMIT, phase: after, nth: 3, fault: crash}
-  - {id: die, when: {event: handling, server: users, nth: 90}, do: crash, who: that}
+  - {id: lost, when: {event: handling, nth: 6}, do: intercept, effect: COMMIT, nth: 2, fault: lose-reply}
+  - {id: kill, when: {event: handling, nth: 36}, do: client.crash, client: stream}
+  - {id: torn, when: {event: handling, nth: 66}, do: intercept, effect: COMMIT, phase: after, nth: 3, fault: crash}
+  - {id: die, when: {event: handling, server: users, nth: 54}, do: crash, who: that}
   - {id: back, after: {step: die, plus: 2s}, do: restart, who: "step:die"}
-  - {id: down, when: {event: handling, nth: 200}, do: journal.down, for: 2s}
-  - {id: unsaved, when: {event: handling, nth: 240}, do: intercept, effect: COMMIT, nth: 2, fault: crash}
-  - {id: gone, when: {event: handling, server: minutes, nth: 120}, do: crash, who: that}
-  - {id: full, when: {event: handling, nth: 290}, do: journal.full, for: 3s}
+  - {id: down, when: {event: handling, nth: 120}, do: journal.down, for: 2s}
+  - {id: unsaved, when: {event: handling, nth: 144}, do: intercept, effect: COMMIT, nth: 2, fault: crash}
+  - {id: gone, when: {event: handling, server: minutes, nth: 72}, do: crash, who: that}
+  - {id: full, when: {event: handling, nth: 174}, do: journal.full, for: 3s}

@@ -9,11 +9,11 @@ world:
   registry: {lease: {ttl: 5s, renew: 1500ms}}
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}, three: {zone: b}}
   servers:
-    greet: {run: "../../examples/upgrade/greet.py:Old", hosts: [one, two, three], functions: [hello], service: {lognormal: {p50: 40ms, p99: 90ms}}}
+    greet: {run: "../../examples/upgrade/greet.py:Old", hosts: [one, two, three], functions: [hello], service: {lognormal: {p50: 100ms, p99: 225ms}}}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [greet.hello], messages: {count: 700, payload: words}, rate: 50/s, deadline: 60s}
+  - {id: main, client: edge, route: [greet.hello], messages: {count: 280, payload: words}, rate: 20/s, deadline: 60s}
 script:
   - {id: first, at: 2s, do: upgrade, who: "greet[0]", to: "../../examples/upgrade/greet.py:New"}
   - {id: die, at: 4s, do: crash, who: "greet[1]"}

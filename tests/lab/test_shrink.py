@@ -226,7 +226,7 @@ def test_shrinking_does_not_switch_to_an_easier_check() -> None:
     """A p99 of 1 ns always breaks, but the target check needs its crash, so the crash stays."""
     path = ROOT / "scenarios" / "registered" / "worker-crash.yaml"
     text = path.read_text().replace("    - {check: drained, job: main}", "    - {check: latency, job: main, p99: 1ns}")
-    text = text.replace("  sometimes:", "  never:").replace("count: 600", "count: 260")
+    text = text.replace("  sometimes:", "  never:")
     broken = failed_targets(run(parse(text, str(path)), 3))
     wanted = Target("never redelivered", "")
     assert broken[0] == Target("latency", "main") and wanted in broken

@@ -38,9 +38,9 @@ FIXED_CASES = (
         route=[Fork("split.deal", [Stage("butterfly.tag")], [Stage("children.pair")], "zipped.all")],
         instances=2,
         faults=(
-            Fault(0.1, "cut", "client", 2.0),
-            Fault(0.1, "crash", "zipped[0]", 7.0),
-            Fault(0.3, "drain", "butterfly[0]", 7.0),
+            Fault(0.6, "cut", "client", 2.0),
+            Fault(0.6, "crash", "zipped[0]", 7.0),
+            Fault(0.6, "drain", "butterfly[0]", 7.0),
         ),
         pause_s=0.05,
         service_s=0.05,
