@@ -103,5 +103,4 @@ def run(seed: int) -> str:
 
 
 if __name__ == "__main__":
-    for seed in sys.argv[1:]:
-        print(run(int(seed)))
+    print(run(int(sys.argv[1])))

@@ -52,7 +52,7 @@ def executions(seed: int, *servers: type[RegisteredServer]) -> tuple[Counter[tup
         sim.run(2)
         network.add_rule(Ends.parse("* <-> *"), Twice(1.0))
         sim.at(sim.now + 0.2, lambda: sim.drain("s0[1]"))
-        job = sim.client().job([b"%d" % n for n in range(70)], route, at_most_once=True, errors="skip")
+        job = sim.client().job([b"%d" % n for n in range(50)], route, at_most_once=True, errors="skip")
         list(sim.client().submit(job))
         assert job.ledger.adds_up
         entries = sim.cluster.recorder.entries

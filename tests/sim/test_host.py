@@ -6,7 +6,6 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -17,6 +16,7 @@ from palm.sim.host import Host
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.etcd import LeaseLeasesRequest
+from tests.sim import small_world
 
 S = NANOSECONDS
 
@@ -339,21 +339,13 @@ def test_coroutines_run_concurrently() -> None:
 
 # -- whole runs ------------------------------------------------------------------------------------------------------
 
-SCRIPT = Path(__file__).with_name("small_world.py")
-
 
 def test_trace_does_not_depend_on_the_hash_seed() -> None:
     """A different simulation seed does change it."""
-
-    def traces(*seeds: str, hash_seed: str) -> list[str]:
-        environment = {**os.environ, "PYTHONHASHSEED": hash_seed}
-        command = [sys.executable, str(SCRIPT), *seeds]
-        done = subprocess.run(command, env=environment, capture_output=True, text=True, check=True, timeout=60)
-        return done.stdout.splitlines()
-
-    first, other = traces("7", "8", hash_seed="0")
-    assert traces("7", hash_seed="1") == [first] and len(first) > 32
-    assert other != first
+    environment = {**os.environ, "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
+    command = [sys.executable, small_world.__file__, "7"]
+    trace = subprocess.check_output(command, env=environment, text=True, timeout=60).strip()
+    assert trace == small_world.run(7) != small_world.run(8) and len(trace) > 32
 
 
 def test_idle_process_uses_under_eight_kilobytes() -> None:

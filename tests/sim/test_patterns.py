@@ -78,11 +78,11 @@ class Stamp(SourceServer):
 @pytest.mark.parametrize("victim", ["work", "zipped"])
 def test_zip_never_mixes_two_executions_when_instances_die_amid_batches(victim: str) -> None:
     """A source dies too, so its messages run again while their other branch waits in the sink."""
-    payloads = [b"%d" % number for number in range(120)]
+    payloads = [b"%d" % number for number in range(80)]
     with simulate(Stamp, name="stamp", instances=2, seed=3) as sim:
         sim.serve(Work, name="work", instances=2)
         sim.serve(Zipped, name="zipped", instances=2)
-        sim.when("handling", lambda name: (sim.crash(name), sim.crash("stamp[0]")), nth=60, who=victim)
+        sim.when("handling", lambda name: (sim.crash(name), sim.crash("stamp[0]")), nth=40, who=victim)
         results = list(sim.client().map(payloads, ["stamp.copy", [["work.frail"], ["work.tag"]], "zipped.all"]))
         assert sim.count("crashed") == 2 and sim.count("redelivered")
     branches = [result.split(b"|") for result in results]

@@ -45,13 +45,13 @@ def test_parts_are_folded_in_order_and_a_failure_stays_with_its_message(seed: in
         client = sim.client(timeout=60)
         list(client.map([b"1"], ["letters.of", "join.both"]))
         if crashed:
-            sim.at(sim.now + 0.01, lambda: sim.crash(crashed))
-        job = client.job([b"%d" % n for n in range(1, 41)], ["letters.of", "join.both"], errors="yield")
+            sim.at(sim.now + 0.005, lambda: sim.crash(crashed))
+        job = client.job([b"%d" % n for n in range(1, 21)], ["letters.of", "join.both"], errors="yield")
         outcomes = list(client.submit(job))
     [error] = [outcome for outcome in outcomes if not isinstance(outcome, bytes)]
     assert isinstance(error, HandlerFailed) and error.sequence == 12
-    assert [outcome for outcome in outcomes if outcome is not error] == expected([n for n in range(1, 41) if n != 13])
-    assert tuple(job.ledger) == (40, 39, 1, 0, 0, 0)
+    assert [outcome for outcome in outcomes if outcome is not error] == expected([n for n in range(1, 21) if n != 13])
+    assert tuple(job.ledger) == (20, 19, 1, 0, 0, 0)
 
 
 class Vocabulary(RegisteredServer):

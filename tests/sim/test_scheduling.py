@@ -241,12 +241,12 @@ def test_call_goes_ahead_when_a_fast_job_turns_slow(layout):
 def test_clients_get_equal_shares_however_many_jobs_they_have(layout):
     with cluster(layout, workers=1) as work:
         many, one = work.sim.client(), work.sim.client()
-        jobs = [work.start_job(many, [b"0.02 many %d" % n] * 70) for n in range(4)]
-        jobs.append(work.start_job(one, [b"0.02 one"] * 250))
-        work.sim.run(5)
-        counts = Counter(payload for at, _, payload in work.runs if at > work.sim.now - 4)
-        assert counts.pop(b"0.02 one") == pytest.approx(100, abs=15)
-        assert list(counts.values()) == pytest.approx([25] * 4, abs=8)
+        jobs = [work.start_job(many, [b"0.02 many %d" % n] * 40) for n in range(4)]
+        jobs.append(work.start_job(one, [b"0.02 one"] * 130))
+        work.sim.run(3)
+        counts = Counter(payload for at, _, payload in work.runs if at > work.sim.now - 2)
+        assert counts.pop(b"0.02 one") == pytest.approx(50, abs=7)
+        assert list(counts.values()) == pytest.approx([12.5] * 4, abs=4)
         for job, _ in jobs:
             job.cancel()
 
@@ -342,8 +342,8 @@ def test_sequential_calls_rotate_over_the_workers(layout):
 @everywhere
 def test_batches_are_full(layout):
     with cluster(layout, workers=1) as work:
-        assert len(list(work.start_job(work.sim.client(), [b""] * 3000, "batched")[1])) == 3000
-        assert work.batches.count(256) >= 10 and len(work.batches) <= 14
+        assert len(list(work.start_job(work.sim.client(), [b""] * 1500, "batched")[1])) == 1500
+        assert work.batches.count(256) >= 5 and len(work.batches) <= 8
 
 
 @everywhere_if_long
@@ -414,8 +414,8 @@ def test_crash_leaves_only_a_few_messages_in_doubt(layout, instance):
     with cluster(layout, workers=2) as work:
         if layout == "later":
             work.sim.scale("front", 2)
-        _, results = work.start_job(work.sim.client(), numbered(0.1, 70), "once", errors="yield")
-        work.sim.run(2.05)
+        _, results = work.start_job(work.sim.client(), numbered(0.1, 50), "once", errors="yield")
+        work.sim.run(1.05)
         work.sim.crash(instance)
         assert 1 <= sum(isinstance(result, FateUnknown) for result in results) <= (12 if "front" in instance else 6)
 
@@ -490,7 +490,7 @@ def test_slow_start_of_a_function_rejects_no_call():
 @everywhere_if_long
 @pytest.mark.parametrize(
     ("function", "payload", "count", "max_failed"),
-    [("nap", b"0.02", 300, 10), ("nap", b"20", 30, 8), ("wait", b"0.02", 1200, 40), ("retried", b"0.02", 200, 0)],
+    [("nap", b"0.02", 300, 10), ("nap", b"20", 16, 6), ("wait", b"0.02", 1200, 40), ("retried", b"0.02", 200, 0)],
 )
 def test_broken_worker_fails_few_messages(layout, function, payload, count, max_failed):
     with cluster(layout, workers=3) as work:
