@@ -24,7 +24,7 @@ from palm.core.event import (
 from palm.core.message import Batch, GiveBack, Header, Peer, Pong, Status, Welcome
 from palm.testing.harness import items
 from tests.core.nodes import Client, instance_of, latest_ping
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 WINDOW = 10
 WINDOW_BYTES = 100
@@ -302,7 +302,7 @@ class ClientMachine(RuleBasedStateMachine):
 
 TestClientMachine = ClientMachine.TestCase
 TestClientMachine.settings = settings(
-    max_examples=scaled(80),
+    max_examples=80 if ALL else 12,
     stateful_step_count=50,
     deadline=None,
     suppress_health_check=list(HealthCheck),

@@ -19,7 +19,7 @@ from palm.core.peers.terms import Leadership
 from palm.core.route import parse_route
 from tests.core.nodes import FIRST as ROUTE
 from tests.core.nodes import JOB, batch_of
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 MS = 1_000_000
 HEADER = Header(JOB, ROUTE, 0)
@@ -516,7 +516,7 @@ class DispatchMachine(RuleBasedStateMachine):
 
 
 TestDispatchMachine = DispatchMachine.TestCase
-TestDispatchMachine.settings = settings(max_examples=scaled(80), stateful_step_count=40, deadline=None)
+TestDispatchMachine.settings = settings(max_examples=80 if ALL else 12, stateful_step_count=40, deadline=None)
 
 
 # -- parts ------------------------------------------------------------------------------------------------------------

@@ -22,7 +22,7 @@ from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.peers.terms import LEASE_MARGIN_NS
 from palm.testing.harness import NS
 from tests.core.test_system_machine import SERVERS, System
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 LEASE = 5 * NS
 
@@ -199,7 +199,7 @@ class Groups(System):
 
 TestGroups = Groups.TestCase
 TestGroups.settings = settings(
-    max_examples=scaled(60),
+    max_examples=60 if ALL else 10,
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),

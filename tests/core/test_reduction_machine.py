@@ -22,7 +22,7 @@ from palm.observe.ledger import Ledger
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_partial, encode_parts, encode_table
 from tests.core.nodes import CLIENT, instance_of
 from tests.core.test_system_machine import MESSAGES, ROUTE, SERVERS, WINDOW, Process, System
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 from tests.support.planted import planted
 
 
@@ -206,7 +206,7 @@ class Reductions(System):
 
 TestReductions = Reductions.TestCase
 TestReductions.settings = settings(
-    max_examples=scaled(60),
+    max_examples=60 if ALL else 10,
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),

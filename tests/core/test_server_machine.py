@@ -11,7 +11,7 @@ from palm.core.event import BatchReceived, Bounced, ControlReceived, DrainReques
 from palm.core.message import Batch, Header, JobId, Over, Ping, Pong, Status
 from palm.testing.harness import items
 from tests.core.nodes import BOTH, CLIENT, JOB, Server, instance_of, peer_of, upper
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 BOUND = 12
 NUMBERS = (1, 2)
@@ -207,7 +207,7 @@ class ServerMachine(RuleBasedStateMachine):
 
 TestServerMachine = ServerMachine.TestCase
 TestServerMachine.settings = settings(
-    max_examples=scaled(200),
+    max_examples=200 if ALL else 25,
     stateful_step_count=40,
     deadline=None,
     suppress_health_check=list(HealthCheck),

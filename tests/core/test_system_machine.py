@@ -48,7 +48,7 @@ from palm.wire.codec import Codec
 from palm.wire.control import encode_control
 from palm.wire.fold import TABLE_CODEC
 from tests.core.nodes import BEGIN, CLIENT, instance_of
-from tests.support.examples import scaled
+from tests.support.examples import ALL
 
 MESSAGES = 24
 WINDOW = 10
@@ -313,7 +313,7 @@ class System(RuleBasedStateMachine):
 
 TestSystem = System.TestCase
 TestSystem.settings = settings(
-    max_examples=scaled(60),
+    max_examples=60 if ALL else 10,
     stateful_step_count=60,
     deadline=None,
     suppress_health_check=list(HealthCheck),

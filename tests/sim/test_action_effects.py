@@ -65,6 +65,8 @@ script:
 MORE
 """
 STORES = "stores: [{id: kv, server: marked, clients: [edge], operations: 10, pause: 200ms}]"
+WITH_STORE = ("crash", "disk-full", "read-only", "secure", "upgrade")
+"""The actions that run beside a store workload, which doubles the CPU time of a run."""
 PROGRAMS = 'programs: [{id: batch, host: edge, run: "marked.py:batch", start: LATE}]'
 SERVICES = """  services: {bank: {url: "http://bank", run: "marked.py:bank"}}
   env: {BANK: "http://bank"}"""
@@ -157,7 +159,7 @@ def run_with_step(step: str, more: str, folder: Path, *, late: str = "0s") -> Re
     text = text.replace("COUNT", "20" if late == "0s" else "2")
     text = text.replace("LATE", late).replace("STEP", step)
     text = text.replace("SERVICES", SERVICES if "bank" in step else "")
-    text = text.replace("STORES", "" if late != "0s" else STORES)
+    text = text.replace("STORES", STORES if late == "0s" and any(word in step for word in WITH_STORE) else "")
     text = text.replace("MORE", f"  - {{id: also, {more}}}" if more else "")
     return run(parse(text, str(folder / "small.yaml")), 7)
 
