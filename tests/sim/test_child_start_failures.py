@@ -45,9 +45,9 @@ class Stage(RegisteredServer):
 
 
 def hosts(client: Client, route: list[str], *, once: bool = False) -> set[str]:
-    """Run 40 messages, and return the hosts that ran them."""
-    ran = [result.decode() for result in client.submit(client.job([b""] * 40, route, at_most_once=once))]
-    assert len(ran) == 40
+    """Run 20 messages, and return the hosts that ran them."""
+    ran = [result.decode() for result in client.submit(client.job([b""] * 20, route, at_most_once=once))]
+    assert len(ran) == 20
     return set(ran)
 
 

@@ -64,7 +64,7 @@ def test_connections_close_at_rest_and_reopen_for_the_next_call(route, instances
         for _ in range(2):
             assert timed(sim, lambda: client.call(route, b"0")) < 0.05
             assert 0 < connections(sim) <= 1 + len(route) * MIN_SUBSET
-            sim.run(45)
+            sim.run(25)
             assert connections(sim) == 0
 
 

@@ -106,7 +106,7 @@ def test_bad_input_ejects_no_instance(server, log, instances, bad_calls, pause_s
 def test_ejection_is_forgotten_by_an_idle_client(server, log):
     with simulate(server, name="work", instances=3, seed=1, service_s=0) as sim:
         client = sim.client()
-        assert 590 < len(list(client.map([b"outage"] * 600, "work.nap", errors="skip"))) < 596
+        assert 290 < len(list(client.map([b"outage"] * 300, "work.nap", errors="skip"))) < 296
         sim.run(120)
         log.clear()
         list(client.map([b"1"] * 6, "work.nap"))

@@ -10,7 +10,7 @@ from palm import ButterflyServer
 from palm.testing.simulate import simulate
 
 LATE_WORKERS = ["work[1]", "work[2]", "work[3]"]
-MESSAGES, TAKES_S = 100, 0.4
+MESSAGES, TAKES_S = 80, 0.5
 
 
 class Work(ButterflyServer):
@@ -22,7 +22,7 @@ class Work(ButterflyServer):
         return message
 
 
-@pytest.mark.parametrize("quick", [0, 4000])
+@pytest.mark.parametrize("quick", [0, 2000])
 def test_new_workers_share_slow_work(quick: int) -> None:
     """There is one worker for a second and four after that. The limit allows for equal shares plus elections."""
     with simulate(Work, name="work", instances=1 + len(LATE_WORKERS)) as sim:

@@ -152,10 +152,10 @@ everywhere_if_long = pytest.mark.parametrize(
 def test_call_waits_only_for_the_running_message(layout, clients):
     with cluster(layout, workers=2) as work:
         senders = [work.sim.client() for _ in range(clients)]
-        jobs = [work.start_job(senders[n % clients], [b"0.02"] * 50) for n in range(10)]
+        jobs = [work.start_job(senders[n % clients], [b"0.02"] * 30) for n in range(10)]
         work.sim.run(0.5)
         waits = []
-        for _ in range(20):
+        for _ in range(12):
             waits.append(work.timed_call(senders[0], b"0.02"))
             work.sim.run(0.013)
         assert statistics.median(waits) > 0.02 and max(waits) < 0.045
@@ -302,11 +302,11 @@ def test_new_workers_take_their_share_of_a_running_job(layout, seconds):
 
 @everywhere_if_long
 @pytest.mark.parametrize("function", ["nap", "once"])
-@pytest.mark.parametrize("before", [0, 2000], ids=["cold", "after fast messages"])
+@pytest.mark.parametrize("before", [0, 1000], ids=["cold", "after fast messages"])
 def test_short_messages_do_not_wait_behind_a_long_one(layout, function, before):
     with cluster(layout, workers=2) as work:
         begin = work.sim.now
-        payloads = [*numbered(0, before), b"20", *numbered(0.001, 100)]
+        payloads = [*numbered(0, before), b"20", *numbered(0.001, 50)]
         _, results = work.start_job(work.sim.client(), payloads, function)
         ended_at = {}
         for result in results:

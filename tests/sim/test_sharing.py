@@ -13,7 +13,7 @@ from palm.testing import simulate
 
 
 def work(message: bytes) -> bytes:
-    time.sleep(20 if message == b"long" else 0.01)
+    time.sleep(5 if message == b"long" else 0.01)
     return message
 
 

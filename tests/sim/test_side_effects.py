@@ -10,6 +10,7 @@ import pytest
 
 import palm
 from palm import RegisteredServer
+from palm.core.peers.subset import MIN_SUBSET
 from palm.gateway.problems import details, retry_after_s
 from palm.testing import Simulation, simulate
 
@@ -164,7 +165,7 @@ def test_deadline_holds_while_the_server_is_missing(sim):
 
 
 def slow(self, payload):
-    time.sleep(70 if payload == b"slow" else 0)
+    time.sleep(65 if payload == b"slow" else 0)
     return payload
 
 
@@ -206,7 +207,8 @@ class InOrder(palm.SinkServer):
 )
 def test_long_at_most_once_message_is_not_taken_for_lost(server, route):
     with Simulation(seed=1) as sim:
-        sim.serve(server, name="work", instances=5, functions=["run"], service_s=0)
-        sim.serve(Plain, name="plain", instances=2, service_s=0)
+        sim.serve(server, name="work", instances=MIN_SUBSET + 1, functions=["run"], service_s=0)
+        if "plain.split" in route:
+            sim.serve(Plain, name="plain", instances=2, service_s=0)
         sim.run(2)
         assert b"slow" in list(submit(sim.client(), [b"slow", b"quick"], route, at_most_once=True))

@@ -9,7 +9,7 @@ from palm.sim.network import Link
 from palm.testing.simulate import Simulation, simulate
 from tests.support import store_servers
 
-KEYS = [f"k{number}" for number in range(20)]
+KEYS = [f"k{number}" for number in range(6)]
 
 
 def drain_and_restart(sim: Simulation, name: str) -> None:

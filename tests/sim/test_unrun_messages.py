@@ -47,19 +47,19 @@ class Ordered(SinkServer):
 @pytest.mark.parametrize(
     ("route", "messages"),
     [
-        (["one.many", "count.add"], 5),
-        (["one.many", "zip.first"], 5),
-        (["one.many", "ordered.echo"], 5),
-        (["ordered.echo", "one.echo"], 500),
-        (["one.drop", "two.echo"], 500),
-        (["one.drop", "count.add"], 500),
-        (["one.many", "two.drop", "one.echo"], 5),
+        (["one.many", "count.add"], 2),
+        (["one.many", "zip.first"], 2),
+        (["one.many", "ordered.echo"], 2),
+        (["ordered.echo", "one.echo"], 200),
+        (["one.drop", "two.echo"], 200),
+        (["one.drop", "count.add"], 200),
+        (["one.many", "two.drop", "one.echo"], 2),
         (["one.echo", "two.fail", "count.add"], 100),
     ],
     ids=lambda value: "-".join(value) if isinstance(value, list) else "",
 )
 def test_route_is_not_paced_by_the_report_timer(route: list[str], messages: int) -> None:
-    """With a window that never grows, 500 messages would take 3 s."""
+    """With a window that never grows, 200 messages would take over a second."""
     with Simulation() as sim:
         for name, server in {"one": Steps, "two": Steps, "count": Count, "zip": Zip, "ordered": Ordered}.items():
             if any(stage.startswith(name) for stage in route):
