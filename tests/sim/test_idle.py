@@ -68,6 +68,14 @@ def test_connections_close_at_rest_and_reopen_for_the_next_call(route, instances
             assert connections(sim) == 0
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_first_call_into_a_large_second_stage_does_not_wait_for_a_heartbeat(seed):
+    with Simulation(seed=seed) as sim:
+        serve(sim, 8)
+        client = sim.client()
+        assert timed(sim, lambda: client.call(["front.on", "work.nap"], b"0")) < 0.05
+
+
 def test_job_that_waits_for_its_source_holds_no_connections():
     def source():
         yield b"0"

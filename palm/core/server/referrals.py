@@ -42,6 +42,10 @@ class Referrals:
         """
         return self.announce(client, tuple(self._sent_at.get(client, ())))
 
+    def announce_all(self) -> list[Effect]:
+        """Send each client the list of instances to which its messages have recently been forwarded."""
+        return [effect for client in self._sent_at for effect in self.on_hello(client)]
+
     def for_heartbeat(self, client: Peer, now: int) -> tuple[Peer, ...]:
         """Return the instances that have received the client's messages, to be listed in the reply to the client's
         heartbeat. If an instance has not received the client's messages recently, the instance is included in one last
