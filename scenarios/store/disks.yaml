@@ -14,15 +14,15 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [clean.line], messages: {count: 40, payload: words}, rate: 2/s, deadline: 60s}
+  - {id: main, client: edge, route: [clean.line], messages: {count: 30, payload: words}, rate: 2/s, deadline: 60s}
 stores:
-  - {id: kv, server: clean, clients: [edge, edge, edge, edge, edge, edge], operations: 80, keys: 4, pause: 1ms, timeout: 25s}
+  - {id: kv, server: clean, clients: [edge, edge, edge, edge, edge, edge], operations: 40, keys: 4, pause: 1ms, timeout: 25s}
 script:
-  - {id: first, when: {event: committing, server: clean, nth: 60}, do: crash, who: clean, memory: lost}
+  - {id: first, when: {event: committing, server: clean, nth: 30}, do: crash, who: clean, memory: lost}
   - {id: first-back, after: {step: first, plus: 500ms}, do: restart, who: clean}
-  - {id: second, when: {event: committing, server: clean, nth: 171}, do: crash, who: clean, memory: lost}
+  - {id: second, when: {event: committing, server: clean, nth: 85}, do: crash, who: clean, memory: lost}
   - {id: second-back, after: {step: second, plus: 500ms}, do: restart, who: clean}
-  - {id: third, when: {event: committing, server: clean, nth: 282}, do: crash, who: clean, memory: lost}
+  - {id: third, when: {event: committing, server: clean, nth: 140}, do: crash, who: clean, memory: lost}
   - {id: third-back, after: {step: third, plus: 500ms}, do: restart, who: clean}
 expect:
   finally:

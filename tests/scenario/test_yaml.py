@@ -8,11 +8,12 @@ from pathlib import Path
 
 import pytest
 import yaml
-from hypothesis import given
+from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.errors import ScenarioError
 from palm.scenario.yaml_strict import MAX_BYTES, Node, Text, YamlList, YamlMapping, node_at, parse, read_file
+from tests.support.examples import scaled
 
 
 def error_of(text: str) -> str:
@@ -45,6 +46,7 @@ TREES = st.recursive(
 )
 
 
+@settings(max_examples=scaled(100))
 @given(TREES)
 def test_json_strings_round_trip(tree):
     """JSON is valid YAML, so any tree of quoted text must parse unchanged."""
