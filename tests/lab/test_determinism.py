@@ -134,11 +134,11 @@ def test_guard_command_exits_with_3_and_gives_the_location(folder: Path, capsys:
     assert any("where is " in line for line in rest) and rest[-1].startswith("  why ")
 
 
-def test_file_that_cannot_run_is_an_error(folder: Path) -> None:
+def test_file_that_cannot_run_is_an_error(folder: Path, checker: DeterminismChecker) -> None:
     """Two runs that fail in the same way prove nothing."""
     path = scenario(folder, "address")
     (folder / "words.py").write_text(f"{SERVERS}\nraise RuntimeError('broken')")
-    with pytest.raises(HarnessError, match="both runs of seed 7 failed: .*broken"), DeterminismChecker() as checker:
+    with pytest.raises(HarnessError, match="both runs of seed 7 failed: .*broken"):
         checker.compare(path, 7)
 
 
