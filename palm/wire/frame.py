@@ -30,6 +30,9 @@ class Body(IntEnum):
     TABLE = 3
 
 
+CONTROL_TAG = _MAGIC + bytes((VERSION, Body.CONTROL))
+"""The first four bytes of a frame that holds a control message."""
+
 SINGLE_TAG = _MAGIC + bytes((VERSION, Body.SINGLE))
 """The first four bytes of a frame that holds one message."""
 
