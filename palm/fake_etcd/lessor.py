@@ -134,7 +134,7 @@ class Lessor:
 
     def due(self, now: int) -> list[int]:
         """Return the IDs of the leases that have expired by `now`, in order of expiry."""
-        if (earliest := self.next_expiry) is None or earliest > now:
+        if (self._ends and self._ends[0][0] > now) or (earliest := self.next_expiry) is None or earliest > now:
             return []
         expired = [lease for lease in self._leases.values() if lease.ends_at <= now]
         return [lease.id for lease in sorted(expired, key=_expiry_order)]
