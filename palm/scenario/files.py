@@ -104,8 +104,9 @@ def read_source(node: Node, path: Path) -> Source:
             tree = ast.parse(source, filename=path.name)
     except (SyntaxError, ValueError, OSError, RecursionError) as error:
         node.reject("a Python file", f" ({error})")
+    nodes = list(ast.walk(tree))
     served: dict[str, tuple[str, ...]] = {}
-    for call in ast.walk(tree):
+    for call in nodes:
         match call:
             case ast.Call(
                 func=ast.Name(id="run_server") | ast.Attribute(attr="run_server"),
@@ -116,32 +117,29 @@ def read_source(node: Node, path: Path) -> Source:
                 ]
                 if len(texts) == len(functions):
                     served[name] = tuple(texts)
-    bases = {item.name: tuple(map(_base_name, item.bases)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
+    bases = {item.name: tuple(map(_base_name, item.bases)) for item in nodes if isinstance(item, ast.ClassDef)}
     imported = [
-        (alias.asname or alias.name)
-        for item in ast.walk(tree)
-        if isinstance(item, ast.ImportFrom)
-        for alias in item.names
+        (alias.asname or alias.name) for item in nodes if isinstance(item, ast.ImportFrom) for alias in item.names
     ]
     defined = [item.name for item in tree.body if isinstance(item, ast.FunctionDef)]
-    methods = {item.name: tuple(_member_names(item.body)) for item in ast.walk(tree) if isinstance(item, ast.ClassDef)}
-    calls = any(isinstance(item, ast.Attribute) and item.attr in ("call", "acall") for item in ast.walk(tree))
-    marks = None if _imports_local_modules(tree, path.parent) else _mark_names(tree)
+    methods = {item.name: tuple(_member_names(item.body)) for item in nodes if isinstance(item, ast.ClassDef)}
+    calls = any(isinstance(item, ast.Attribute) and item.attr in ("call", "acall") for item in nodes)
+    marks = None if _imports_local_modules(nodes, path.parent) else _mark_names(nodes)
     return Source((*bases, *imported), tuple(defined), served, bases, methods, calls, marks)
 
 
-def _imports_local_modules(tree: ast.Module, folder: Path) -> bool:
-    modules = [node.module or "" for node in ast.walk(tree) if isinstance(node, ast.ImportFrom)]
-    modules += [alias.name for node in ast.walk(tree) if isinstance(node, ast.Import) for alias in node.names]
+def _imports_local_modules(nodes: list[ast.AST], folder: Path) -> bool:
+    modules = [node.module or "" for node in nodes if isinstance(node, ast.ImportFrom)]
+    modules += [alias.name for node in nodes if isinstance(node, ast.Import) for alias in node.names]
     packages = {module.partition(".")[0] for module in modules}
     return any(
         not package or (folder / package).is_dir() or (folder / f"{package}.py").is_file() for package in packages
     )
 
 
-def _mark_names(tree: ast.Module) -> tuple[str, ...] | None:
+def _mark_names(nodes: list[ast.AST]) -> tuple[str, ...] | None:
     names: list[str] = []
-    for call in ast.walk(tree):
+    for call in nodes:
         match call:
             case ast.Call(func=ast.Attribute(attr="mark"), args=[ast.Constant(value=str(name)), *_]):
                 names.append(name)
