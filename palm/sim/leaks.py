@@ -7,6 +7,7 @@ finished jobs.
 from __future__ import annotations
 
 from collections import deque
+from itertools import chain, repeat
 from typing import Container, Iterable
 
 from palm.core.message import JobId
@@ -28,6 +29,7 @@ ALLOWED_REFERENCES = {
 """The attributes that may still refer to finished jobs without being reported as memory leaks, given as (class,
 attribute name) pairs. These attributes are exempt because each holds a bounded amount of data.
 """
+_ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
 
 
 def open_jobs(engine: ClientEngine) -> list[JobId]:
@@ -73,15 +75,19 @@ def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> 
                 found[path] = None
         elif id(value) not in seen:
             seen[id(value)] = value
-            pending += [(f"{path}.{name}" if name else path, referent) for name, referent in _referents(value)]
+            pending += [
+                (f"{path}.{name}" if name else path, referent)
+                for name, referent in _referents(value)
+                if type(referent) not in _ATOMS
+            ]
     return sorted(found)
 
 
 def _referents(value: object) -> Iterable[tuple[str, object]]:
     if isinstance(value, dict):
-        return [("", referent) for row in value.items() for referent in row]
-    if isinstance(value, list | tuple | set | frozenset | deque):
-        return [("", referent) for referent in value]
+        return zip(repeat(""), chain.from_iterable(value.items()))
+    if isinstance(value, (list, tuple, set, frozenset, deque)):
+        return zip(repeat(""), value)
     if not type(value).__module__.startswith(("palm.core.", "palm.runtime.")):
         return []
     names = [name for kind in type(value).__mro__ for name in getattr(kind, "__slots__", ())]

@@ -21,7 +21,7 @@ from typing import Literal, cast
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.process import Process as Process
-from palm.sim.user_code.environment import current_environment, outside_user_code
+from palm.sim.user_code.environment import current_environment, thread
 from palm.sim.user_code.origin import Message, SourceLine, current_message, current_origin, is_importing
 
 
@@ -119,7 +119,7 @@ only called before that side effect, and not after it.
 
 def current_process() -> Process | None:
     """Return the simulated process whose user code is running, if any."""
-    environment = current_environment()
+    environment = thread.current
     return None if environment is None else cast("Process | None", environment.process)
 
 
@@ -219,9 +219,12 @@ def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | Non
     """
     process = observed.process
     caller_fault = None
-    with outside_user_code():
+    environment, thread.current = thread.current, None  # as `outside_user_code` does, at a tenth of its cost
+    try:
         for observer in list(process.observers):
             match observer(observed, phase):
+                case None:
+                    pass
                 case Kill():
                     process.crash()
                 case Pause(duration_ns):
@@ -229,6 +232,8 @@ def _observe(observed: Effect, phase: Phase) -> Delay | Refuse | LoseReply | Non
                     process.kernel.call_at(process.kernel.now + duration_ns, process.thaw)
                 case Delay() | Refuse() | LoseReply() as fault:
                     caller_fault = fault
+    finally:
+        thread.current = environment
     if not process.alive:
         process.stacks.abandon()
     if process.frozen:

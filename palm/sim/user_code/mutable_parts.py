@@ -41,15 +41,16 @@ def namespace(holder: ModuleType | type, skipped: Container[str]) -> Part:
             if name not in skipped and name[-2:] != "__" and type(value) is not ModuleType
         }
 
-    everything: Contents = ()
+    keys: Contents = ()
+    values: Contents = ()
     filtered: Contents = ()
 
     def read() -> Contents:
-        nonlocal everything, filtered
+        nonlocal keys, values, filtered
         # This runs at every switch between processes, and comparing is several times as fast as filtering.
         names = vars(holder)
-        if not is_same(current := (*names, *names.values()), everything):
-            everything, filtered = current, _read_dict(dict, variables())
+        if (*names,) != keys or not all(map(is_, names.values(), values)):
+            keys, values, filtered = (*names,), (*names.values(),), _read_dict(dict, variables())
         return filtered
 
     def write(contents: Contents) -> None:

@@ -132,7 +132,7 @@ class ProcessGlobals:
         saved = self._saved[self._current]
         for index, part in enumerate(self.parts):
             contents = part.read()
-            if not is_same(contents, saved[index]):
+            if contents is not saved[index] and not is_same(contents, saved[index]):
                 saved[index] = contents
         return saved
 
