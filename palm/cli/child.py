@@ -5,12 +5,14 @@ The server starts each child with `python -m palm.cli.child FD...`.
 
 from __future__ import annotations
 
-import gc
 import sys
 
-from palm.cli.loading import run_program
-from palm.process.children import run_as_child
+from palm.net.system.startup import importing_without_gc
 
 if __name__ == "__main__":
-    gc.freeze()  # so that the garbage collector never scans PALM's modules, which would delay the exit
+    with importing_without_gc():
+        import palm.public  # noqa: F401  # the user's program imports it
+        from palm.cli.loading import run_program
+        from palm.process.children import run_as_child
+
     sys.exit(run_as_child(lambda program, serve: run_program(program, lambda spec: serve(spec.server))))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import gc
 import os
 import sys
 from collections.abc import Collection, Sequence
@@ -14,6 +13,7 @@ from palm.cli.output import print_error, print_notice
 from palm.cli.parser import CommandParser
 from palm.cli.subcommands import CHECKING_SUBCOMMANDS, SUBCOMMANDS
 from palm.errors import PalmError
+from palm.net.system.startup import importing_without_gc
 from palm.process.parent import end_with_parent
 
 
@@ -39,8 +39,9 @@ def main(argv: Sequence[str] | None = None) -> int:
         sys.stdout.reconfigure(errors="backslashreplace")  # escape unencodable characters, as stderr does
     try:
         end_with_parent()
-        if argv is None:
-            _import_subcommand(sys.argv[1:])
+        if argv is None and sys.argv[1:] and sys.argv[1] in SUBCOMMANDS:
+            with importing_without_gc():
+                import_module(f"palm.cli.{sys.argv[1]}")
         code = _main(list(sys.argv[1:] if argv is None else argv))
         sys.stdout.flush()
         return code
@@ -53,17 +54,6 @@ def main(argv: Sequence[str] | None = None) -> int:
         _discard_output()
         print(f"palm: cannot write the output: {error.strerror}", file=sys.stderr)
         return 1
-
-
-def _import_subcommand(arguments: list[str]) -> None:
-    """Import the subcommand, and exclude the imported modules from garbage collection. Scanning them during the import
-    and at exit would take a quarter of a short command's CPU time.
-    """
-    if arguments and arguments[0] in SUBCOMMANDS:
-        gc.disable()
-        import_module(f"palm.cli.{arguments[0]}")
-        gc.freeze()
-        gc.enable()
 
 
 def _open_streams() -> None:

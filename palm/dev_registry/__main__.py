@@ -10,8 +10,8 @@ import os
 import signal
 import sys
 
-from palm.dev_registry.registry import serve
 from palm.net.system.parent_death import signal_on_parent_exit
+from palm.net.system.startup import importing_without_gc
 
 
 def report_ready(port: int) -> None:
@@ -19,6 +19,9 @@ def report_ready(port: int) -> None:
 
 
 if __name__ == "__main__":
+    with importing_without_gc():
+        from palm.dev_registry.registry import serve
+
     host, port, parent = sys.argv[1:]
     for number in (signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)  # service managers signal every process of a unit

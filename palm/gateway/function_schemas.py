@@ -8,8 +8,8 @@ from typing import Any
 
 from palm.client.aclient import AsyncClient
 from palm.core.message import Instance
+from palm.core.text.names import SCHEMAS_REQUEST
 from palm.errors import PalmError
-from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
 
 TIMEOUT_S = 5.0
 

@@ -1,9 +1,8 @@
 """The entry point of one process of a scenario: a server instance, or the clients of one of the scenario's machines.
 
-`python -m palm.real.process START FD` starts a fork server, which forks all of the processes under test. START is a
-JSON object with the scenario file's path and the settings of the test run. Each forked process receives its
-configuration (`ProcessConfig`) from the scenario runner, reports that it is ready, and waits for the runner's signal to
-begin.
+`python -m palm.real START FD` starts a fork server, which forks all of the processes under test. START is a JSON object
+with the scenario file's path and the settings of the test run. Each forked process receives its configuration
+(`ProcessConfig`) from the scenario runner, reports that it is ready, and waits for the runner's signal to begin.
 """
 
 from __future__ import annotations
@@ -75,7 +74,3 @@ def _loop() -> asyncio.AbstractEventLoop:
     # Use select, whose timeouts have microsecond resolution. epoll rounds to milliseconds, which is longer than most
     # injected network delays.
     return asyncio.SelectorEventLoop(selectors.SelectSelector())
-
-
-if __name__ == "__main__":
-    main(*sys.argv[1:])

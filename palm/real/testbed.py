@@ -42,7 +42,7 @@ from palm.sim.cluster import RESTART_DELAY_NS
 from palm.sim.history import Entry, EntryKind
 from palm.sim.recorder import Recorder
 
-COMMAND = (sys.executable, "-P", "-m", "palm.real.process")
+COMMAND = (sys.executable, "-P", "-m", "palm.real")
 """The command that starts the fork server for a test run. The run's settings and a socket descriptor are appended as
 two arguments.
 """

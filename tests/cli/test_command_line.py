@@ -74,6 +74,13 @@ def test_probes_and_help_avoid_heavy_imports(arguments: list[str], tmp_path: Pat
     assert asked.stdout and asked.stderr == "\n"
 
 
+def test_clients_and_child_processes_do_not_import_the_server_engine() -> None:
+    """It would add a tenth to their startup time."""
+    program = "import sys, palm.public, palm.cli.loading, palm.process.children; print(*sys.modules)"
+    imported = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
+    assert "palm.core.server.node" not in imported.split()
+
+
 def test_version_flag_and_subcommand_print_the_package_version(capsys: pytest.CaptureFixture[str]) -> None:
     for argument in ("--version", "version"):
         with pytest.raises(SystemExit):

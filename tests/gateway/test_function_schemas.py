@@ -10,8 +10,8 @@ import jsonschema
 import pydantic
 
 import palm
+from palm.core.text.names import SCHEMAS_REQUEST
 from palm.gateway.openapi import openapi
-from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
 from palm.testing import simulate
 
 

@@ -15,9 +15,9 @@ from palm.client.durable.streams.tables import StateTable
 from palm.client.durable.unreadable import Unreadable
 from palm.client.options import CallSpec
 from palm.core.route import Route, Stage, branches_after, stage_after
+from palm.core.text.names import SCHEMAS_REQUEST
 from palm.errors import MessageFailed, NoSuchFunction
 from palm.ports.journal import Transaction
-from palm.runtime.user_code.builtins import SCHEMAS_REQUEST
 from palm.wire import marks
 from palm.wire.column_types import (
     MIXED,

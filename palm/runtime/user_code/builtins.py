@@ -14,7 +14,7 @@ from typing import Any, Callable, Mapping, Protocol
 
 from palm.core.parallel.butterfly import ButterflyNode
 from palm.core.server.node import ServerNode
-from palm.core.text.names import BUILT_IN
+from palm.core.text.names import BUILT_IN, SCHEMAS_REQUEST
 from palm.observe.log_ring import MAX_LINES, LogRing
 from palm.ports.host import Host
 from palm.runtime.instance_setup import InstanceSettings
@@ -24,11 +24,6 @@ from palm.runtime.user_code.invoke import Invoker
 from palm.runtime.user_code.results.routing import RefusedResult
 
 BuiltIn = Callable[[bytes], bytes]
-
-SCHEMAS_REQUEST = b"schemas"
-"""The payload that makes `_stats` return the JSON schemas of the server's functions. Older releases ignore this
-payload, and their answer has no `schemas` key.
-"""
 
 _QUERY_TYPES = {"last": int, "level": str, "text": str, "trace": str}
 
