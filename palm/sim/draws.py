@@ -32,10 +32,10 @@ class DrawKey:
     number in every process, regardless of the order of calls.
     """
 
-    __slots__ = ("_four", "_key", "_unit")
+    __slots__ = ("_four", "_name", "_unit")
 
     def __init__(self, seed: int, name: str) -> None:
-        self._key = blake2b(f"{seed}/{name}".encode(), digest_size=32).digest()
+        self._name = f"{seed}/{name}"
         # Pre-keyed hashes, created lazily because most names are never used. Copying one costs a third of a new one.
         self._four: blake2b | None = None
         self._unit: blake2b | None = None
@@ -43,7 +43,7 @@ class DrawKey:
     def four(self, ordinal: int) -> tuple[float, float, float, float]:
         """Return four independent numbers in [0, 1)."""
         if self._four is None:
-            self._four = blake2b(digest_size=32, key=self._key)
+            self._four = _keyed_hash(self._name, 32)
         keyed = self._four.copy()
         keyed.update(ordinal.to_bytes(8, "little"))
         a, b, c, d = _unpack_four(keyed.digest())
@@ -56,20 +56,24 @@ class DrawKey:
     def integer(self, ordinal: int) -> int:
         """Return 64 random bits, for example to seed another generator."""
         if self._unit is None:
-            self._unit = blake2b(digest_size=8, key=self._key)
+            self._unit = _keyed_hash(self._name, 8)
         keyed = self._unit.copy()
         keyed.update(ordinal.to_bytes(8, "little"))
         return int.from_bytes(keyed.digest(), "little")
 
     def sample(self, distribution: Distribution, ordinal: int) -> int:
         """Sample a duration (ns) from `distribution`. For a constant distribution, no random number is computed."""
-        if isinstance(distribution, Fixed):
+        if type(distribution) is Fixed:
             return distribution.value
         return distribution.sample((self.integer(ordinal) >> 11) * _UNIT)
 
     def random(self, ordinal: int) -> Random:
         """Return a new seeded `random.Random`, for user code or for callers that need an unknown number of samples."""
         return Random(self.integer(ordinal))
+
+
+def _keyed_hash(name: str, digest_size: int) -> blake2b:
+    return blake2b(digest_size=digest_size, key=blake2b(name.encode(), digest_size=32).digest())
 
 
 class Distribution(Protocol):

@@ -107,7 +107,7 @@ class FunctionTracer:
             except Exception as error:  # recorded, and raised again
                 self._raised(execution, error)
                 raise
-            if isinstance(result, Iterator):
+            if type(result) is not bytes and isinstance(result, Iterator):
                 return self._follow(execution, result)
             self._returned(execution, show(result))
             return result

@@ -60,9 +60,9 @@ def current_message() -> Message | None:
     if work is None:
         return INHERITED.get().message
     batch, index = work.batch, work.index
-    envelope = Envelope(work, index)
-    assigned_id = envelope.id if batch.header.metadata else ""
-    return Message(batch.header, batch.sequences[index], envelope.attempt, batch.payloads[index], assigned_id)
+    attempt = 1 if batch.attempts is None else batch.attempts[index]
+    assigned_id = Envelope(work, index).id if batch.header.metadata else ""
+    return Message(batch.header, batch.sequences[index], attempt, batch.payloads[index], assigned_id)
 
 
 def _users_line() -> SourceLine | None:
