@@ -5,17 +5,23 @@ The simulated runs are in `tests/scenarios`.
 
 from __future__ import annotations
 
+import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
 from palm.errors import HarnessError
+from palm.net.children import fork_server
 from palm.real.run import RealResult, run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import load
+from tests.support import forked
+from tests.support.etcd import GO_SETTINGS
 
 pytestmark = pytest.mark.conformance
 
@@ -37,6 +43,7 @@ the same faults on real processes.
 
 MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
+COMMAND = [sys.executable, "-m", "tests.support.planted_process"]
 
 
 def failed_checks(result: RealResult) -> list[str]:
@@ -45,12 +52,12 @@ def failed_checks(result: RealResult) -> list[str]:
 
 def run_by_itself(path: Path) -> RealResult:
     scenario = load(path)
-    return run_real(scenario, str(path), scenario.runs.seeds.pinned[0])
+    return run_real(scenario, str(path), scenario.runs.seeds.pinned[0], command=COMMAND)
 
 
 def with_bug(name: str) -> list[str]:
     """Return the command for a process with the planted bug `name`."""
-    return [sys.executable, "-m", "tests.support.planted_process", name]
+    return [*COMMAND, name]
 
 
 def edited_copy(path: Path, folder: Path, old: str, new: str) -> Path:
@@ -65,7 +72,27 @@ def edited_copy(path: Path, folder: Path, old: str, new: str) -> Path:
 
 
 @pytest.fixture(scope="module")
-def real(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
+def cheap_processes() -> Iterator[None]:
+    """Start `COMMAND` in a fork of a process that has imported the simulator, and let etcd use less CPU time. The runs
+    in tests/real start new interpreters.
+    """
+    lock = threading.Lock()  # `forked` is not thread-safe
+
+    def popen(command, **options):
+        if command[: len(COMMAND)] != COMMAND:
+            return subprocess.Popen(command, **options)
+        with lock:
+            return forked.Popen(command, **options)
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name, value in GO_SETTINGS.items():
+            patch.setenv(name, value)
+        patch.setattr(fork_server, "subprocess", SimpleNamespace(Popen=popen, DEVNULL=subprocess.DEVNULL))
+        yield
+
+
+@pytest.fixture(scope="module")
+def real(cheap_processes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
     """Start this file's real runs, except the long ones, a few at a time. Yield their futures by name."""
     one_way = FOLDER / "one-way.yaml"
     folder = tmp_path_factory.mktemp("changed")
