@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, Any
 
 from tests.hosts.network import Host, Process, network
-from tests.support.etcd import wheel_program
+from tests.support.etcd import GO_SETTINGS, wheel_program
 
 REGISTRY = ("e1", "e2", "e3")
 SERVING = ("s1", "s2", "s3")
@@ -160,6 +160,8 @@ class Cluster:
         ip = self.hosts[name].ip
         members = ",".join(f"{member}=http://{self.hosts[member].ip}:2380" for member in REGISTRY)
         return [
+            "env",
+            *(f"{variable}={value}" for variable, value in GO_SETTINGS.items()),
             wheel_program("etcd"),
             f"--name={name}",
             f"--data-dir={self.folder / name}",

@@ -25,7 +25,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.support.etcd import wheel_program
+from tests.support.etcd import GO_SETTINGS, wheel_program
 
 # The reaper's image cannot be pulled here, and each container is removed by its own `with` block anyway.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
@@ -259,6 +259,8 @@ def _enter_member(stack: ExitStack, network: Network, name: str, cluster: str) -
         # A paused member is detected after a second, which leaves slack for a shared machine.
         "--heartbeat-interval=100", "--election-timeout=1000",
     ])  # fmt: skip
+    for variable, value in GO_SETTINGS.items():
+        container.with_env(variable, value)
     bind_to_loopback(container, CLIENT_PORT, port)
     stack.enter_context(container)
     return Member(name=name, port=port, container=container)
