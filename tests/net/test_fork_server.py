@@ -58,6 +58,13 @@ def test_each_child_has_its_own_input_and_exit_code(server: ForkServer) -> None:
     stays.kill()
 
 
+def test_discarded_child_closes_its_socket(server: ForkServer, recwarn: pytest.WarningsRecorder) -> None:
+    child = start_echo(server, b"go")
+    child.wait()
+    del child
+    assert not [warning for warning in recwarn if "unclosed <socket" in str(warning.message)]
+
+
 def test_children_end_with_the_server(server: ForkServer) -> None:
     """This includes a frozen child."""
     child = start_echo(server, b"stay")

@@ -18,6 +18,7 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from pathlib import Path
 from typing import Any
+from weakref import finalize
 
 from palm.net.system.parent_death import signal_on_parent_exit
 
@@ -32,6 +33,7 @@ class ForkedProcess:
         """A socket on which the fork server sends the child's PID and later its exit code. The exit code is read with
         `MSG_PEEK`, so that it can be read more than once.
         """
+        finalize(self, status_socket.close).atexit = False
         pid = status_socket.recv(_NUMBER.size, socket.MSG_WAITALL)
         if not pid:
             raise ChildProcessError("the fork server has exited: see its output for the reason")
