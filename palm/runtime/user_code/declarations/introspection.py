@@ -94,30 +94,18 @@ def clear_caches() -> None:
     _method_hints.cache_clear()
     _codec.cache_clear()
     _marked_methods.cache_clear()
-    _methods.cache_clear()
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
 def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
     marks = {}
     for base in reversed(mro):
-        is_fixed = base is object or base.__module__.startswith("palm.server.")
-        for name, functions in (_fixed_methods if is_fixed else _methods)(base).items():
-            for function in functions:
+        for name in vars(base):
+            for function in functions_behind(base, name):
                 if hasattr(function, attribute):
                     marks[name] = getattr(function, attribute)
                     break
     return marks
-
-
-@lru_cache(maxsize=MAX_CACHED_METHODS)
-def _methods(owner: type) -> Mapping[str, list[FunctionType]]:
-    """Return the functions behind each attribute that the class itself defines."""
-    return {name: functions_behind(owner, name) for name in vars(owner)}
-
-
-_fixed_methods = lru_cache(maxsize=MAX_CACHED_METHODS)(_methods.__wrapped__)
-"""`_methods` for `object` and PALM's base classes. They do not change, so `clear_caches` keeps this cache."""
 
 
 def _held_by(wrapper: object) -> list[object]:
