@@ -17,9 +17,9 @@ load:
   - {id: main, client: edge, route: [primes.below], messages: {count: 90, file: ../../examples/parallel/limits.txt}, rate: 5/s, deadline: 60s}
 script:
   - {id: doubt, at: 1ms, do: registry.unsure, writes: 12, applied: some}
-  - {id: die, at: 6s, do: crash, who: leader(primes)}
+  - {id: die, at: 10s, do: crash, who: leader(primes)}
   - {id: doubt-again, after: {step: die, plus: 100ms}, do: registry.unsure, writes: 4, applied: none}
-  - {id: back, at: 7s, do: restart, who: "step:die"}
+  - {id: back, at: 11s, do: restart, who: "step:die"}
 expect:
   always:
     - {check: one-holder, server: primes}
