@@ -56,7 +56,10 @@ class Popen(subprocess.Popen):
         self.pid, self._child_created = self._forked.pid, True
         self._close_pipe_fds(*pipes)
 
-    def _internal_poll(self, _deadstate=None):
+    def __del__(self):
+        """The fork server reaps the process."""
+
+    def _internal_poll(self):
         self.returncode = self._forked.poll()
         return self.returncode
 
