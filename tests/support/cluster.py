@@ -175,11 +175,12 @@ def cluster(registry: Literal["embedded"] | Flavour = "embedded") -> Iterator[Cl
 def wait_until(
     condition: Callable[[], bool], within_s: float, describe_failure: Callable[[], str], every_s: float = 0.02
 ) -> None:
-    """Poll until `condition` holds, and fail with `describe_failure()` after `within_s`."""
-    end = time.monotonic() + within_s
+    """Poll until `condition` holds, and fail with `describe_failure()` after `within_s`. Long waits poll less often."""
+    start = time.monotonic()
     while not condition():
-        assert time.monotonic() < end, describe_failure()
-        time.sleep(every_s)
+        waited_s = time.monotonic() - start
+        assert waited_s < within_s, describe_failure()
+        time.sleep(max(every_s, min(waited_s / 10, 0.1)))
 
 
 def is_alive(pid: int) -> bool:
