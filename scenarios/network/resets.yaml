@@ -18,8 +18,8 @@ load:
   - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 200, payload: words}, rate: 32/s, deadline: 60s}
 script:
   - {id: here, at: 1s, do: reset, link: "* <-> *"}
+  - {id: registry, at: 2500ms, do: registry.drop-watch}
   - {id: there, at: 3s, do: reset, link: "one <-> zone:b"}
-  - {id: registry, at: 4s, do: registry.drop-watch}
   - {id: all, when: {event: answered, server: count, nth: 120}, do: reset, link: "* <-> *"}
 expect:
   finally:
