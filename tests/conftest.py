@@ -20,7 +20,6 @@ import psutil
 import pytest
 from hypothesis import Phase, settings
 
-from palm.sim.kernel import GC_THRESHOLDS
 from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
@@ -62,10 +61,7 @@ def restore_signal_handlers() -> None:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the collected tests out of garbage collection, and collect as rarely as a simulation does.
-
-    Scanning all the tests would take a second each time.
-    """
+    """Keep the collected tests out of garbage collection. Scanning five thousand of them takes a second each time."""
     gc.disable()
     try:
         return (yield)
@@ -73,7 +69,6 @@ def pytest_collection() -> Generator[None, object, object]:
         if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
             thread_locals.separate_thread_locals()  # or its first search would undo the freeze
         gc.freeze()
-        gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
 
 

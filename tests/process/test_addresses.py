@@ -80,10 +80,10 @@ def test_closed_clients_leak_nothing(made: Cluster) -> None:
         pages = int(Path("/proc/self/statm").read_text().split()[1])
         return len(os.listdir("/proc/self/fd")), threading.active_count(), pages * os.sysconf("SC_PAGE_SIZE")
 
-    descriptors, threads, memory_bytes = after(25)
-    descriptors_later, threads_later, memory_bytes_later = after(75)
+    descriptors, threads, memory_bytes = after(50)
+    descriptors_later, threads_later, memory_bytes_later = after(150)
     assert descriptors_later <= descriptors and threads_later <= threads
-    assert memory_bytes_later < memory_bytes + 75 * 20_000
+    assert memory_bytes_later < memory_bytes + 150 * 20_000
 
 
 @in_loop
