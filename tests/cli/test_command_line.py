@@ -75,7 +75,7 @@ def test_probes_and_help_avoid_heavy_imports(arguments: list[str], tmp_path: Pat
 
 
 def test_clients_and_child_processes_do_not_import_the_server_engine() -> None:
-    """It would add a tenth to their startup time."""
+    """Importing the server engine would add a tenth to the startup time."""
     program = "import sys, palm.public, palm.cli.loading, palm.process.children; print(*sys.modules)"
     imported = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True).stdout
     assert "palm.core.server.node" not in imported.split()

@@ -251,7 +251,7 @@ def test_unknown_method_is_unimplemented(endpoint: str) -> None:
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_stops_the_registry_cleanly_with_an_open_watch(number: signal.Signals) -> None:
-    """It exits promptly with 0, prints nothing on stderr, and frees its port. This includes interpreter shutdown."""
+    """The process exits promptly with 0 and frees its port. Even interpreter shutdown prints nothing on stderr."""
     with palm_registry("--port", "0", popen=subprocess.Popen) as (process, endpoint):
         with grpc.insecure_channel(endpoint) as channel:
             stub = channel.stream_stream(

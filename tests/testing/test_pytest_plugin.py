@@ -1,4 +1,4 @@
-"""What the pytest plugin does in every project."""
+"""Tests for the effects of the pytest plugin on any project that has PALM installed."""
 
 from __future__ import annotations
 
