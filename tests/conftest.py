@@ -10,9 +10,11 @@ change under test.
 from __future__ import annotations
 
 import gc
+import inspect
 import os
 import signal
 import sys
+import time
 from collections import Counter
 from collections.abc import Generator, Iterator
 
@@ -20,6 +22,7 @@ import psutil
 import pytest
 from hypothesis import Phase, settings
 
+from palm.sim.user_code import sandbox
 from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
@@ -57,6 +60,16 @@ def restore_signal_handlers() -> None:
     signal.signal(signal.SIGINT, signal.default_int_handler)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, a handler is not inherited by exec
+
+
+@pytest.fixture(scope="module", autouse=True)
+def remove_sandbox() -> Iterator[None]:
+    """Undo the patches that a bare `World` leaves behind, so that no file depends on which files ran before it."""
+    yield
+    if not inspect.isbuiltin(time.time):
+        with sandbox.installed():
+            pass
+    assert inspect.isbuiltin(time.time), "a test in this file left a simulation open"
 
 
 @pytest.hookimpl(wrapper=True)

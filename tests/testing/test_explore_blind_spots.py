@@ -175,13 +175,30 @@ def test_coverage_is_not_full_if_a_real_thread_is_running():
         thread.join()
 
 
-@pytest.mark.parametrize(
-    ("module", "create"),
-    [("confluent_kafka", lambda kafka: kafka.Producer({})), ("kafka", lambda kafka: kafka.KafkaProducer())],
-)
-def test_kafka_clients_are_refused(module, create):
+KAFKA_CLIENTS = [
+    ("confluent_kafka", "Producer"),
+    ("confluent_kafka", "Consumer"),
+    ("confluent_kafka", "SerializingProducer"),
+    ("confluent_kafka", "DeserializingConsumer"),
+    ("confluent_kafka.admin", "AdminClient"),
+]
+NO_BROKERS = {"group.id": "g", "log_level": 0}
+
+
+@pytest.mark.parametrize(("module", "name"), [*KAFKA_CLIENTS, ("kafka", "KafkaProducer")])
+def test_kafka_clients_are_refused(module, name):
     kafka = pytest.importorskip(module)
-    assert "Kafka is not simulated" in failure_of(calling(lambda: create(kafka))[1])
+    assert "Kafka is not simulated" in failure_of(calling(lambda: getattr(kafka, name)())[1])
+
+
+@pytest.mark.parametrize(("module", "name"), KAFKA_CLIENTS)
+def test_the_test_itself_can_create_a_kafka_client_during_a_simulation(module, name):
+    kafka = pytest.importorskip(module)
+    real = getattr(kafka, name)
+    earlier = real(NO_BROKERS)
+    with simulate(calling(int)[0], name="calls"):
+        assert isinstance(getattr(kafka, name)(NO_BROKERS), real)
+        assert isinstance(earlier, getattr(kafka, name))
 
 
 def test_questions_about_the_machine_are_answered():

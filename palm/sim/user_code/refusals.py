@@ -50,6 +50,9 @@ WAIT = (
 INPUT = "there is no keyboard input in the simulator: take what you need from the message"
 OTHER_PROCESS = "a simulated process can signal only itself: stop others with `crash` in the scenario"
 
+PGCONN_METHODS = {"connect": BLOCKING_LIBPQ, "ping": BLOCKING_LIBPQ, "connect_start": POSTGRES}
+"""The class methods of psycopg's `PGconn` that connect. They raise neither audit nor profile events."""
+
 lifted: set[str] = set()
 """The refusals that do not apply at present, because the simulation has a service for those calls."""
 
@@ -103,7 +106,7 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("confluent_kafka", "Consumer", KAFKA_CLIENT),
     ("confluent_kafka", "SerializingProducer", KAFKA_CLIENT),
     ("confluent_kafka", "DeserializingConsumer", KAFKA_CLIENT),
-    ("confluent_kafka.admin", "AdminClient", KAFKA_CLIENT),
+    ("confluent_kafka.admin", "AdminClient.__init__", KAFKA_CLIENT),
     ("kafka", "KafkaProducer", KAFKA_CLIENT),
     ("kafka", "KafkaConsumer", KAFKA_CLIENT),
     ("kafka", "KafkaAdminClient", KAFKA_CLIENT),
@@ -111,5 +114,6 @@ REFUSED_IF_LOADED: tuple[tuple[str, str, str], ...] = (
     ("aiokafka", "AIOKafkaConsumer", KAFKA_CLIENT),
 )
 """The functions of optional packages that user code may not call. A function of an optional package is only patched
-once that package has been imported.
+once that package has been imported. A class is replaced with a subclass. In the module that defines the class, that
+would make `super(Class, self)` recurse, so name its `__init__` method there.
 """

@@ -1,0 +1,25 @@
+"""Refuses a library's class by replacing it with a subclass, which also works for classes that are written in C."""
+
+from __future__ import annotations
+
+from abc import ABCMeta
+from typing import Any
+
+from palm.sim.user_code.system_calls import refuse
+
+
+def refuse_methods(real: Any, reasons: dict[str, str]) -> type:
+    """Return a replacement for the class `real`, whose named methods raise an error in user code.
+
+    Instances of `real` count as instances of the replacement.
+    """
+
+    class AcceptsRealInstances(ABCMeta):  # so that a subclass may also have an abstract base class
+        def __instancecheck__(cls, instance: object) -> bool:
+            return type.__instancecheck__(real if cls.__base__ is real else cls, instance)
+
+    def new(cls: type, *args: Any, **named: Any) -> Any:
+        return real.__new__(cls)
+
+    methods = {name: refuse(new if name == "__new__" else getattr(real, name), why) for name, why in reasons.items()}
+    return AcceptsRealInstances(real.__name__, (real,), {name: staticmethod(one) for name, one in methods.items()})
