@@ -16,7 +16,7 @@ def refuse_methods(real: Any, reasons: dict[str, str]) -> type:
 
     class AcceptsRealInstances(ABCMeta):  # so that a subclass may also have an abstract base class
         def __instancecheck__(cls, instance: object) -> bool:
-            return type.__instancecheck__(real if cls.__base__ is real else cls, instance)
+            return isinstance(instance, real) if cls.__bases__ == (real,) else super().__instancecheck__(instance)
 
     def new(cls: type, *args: Any, **named: Any) -> Any:
         return real.__new__(cls)
