@@ -363,3 +363,41 @@ def test_names_imported_by_the_test_module_are_simulated() -> None:
         assert sim.client().call("sleeper.nap", b"x", timeout=1000) == b"x"
         assert sim.now > 120
     assert monotonic() - began < 120
+
+
+@pytest.mark.parametrize(
+    "use", [lambda sim: sim.count("handling", who="wokr"), lambda sim: sim.when("handling", sim.crash, who="wokr")]
+)
+def test_misspelt_source_of_events_gives_a_warning(use):
+    warning = pytest.warns(RuntimeWarning, match="who='wokr' matched no server or instance.*did you mean.*work")
+    with warning as caught, simulate(Worker, name="work") as sim:
+        use(sim)
+    assert [one.filename for one in caught] == [__file__]
+
+
+@pytest.mark.filterwarnings("error")
+def test_source_of_events_may_start_later():
+    seen = []
+    with Simulation() as sim:
+        sim.when("handling", seen.append, who="work[0]")
+        assert sim.count("handling", who="work[1]") == sim.count("handling") == 0
+        sim.serve(Worker, name="work")
+        sim.client().call("work.shout", b"a")
+        sim.scale("work", 2)
+        sim.run(1)
+    assert seen == ["work[0]"]
+
+
+@pytest.mark.parametrize(
+    "inject",
+    [
+        lambda sim: sim.cut("work[0] <-> *", -1),
+        lambda sim: sim.freeze("work[0]", -1),
+        lambda sim: sim.freeze(sim.client(), -1),
+        lambda sim: sim.registry_down(-1),
+        lambda sim: sim.journal_down(-1),
+    ],
+)
+def test_fault_with_a_negative_duration_is_refused(inject):
+    with simulate(Worker, name="work") as sim, pytest.raises(BadRequest, match="-1"):
+        inject(sim)
