@@ -1,17 +1,18 @@
 """The order in which worker processes run the tests.
 
-Tests on real processes spend most of their time waiting, so they start first, and two workers use the spare CPU time
-for tests in the simulator. The run ends with many short simulator tests, which keep all cores busy to the end.
+Tests on real processes spend most of their time waiting, so they start first, and one worker uses the spare CPU time
+for tests in the simulator. The run ends with many short simulator tests, which keep all cores busy to the end. Workers
+that would then only compete for the cores and their caches exit early.
 """
 
 from __future__ import annotations
 
+import os
 from collections import deque
 from collections.abc import Sequence
 
 import pytest
 
-CPU_BOUND_WORKERS = 2
 CPU_BOUND = (
     *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "observe", "runtime", "scenario")),
     *(f"tests/{name}/" for name in ("scenarios", "sim", "streams", "system", "testing", "wire")),
@@ -59,17 +60,22 @@ class WorkQueues:
         self._cpu_bound = deque(groups[name] for name in names if name.startswith(CPU_BOUND))
         self._others = deque(groups[name] for name in names if not name.startswith(CPU_BOUND))
 
-    def __bool__(self) -> bool:
-        return bool(self._cpu_bound or self._others)
+    def has_work_for(self, worker: int) -> bool:
+        return bool(self._queue_of(worker))
 
-    def pop(self, prefers_cpu_bound: bool) -> list[int]:
-        """Remove and return the next group, or an empty list if none is left."""
-        queue = (self._cpu_bound or self._others) if prefers_cpu_bound else (self._others or self._cpu_bound)
+    def pop(self, worker: int) -> list[int]:
+        """Remove and return the next group for the worker with this number, or an empty list if it should exit."""
+        queue = self._queue_of(worker)
         return queue.popleft() if queue else []
 
     def put_back(self, group: list[int]) -> None:
         if group:
             self._others.appendleft(group)
+
+    def _queue_of(self, worker: int) -> deque[list[int]]:
+        if worker == 0:
+            return self._cpu_bound or self._others
+        return self._others if self._others or worker > (os.cpu_count() or 1) else self._cpu_bound
 
 
 def _group_of(nodeid: str) -> str:

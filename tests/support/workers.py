@@ -20,7 +20,7 @@ import pytest
 from palm.net.children.process import describe_exit
 from palm.net.system.forks import flush_and_exit
 from tests.support.unused_grpc import keep_inherited_grpc
-from tests.support.work_queues import CPU_BOUND_WORKERS, WorkQueues
+from tests.support.work_queues import WorkQueues
 
 
 def run_in_workers(session: pytest.Session, count: int) -> None:
@@ -30,7 +30,7 @@ def run_in_workers(session: pytest.Session, count: int) -> None:
     workers: dict[Connection, Worker] = {}
 
     def assign_tests(worker: Worker) -> None:
-        worker.assign([] if session.shouldfail else queues.pop(prefers_cpu_bound=worker.number < CPU_BOUND_WORKERS))
+        worker.assign([] if session.shouldfail else queues.pop(worker.number))
 
     def start_worker(number: int) -> None:
         worker = Worker(session, number, list(workers))
@@ -48,7 +48,7 @@ def run_in_workers(session: pytest.Session, count: int) -> None:
                 continue
             del workers[connection]
             worker.reap()
-            if worker.pending or queues:
+            if worker.pending or queues.has_work_for(worker.number):
                 queues.put_back(list(worker.pending))
                 if not session.shouldfail:
                     start_worker(worker.number)
