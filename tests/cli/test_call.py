@@ -85,7 +85,7 @@ def test_invalid_command_line_exits_with_2(arguments: tuple[str, ...]) -> None:
 
 
 def test_missing_registry_is_reported_within_the_timeout() -> None:
-    """The error names the endpoint, the time spent and the fix."""
+    """The error names the endpoint, the timeout and the fix."""
     endpoint = f"127.0.0.1:{free_ports(1)[0]}"
     completed = palm("call", "letters.echo", "x", "--timeout", "1", "--etcd", endpoint)
     output = completed.stderr.decode()

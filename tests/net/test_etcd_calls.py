@@ -432,7 +432,7 @@ async def _answered(registry: EtcdRegistry) -> bool:
 
 @in_loop
 async def test_rule_14_unavailable_error_explains_attempts_and_fix() -> None:
-    """One error, raised within the deadline, lists each endpoint with its cause, the operation, the time spent and the
+    """One error, raised within the deadline, lists each endpoint with its cause, the operation, the timeout and the
     fix.
     """
     endpoints = tuple(f"127.0.0.1:{port}" for port in free_ports(2))

@@ -95,7 +95,7 @@ class ResultWait:
         """Wait once, for up to `max_s`, unless the time is up. Warn about missing servers once per job instead."""
         job, remaining_s = self.job, self._time_left(engine, waited_s, timeout_s)
         if remaining_s <= 0:
-            raise (yield from self._timeout_error(wake, waited_s))
+            raise (yield from self._timeout_error(wake, waited_s + remaining_s))  # report the limit itself
         if waited_s >= WAIT_WARNING_S and not (self._has_warned or job.is_ready) and job.number is not None:
             self._has_warned = True
             yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)

@@ -69,7 +69,7 @@ class Attempts:
 
     def deadline_error(self, unavailable_advice: str) -> RegistryError:
         caveat = ", and it may have been applied" if self.may_be_applied and self.operation not in _READS else ""
-        details = f"{self.operation} within {self._elapsed}{caveat}: {self._summary}"
+        details = f"{self.operation} within {self.total_ns / 1e9:.1f} s{caveat}: {self._summary}"
         if self._was_connected:
             return RegistryTimeout(f"etcd did not answer {details}; check its quorum and its disk, or raise timeout_s")
         if any("no leader" in failure.text for failure in self._by_endpoint.values()):
