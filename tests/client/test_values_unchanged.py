@@ -314,6 +314,13 @@ def test_pandas_times_are_times(client):
             client.call("site.tomorrow", value)
 
 
+def test_nanoseconds_in_json_are_rounded_or_truncated_as_documented():
+    text = b'"2026-12-31T23:59:59.999999999Z"'
+    assert codec_of(datetime).decode(text) == datetime(2027, 1, 1, tzinfo=UTC)
+    event = codec_of(pydantic.create_model("Event", at=(datetime, ...))).decode(b'{"at": %s}' % text)
+    assert event.at == datetime(2026, 12, 31, 23, 59, 59, 999999, tzinfo=UTC)
+
+
 def test_decimal_field_keeps_the_digits_of_a_json_number():
     price = pydantic.create_model("Price", amounts=(list[Decimal], ...))
     decoded = codec_of(price).decode(b'{"amounts": [99999999999999.99, 1.50]}')
