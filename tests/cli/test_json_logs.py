@@ -9,6 +9,7 @@ from typing import Any
 
 from palm import Client, HandlerFailed
 from tests.support.cluster import LETTERS, cluster, palm
+from tests.support.forking_cluster import forking_cluster
 
 SERVER = """\
 import logging
@@ -47,7 +48,7 @@ def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
     """
     file = tmp_path / "orders.py"
     file.write_text(SERVER)
-    with cluster() as real_cluster:
+    with forking_cluster() as real_cluster:
         server = real_cluster.serve("--json-logs", script=str(file))
         with Client(real_cluster.endpoint) as client:
             (instance,) = client.instances()
@@ -83,7 +84,7 @@ def test_every_server_log_line_is_a_json_event(tmp_path: Path) -> None:
 
 def test_gateway_and_workers_log_json() -> None:
     """The gateway's address still appears in the message, for scripts that wait for it."""
-    with cluster() as real_cluster:
+    with forking_cluster() as real_cluster:
         workers = real_cluster.start("run", LETTERS, "--json-logs", "--workers", "1")
         gateway = real_cluster.start("gateway", "--port", "0", "--json-logs")
         gateway.wait_for("serves at http://127.0.0.1:")

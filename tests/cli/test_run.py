@@ -7,7 +7,6 @@ import os
 import signal
 from pathlib import Path
 
-import psutil
 import pytest
 
 from palm import Client
@@ -15,6 +14,7 @@ from palm.cli.main import main
 from palm.observe.machine import cores
 from tests.support.cluster import LETTERS, Cluster, cluster, is_alive, palm, wait_gone, wait_until
 from tests.support.etcd import free_ports
+from tests.support.forking_cluster import children_of, forking_cluster
 
 CLASS = "import palm\nclass S(palm.RegisteredServer): "
 
@@ -249,20 +249,34 @@ def test_user_threads_can_finish_before_exit(tmp_path: Path) -> None:
         assert "the last page is written" in server.output and "the book is closed" in server.output
 
 
-def test_dead_worker_is_restarted() -> None:
+PRINTS_ITS_THREADS = """
+import os
+from palm import RegisteredServer
+
+class Letters(RegisteredServer):
+    def __init__(self):
+        print(f"<{os.environ['OMP_NUM_THREADS']} threads>", flush=True)
+
+    def shout(self, message):
+        return message.upper()
+"""
+
+
+def test_dead_worker_is_restarted(tmp_path: Path) -> None:
     """The supervisor reports the cause and the delay before the restart. Ctrl-C drains all workers."""
-    with cluster() as real_cluster:
-        supervisor = real_cluster.start("run", LETTERS, "--workers", "2")
+    path = tmp_path / "server.py"
+    path.write_text(PRINTS_ITS_THREADS)
+    with forking_cluster() as real_cluster:
+        supervisor = real_cluster.start("run", str(path), "--workers", "2")
         supervisor.wait_for("serves at", times=2)
-        victim, other = psutil.Process(supervisor.pid).children()
+        victim, other = children_of(supervisor.pid)
         victim.kill()
         supervisor.wait_for("serves at", times=3)
         assert f"(pid {victim.pid}) was killed by SIGKILL" in supervisor.output
         assert "a new one starts in 0.5 s" in supervisor.output
-        workers = psutil.Process(supervisor.pid).children()
+        workers = children_of(supervisor.pid)
         assert other in workers and len(workers) == 2
-        threads = {worker.environ()["OMP_NUM_THREADS"] for worker in workers}
-        assert threads == {str(max(1, cores() // 2))}, "the workers must share the cores"
+        assert supervisor.output.count(f"<{max(1, cores() // 2)} threads>") == 3, "the workers must share the cores"
         with Client(real_cluster.endpoint) as client:
             assert client.call("letters.shout", b"x") == b"X"
         supervisor.interrupt()
@@ -287,13 +301,13 @@ def test_one_command_runs_several_servers(tmp_path: Path) -> None:
     """Each server has its own processes. A dead one is restarted, and Ctrl-C drains them all."""
     path = tmp_path / "two servers.py"
     path.write_text(TWO)
-    with cluster() as real_cluster:
+    with forking_cluster() as real_cluster:
         all_of_them = real_cluster.start("run", f"{path}:First", f"{path}:Second", "--workers", "1")
         all_of_them.wait_for("serves at", times=2)
         with Client(real_cluster.endpoint) as client:
             assert client.call(["first.up", "second.twice"], b"a") == b"AA"
-            first, second = psutil.Process(all_of_them.pid).children()
-            assert len(first.children()) == len(second.children()) == 1, "each server has its own supervisor"
+            first, second = children_of(all_of_them.pid)
+            assert len(children_of(first.pid)) == len(children_of(second.pid)) == 1, "a supervisor for each server"
             first.kill()
             assert f"{path}:First (pid {first.pid}) was killed" in all_of_them.wait_for("a new one starts")
             all_of_them.wait_for("serves at", times=3)
@@ -311,7 +325,7 @@ def test_invalid_server_class_stops_the_supervisor(tmp_path: Path) -> None:
     """A restart would not help. A constructor that raises is retried, because its dependencies may become available."""
     path = tmp_path / "server.py"
     path.write_text(f"{CLASS}pass\n")
-    with cluster() as real_cluster:
+    with forking_cluster() as real_cluster:
         supervisor = real_cluster.start("run", str(path), "--workers", "2")
         assert supervisor.wait() == 2
         assert "offers no function" in supervisor.output and "a new one starts" not in supervisor.output
@@ -329,7 +343,7 @@ def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
         "    def f(self, message): return message\n"
         "run_server(S, 's', ['f'])\n"
     )
-    with cluster() as real_cluster:
+    with forking_cluster() as real_cluster:
         supervisor = real_cluster.start("run", str(path), "--workers", "1")
         output = supervisor.wait_for("starts in 1 s")
         assert "exited with code 9" in output and "starts in 0.5 s" in output
@@ -339,10 +353,10 @@ def test_crash_looping_worker_is_restarted_with_backoff(tmp_path: Path) -> None:
 
 def test_workers_exit_when_the_supervisor_is_killed() -> None:
     """SIGKILL runs none of our code, so the kernel signals the workers, which drain."""
-    with cluster() as real_cluster:
+    with forking_cluster() as real_cluster:
         supervisor = real_cluster.start("run", LETTERS, "--workers", "1")
         supervisor.wait_for("serves at")
-        workers = psutil.Process(supervisor.pid).children()
+        workers = children_of(supervisor.pid)
         os.kill(supervisor.pid, signal.SIGKILL)
         supervisor.process.wait()
         wait_gone(workers)

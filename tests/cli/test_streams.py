@@ -4,22 +4,25 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import partial
 
 import psutil
 import pytest
 
 from palm import Client
 from palm.process.palm_command import command, environment
-from tests.support import forked, ordinary
+from tests.support import forked, forking_palm, ordinary
 from tests.support.cluster import START_S, Cluster, wait_until
+from tests.support.forking_cluster import children_of
 
 LOUD = 300  # lines of 1,000 characters for `logs`, which overflow a pipe
 
 
 @contextmanager
-def run_with_unread_output(stream_state: str, *argv: str, start=subprocess.Popen) -> Iterator[subprocess.Popen[bytes]]:
+def run_with_unread_output(stream_state: str, *argv: str) -> Iterator[subprocess.Popen[bytes]]:
     """Run `palm ARGV` with its output closed, or sent to a pipe that is full or has no reader."""
     reads, writes = os.pipe()
     if stream_state == "full":
@@ -33,8 +36,11 @@ def run_with_unread_output(stream_state: str, *argv: str, start=subprocess.Popen
         os.set_blocking(writes, True)
     elif stream_state == "gone":
         os.close(reads)
-    shell = ["sh", "-c", 'exec "$@" >&- 2>&- <&-', "sh"] if stream_state == "closed" else []
-    process = start([*shell, *command(*argv)], env=environment(), stdout=writes, stderr=writes, start_new_session=True)
+    if stream_state == "closed":  # only a new interpreter finds its streams closed
+        start, program = subprocess.Popen, ["sh", "-c", 'exec "$@" >&- 2>&- <&-', "sh", *command(*argv)]
+    else:
+        start, program = forked.Popen, [sys.executable, forking_palm.__file__, *argv]
+    process = start(program, env=environment(), stdout=writes, stderr=writes, start_new_session=True)
     os.close(writes)
     try:
         yield process
@@ -49,12 +55,11 @@ def run_with_unread_output(stream_state: str, *argv: str, start=subprocess.Popen
 def test_server_with_unread_output_keeps_working_and_drains(letters: Cluster, stream_state: str) -> None:
     """The supervisor still replaces a dead worker, and functions can log any amount."""
     options = ["--name", stream_state, "--functions", "logs", "--workers", "1", "--info", "--etcd", letters.endpoint]
-    start = subprocess.Popen if stream_state == "closed" else forked.Popen  # the workers are new interpreters anyway
     with (
-        run_with_unread_output(stream_state, "run", ordinary.__file__, *options, start=start) as process,
+        run_with_unread_output(stream_state, "run", ordinary.__file__, *options) as process,
         Client(letters.endpoint, timeout=60, ready_timeout=60) as client,
     ):
-        workers = psutil.Process(process.pid).children
+        workers = partial(children_of, process.pid)
         wait_until(lambda: bool(workers()), START_S, lambda: "no worker was started")
         [first] = workers()
         first.kill()

@@ -11,14 +11,15 @@ import pytest
 
 from palm import Client
 from tests.support import ordinary
-from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until
+from tests.support.cluster import Cluster, Running, is_alive, wait_until
+from tests.support.forking_cluster import forking_cluster
 
 ENDS = b"[0, 3, -15, -15, -15, -15]"
 
 
 @pytest.fixture(scope="module")
 def deployment() -> Iterator[Cluster]:
-    with cluster() as deployment:
+    with forking_cluster() as deployment:
         yield deployment
 
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from palm import Client, DeadLettered, HandlerFailed
-from tests.support.cluster import Cluster, cluster, palm, wait_until
+from tests.support.cluster import Cluster, palm, wait_until
+from tests.support.forking_cluster import forking_cluster
 
 SERVER = """
 import ctypes, os, sqlite3, threading, time, palm
@@ -44,7 +45,7 @@ class Pages(palm.RegisteredServer):
 @pytest.fixture
 def made(monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     """A cluster whose instances are the only ones that `palm health` finds."""
-    with tempfile.TemporaryDirectory() as folder, cluster() as one:
+    with tempfile.TemporaryDirectory() as folder, forking_cluster() as one:
         monkeypatch.setenv("TMPDIR", folder)
         yield one
 

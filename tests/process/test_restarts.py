@@ -21,6 +21,7 @@ from palm.process.launch import own_launch
 from palm.process.options import ServerOptions
 from palm.process.reload import _changes, watched_files
 from tests.support.cluster import Cluster, Running, cluster, palm, wait_gone, wait_until
+from tests.support.forking_cluster import children_of, forking_cluster
 
 SERVER = """
 import asyncio, os, signal, time, palm
@@ -65,8 +66,15 @@ def registry() -> Iterator[Cluster]:
 
 
 @pytest.fixture
-def made(registry: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+def made(registry: Cluster) -> Iterator[Cluster]:
     """The shared registry, with processes that end with the test. Tests differ in their server's name."""
+    with forking_cluster(registry.endpoint) as own:
+        yield own
+
+
+@pytest.fixture
+def unforked(registry: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
+    """Like `made`, but workers are new interpreters."""
     own = Cluster(tmp_path_factory.mktemp("logs"), registry.endpoint)
     yield own
     own.end()
@@ -147,24 +155,24 @@ def test_restart_follows_a_symlink_and_stops_at_broken_code(
 
 
 def test_restart_of_a_plain_run_keeps_its_pid_and_its_store_on_disk(
-    made: Cluster, client: Client, tmp_path: Path
+    unforked: Cluster, client: Client, tmp_path: Path
 ) -> None:
     """The old code ends as usual, with its files flushed. After a full stop, the store opens from the right replica."""
     diary = tmp_path / "diary"
     file = write_server(tmp_path, "old", init=f"self.diary = open({str(diary)!r}, 'w'); self.diary.write('buffered')")
     arguments = ("--name", "plain", "--db", str(tmp_path / "db"))
-    running = made.serve(*arguments, script=file)
+    running = unforked.serve(*arguments, script=file)
     client.store("plain").put("colour", b"red")
     write_server(tmp_path, "new")
 
     with never_without_instance(client, "plain"):
-        assert made.palm("restart", "plain").returncode == 0
+        assert unforked.palm("restart", "plain").returncode == 0
 
     wait_until(lambda: "palm.process.takeover" in psutil.Process(running.pid).cmdline(), 30, lambda: running.output)
     assert pids(client, "plain") == {child.pid for child in psutil.Process(running.pid).children()}
     assert client.call("plain.version", b"") == b"new" and diary.read_text() == "buffered"
     stop_cleanly(running)
-    made.serve(*arguments, script=file)
+    unforked.serve(*arguments, script=file)
     assert client.store("plain", timeout=20).get("colour") == b"red"
 
 
@@ -193,7 +201,7 @@ def test_restart_gives_up_on_a_worker_that_does_not_start_in_time(
     write_server(tmp_path, "new", init="time.sleep(600)")
     failed = made.palm("restart", "stuck", "--timeout", "1")
     assert failed.returncode == 1 and b"did not start within 1 s" in failed.stderr
-    assert client.call("stuck.version", b"") == b"old" and not psutil.Process(running.pid).children()
+    assert client.call("stuck.version", b"") == b"old" and not children_of(running.pid)
     stop_cleanly(running)
 
 
@@ -298,7 +306,7 @@ def test_workers_are_recycled_one_at_a_time_at_their_memory_limit(
         os.kill(pid, signal.SIGUSR1)
 
     def are_replaced() -> bool:
-        counts.add(len(psutil.Process(running.pid).children()))
+        counts.add(len(children_of(running.pid)))
         return not first & pids(client, "leaky")
 
     wait_until(are_replaced, 60, lambda: running.output)

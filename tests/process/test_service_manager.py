@@ -15,7 +15,8 @@ from palm import Client
 from palm.net.system.temp_folder import locked_temp_folder
 from palm.process.health import ProbeServer, ProbeState
 from palm.process.stopping import SIGNALS, stop_signals
-from tests.support.cluster import Cluster, Running, cluster, palm, wait_until
+from tests.support.cluster import Cluster, Running, palm, wait_until
+from tests.support.forking_cluster import forking_cluster
 
 SERVER = """
 import os, time, palm
@@ -36,7 +37,7 @@ WITHOUT_CHILD = ("--functions", "here")
 
 @pytest.fixture(scope="module")
 def made() -> Iterator[Cluster]:
-    with cluster() as one:
+    with forking_cluster() as one:
         yield one
 
 

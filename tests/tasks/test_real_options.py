@@ -23,6 +23,7 @@ from palm.client.tasks.transaction import task_transaction
 from palm.journal.urls import open_journal
 from tests.released.test_together import released
 from tests.support.cluster import cluster, wait_until
+from tests.support.forking_cluster import forking_cluster
 
 __all__ = ["released"]  # a fixture
 
@@ -48,7 +49,7 @@ def test_options_hold_through_a_restart_and_a_kill(journal: str, tmp_path: Path)
         )
 
     folder, options = str(tmp_path), ["--journal", journal, "--drain", "0.1"]
-    with cluster() as real, palm.Client(journal=journal) as client, closing(open_journal(journal)) as opened:
+    with forking_cluster() as real, palm.Client(journal=journal) as client, closing(open_journal(journal)) as opened:
         server, table = real.serve(*options, "--workers", "1", script=MARKS), TaskTable(opened, "palm")
         (tmp_path / "retried").touch()
         (tmp_path / "part 0").touch()
