@@ -73,6 +73,16 @@ def test_wait_returns_the_ledger(sim: Simulation) -> None:
     assert results.job is job
 
 
+def test_jobs_that_have_ended_are_not_waited_for(sim: Simulation) -> None:
+    client = sim.client()
+    first, *_ = unread = [client.map(numbers(1), "mill.grind") for _ in range(3)]
+    sim.run(1)
+    begin = sim.now
+    assert first.job.wait().delivered == 1
+    client.close()
+    assert sim.now - begin < 0.1 and [results.job.ledger.delivered for results in unread] == [1, 1, 1]
+
+
 def test_wait_times_out_and_the_job_continues(sim: Simulation) -> None:
     """`WaitTimeout` says what the job is waiting for, and a later wait can succeed."""
     client = sim.client(window=WINDOW)

@@ -512,7 +512,7 @@ class JobRunner:
         self.error = ClientClosed(f"the job to {self.route[0]} belongs to the process that submitted it")
 
     def watch(self, watcher: Callable[[], None]) -> None:
-        """Call `watcher` on the I/O thread when the job is opened and when it ends."""
+        """Call `watcher` on the I/O thread when the job is opened, when it ends and when it is closed."""
         self._watchers.append(watcher)
 
     def _start_discarding(self) -> None:
@@ -533,6 +533,7 @@ class JobRunner:
                 self._discard_chunk(chunk)
         if self.has_ended:
             self._close()
+            self._notify()
 
     def _discard_chunk(self, chunk: Chunk) -> None:
         """Count the outcomes as consumed and log the failures among them."""
