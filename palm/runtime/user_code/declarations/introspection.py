@@ -75,7 +75,7 @@ def functions_behind(owner: type, name: str) -> list[FunctionType]:
     This finds a method under any decorator, including a class or a closure without `functools.wraps`. Other methods of
     the class are left out, because a decorator may refer to them too.
     """
-    member = inspect.getattr_static(owner, name, None)
+    member = next((vars(base)[name] for base in owner.__mro__ if name in vars(base)), None)
     found = [member] if _can_wrap(member) else []
     seen = {id(member)}
     for wrapper in found:  # grows while it is read
@@ -99,7 +99,7 @@ def clear_caches() -> None:
 @lru_cache(maxsize=MAX_CACHED_METHODS)
 def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
     marks = {}
-    for base in reversed(mro):
+    for base in reversed(mro[:-1]):  # without `object`
         for name in vars(base):
             for function in functions_behind(base, name):
                 if hasattr(function, attribute):
