@@ -21,9 +21,9 @@ from tests.budgets.shapes import INSTANCES, SERVERS, SHAPES
 
 RECORDED = Path(__file__).with_name("recorded.json")
 
-_PACKAGE = Path(palm.__file__).parent
-_SIMULATOR = tuple(str(_PACKAGE / name) for name in ("sim", "testing", "scenario", "fake_etcd"))
-_RECORDERS = tuple(str(_PACKAGE / "sim" / name) for name in ("timeline", "recorder.py", "user_code/origin.py"))
+_PACKAGE = f"{Path(palm.__file__).parent}/"
+_SIMULATOR = tuple(_PACKAGE + name for name in ("sim", "testing", "scenario", "fake_etcd"))
+_RECORDERS = tuple(f"{_PACKAGE}sim/{name}" for name in ("timeline", "recorder.py", "user_code/origin.py"))
 """The parts of the simulator that call PALM's functions only to describe a run."""
 
 
@@ -56,6 +56,7 @@ def measure(name: str) -> tuple[Cost, Counter[str]]:
     payloads = [b'{"a":%d}' % (number % 200) for number in range(inputs)]
     frames, profile = FrameCounter(), cProfile.Profile(builtins=False)
     with Simulation() as sim:
+        sim.cluster.wrap = lambda instance, function: function  # tracing each call would only slow the profile down
         for server in dict.fromkeys([stage.server for stage in parse_route(route)] + ["other"] * (name == "nested")):
             sim.serve(SERVERS[server], name=server, instances=INSTANCES.get(server, 1))
         client = sim.client()
@@ -68,13 +69,14 @@ def measure(name: str) -> tuple[Cost, Counter[str]]:
         assert job.ledger.delivered == inputs
         took_us, frame_count = (sim.now - started) * 1e6, frames.count
     messages, calls = inputs * parts, Counter[str]()
-    counts = [(entry.code, entry.callcount) for entry in profile.getstats()]
-    for entry in profile.getstats():
+    entries = profile.getstats()
+    counts = [(entry.code, entry.callcount) for entry in entries]
+    for entry in entries:
         if entry.code.co_filename.startswith(_RECORDERS):
             counts += [(callee.code, -callee.callcount) for callee in entry.calls or ()]
     for code, count in counts:
-        if code.co_filename.startswith(str(_PACKAGE)) and not code.co_filename.startswith(_SIMULATOR):
-            calls[f"{Path(code.co_filename).relative_to(_PACKAGE)}:{code.co_qualname}"] += count / messages
+        if code.co_filename.startswith(_PACKAGE) and not code.co_filename.startswith(_SIMULATOR):
+            calls[f"{code.co_filename.removeprefix(_PACKAGE)}:{code.co_qualname}"] += count / messages
     return Cost(round(took_us / messages, 2), round(frame_count / messages, 4), round(calls.total(), 2)), calls
 
 
