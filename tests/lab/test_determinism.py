@@ -13,6 +13,20 @@ from palm.cli.main import main
 from palm.errors import HarnessError
 from palm.lab.determinism import DeterminismChecker
 from palm.lab.trace_logger import Inspection, TraceLogger, stable_repr
+from palm.scenario.scenario import load
+
+SCENARIOS = Path(__file__).parents[2] / "scenarios"
+ORDER_SENSITIVE = (
+    "butterfly/workers",
+    "calls/first-use",
+    "chaos/two-stages",  # faults of processes, links and the registry
+    "flow/ordered-sink-drains",
+    "reduce/ran-twice",
+    "scatter/leader-crash",
+    "secure/leaders",
+    "store/newcomer",
+)
+"""One scenario for each order-sensitive part of PALM. `nox -s sweep` runs all scenarios under the guard."""
 
 SERVERS = """
 import ctypes
@@ -88,6 +102,18 @@ def scenario(folder: Path, function: str) -> Path:
     path = folder / "guarded.yaml"
     path.write_text(SCENARIO.replace("FUNCTION", function))
     return path
+
+
+@pytest.mark.timeout(600)  # these are whole runs, possibly on a busy machine
+@pytest.mark.parametrize(
+    "name", [*ORDER_SENSITIVE[::2], *(pytest.param(name, marks=pytest.mark.long) for name in ORDER_SENSITIVE[1::2])]
+)
+def test_scenario_is_deterministic_across_processes(name: str, checker: DeterminismChecker) -> None:
+    """The processes differ in hash seed, memory addresses, time zone and real time."""
+    path = SCENARIOS / f"{name}.yaml"
+    found = checker.compare(path, load(path).runs.seeds.pinned[0])
+    assert found.difference is None and found.events > 1000
+    assert found.trace_hashes[0] == found.trace_hashes[1] != ""
 
 
 @pytest.mark.parametrize(

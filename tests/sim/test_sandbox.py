@@ -182,6 +182,7 @@ def run():
 
 assert not {"numpy", "zmq", "concurrent.futures.thread"} & {*sys.modules}, "they are there before the test begins"
 assert run() == run()
+assert "hypothesis" not in sys.modules, "a test without generated values must not need Hypothesis"
 """
 
 

@@ -16,13 +16,17 @@ ROOT = Path(__file__).parents[2]
 # An installed PALM has an entry point for its plugin, but one that is only on the path does not.
 PLUGIN = "palm" if any(entry.name == "palm" for entry in entry_points(group="pytest11")) else "palm.testing.plugin"
 
+PYTEST_VARIABLES = {
+    "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
+    "PYTEST_ADDOPTS": f"-p {PLUGIN} -p no:cacheprovider -W ignore::pytest.PytestAssertRewriteWarning",
+}
+
 PYTEST = f"""
 import gc, os
 import pytest
 
 gc.set_threshold(50_000)
-os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
-os.environ["PYTEST_ADDOPTS"] = "-p {PLUGIN} -p no:cacheprovider -W ignore::pytest.PytestAssertRewriteWarning"
+os.environ.update({PYTEST_VARIABLES!r})
 raise SystemExit(pytest.main())
 """
 """A program that runs pytest with only PALM's plugin, and without most garbage collections, which take a quarter of a
@@ -35,6 +39,7 @@ def command(folder: Path, line: str, stdin: str = "") -> subprocess.CompletedPro
     variables = {
         "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}",
         "COLUMNS": "200",
+        **PYTEST_VARIABLES,  # `palm simulate` may run pytest too
         # In a new folder, Hypothesis would parse all of PALM again to collect its constants.
         "HYPOTHESIS_STORAGE_DIRECTORY": str(ROOT / ".hypothesis"),
     }

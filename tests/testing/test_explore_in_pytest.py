@@ -13,7 +13,6 @@ PROJECT = """
 import os
 
 import pytest
-from hypothesis import given, settings, strategies as st
 
 from palm import RegisteredServer
 from palm.testing import explore
@@ -66,6 +65,27 @@ def test_noted_once(client):
     assert client.store("book").get("notes") == b"<b>"
 
 
+def test_scripted(palm_sim):
+    sim = palm_sim(Book, name="book", service_s=1, durable=True)
+    sim.at(0.9, lambda: sim.restart("book[0]"))
+    client = sim.client()
+    client.call("book.note", "a")
+    assert os.path.exists("fixed") or client.store("book").get("notes") == b"a"
+
+
+def test_late_fault(palm_sim):
+    sim = palm_sim(Book, name="book")
+    sim.at(60, lambda: sim.crash("book[0]"))
+    sim.client().call("book.echo", "a")
+"""
+
+WITH_HYPOTHESIS = """
+from hypothesis import given, settings, strategies as st
+
+from palm.testing import explore
+from test_book import Book, client
+
+
 @given(st.text("ab", max_size=3))
 @explore(budget_s=0.2)
 @settings(max_examples=3)
@@ -81,27 +101,15 @@ def test_given_inside(sim, count):
     client = sim.client()
     client.call("book.note", "x" * count)
     assert count < 2 or len(client.store("book").get("notes")) == count
-
-
-def test_scripted(palm_sim):
-    sim = palm_sim(Book, name="book", service_s=1, durable=True)
-    sim.at(0.9, lambda: sim.restart("book[0]"))
-    client = sim.client()
-    client.call("book.note", "a")
-    assert os.path.exists("fixed") or client.store("book").get("notes") == b"a"
-
-
-def test_late_fault(palm_sim):
-    sim = palm_sim(Book, name="book")
-    sim.at(60, lambda: sim.crash("book[0]"))
-    sim.client().call("book.echo", "a")
 """
+"""A separate file, so that replays of the other tests do not import Hypothesis."""
 
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     folder = tmp_path_factory.mktemp("project")
     (folder / "test_book.py").write_text(PROJECT)
+    (folder / "test_given.py").write_text(WITH_HYPOTHESIS)
     return folder
 
 
@@ -115,8 +123,8 @@ def replay_of(test: str, output: str) -> str:
 
 
 def test_explore_works_with_fixtures_parameters_classes_and_hypothesis(output: str) -> None:
-    failed = re.findall(r"^FAILED test_book.py::(\w+)", output, re.MULTILINE)
-    assert failed == ["test_noted_once", "test_given_inside", "test_scripted"], output
+    failed = re.findall(r"^FAILED \w+.py::(\w+)", output, re.MULTILINE)
+    assert failed == ["test_noted_once", "test_scripted", "test_given_inside"], output
     assert "3 failed, 5 passed" in output and "error" not in output.splitlines()[-1]
 
 

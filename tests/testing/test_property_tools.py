@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Callable
 
 import pytest
-from hypothesis import find, given, settings
+from hypothesis import Phase, find, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import run_state_machine_as_test
 
@@ -103,7 +103,7 @@ def test_scripts_shrink_to_one_simple_fault(
 
 def test_payloads_and_topologies_shrink_to_the_simplest() -> None:
     """These are one empty message, and one instance that answers immediately."""
-    quiet = settings(deadline=None, database=None, derandomize=True)
+    quiet = settings(deadline=None, database=None, derandomize=True, phases=[Phase.generate, Phase.shrink])
     assert find(payloads(), lambda drawn: True, settings=quiet) == [b""]
     plain = Topology(instances=1, service_s=0.0, delay_s=0.0001)
     assert find(topologies(), lambda drawn: True, settings=quiet) == plain
@@ -197,13 +197,10 @@ def test_final_check_fails_only_while_messages_are_in_flight() -> None:
         rules.nothing_is_open(sim, sent)
 
 
-def test_testing_package_exports_everything_and_imports_hypothesis_lazily() -> None:
-    """A test without generated values does not need Hypothesis."""
+def test_testing_package_exports_everything() -> None:
     package = importlib.import_module("palm.testing")
     assert [name for name in package.__all__ if getattr(package, name, None) is None] == []
     assert package.PalmMachine is PalmMachine and package.fault_scripts is fault_scripts
-    names = "import sys, palm.testing; sys.exit('hypothesis' in sys.modules)"
-    assert subprocess.run([sys.executable, "-c", names], cwd=ROOT, check=False).returncode == 0
 
 
 def test_plugin_entry_point_is_valid() -> None:
