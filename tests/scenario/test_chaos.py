@@ -13,6 +13,7 @@ from palm.errors import ScenarioError
 from palm.lab.shrink.saving import write_random_faults
 from palm.scenario.actions import ACTIONS
 from palm.scenario.chaos import FAULT_GENERATORS, Budget, Chaos
+from palm.scenario.document import read
 from palm.scenario.run.chaos import as_plain_script, generate_faults, with_chaos
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load, parse
@@ -59,24 +60,34 @@ def test_swarm_omits_part_of_the_mix() -> None:
     assert min(kinds) < max(kinds) <= len(FAULT_GENERATORS)
 
 
-@pytest.mark.parametrize(
-    "script",
-    [
-        "",
-        "script:\n  - {id: own, at: 1s, do: registry.compact}\n",
-        "script:\n- id: own\n  at: 1s\n  do: registry.compact\n",
-        "script: [{id: own, at: 1s, do: registry.compact}]\n",
-    ],
-)
+OWN_SCRIPTS = [
+    "script:\n  - {id: own, at: 1s, do: registry.compact}\n",
+    "script:\n- id: own\n  at: 1s\n  do: registry.compact\n",
+    "script: [{id: own, at: 1s, do: registry.compact}]\n",
+]
+
+
+def short_text(script: str) -> str:
+    text = FILE.read_text().replace("count: 200", "count: 30").replace("until: 18s", "until: 3s")
+    return text.replace("expect:\n", f"{script}expect:\n")
+
+
+@pytest.mark.parametrize("script", ["", OWN_SCRIPTS[0]])
 def test_plain_script_has_the_same_trace_as_the_chaos_run(script: str) -> None:
     """A user can then debug by removing lines."""
-    text = FILE.read_text().replace("count: 200", "count: 30").replace("until: 18s", "until: 3s")
-    text = text.replace("expect:\n", f"{script}expect:\n")
+    text = short_text(script)
     with_chaos_block = run(parse(text, str(FILE)), 7)
     plain_text = as_plain_script(text, with_chaos_block.random_faults)
     plain = parse(plain_text, str(FILE))
     assert with_chaos_block.random_faults and plain.chaos is None and "chaos:" not in plain_text
     assert run(plain, 7).trace_hash == with_chaos_block.trace_hash
+
+
+def test_plain_script_does_not_depend_on_the_yaml_style_of_existing_steps() -> None:
+    texts = [short_text(script) for script in OWN_SCRIPTS]
+    plain_texts = [as_plain_script(text, with_chaos(parse(text, str(FILE)), 7)[1]) for text in texts]
+    first, *others = [read(text, str(FILE)) for text in plain_texts]
+    assert others == [first, first] and len(first["script"]) > 1
 
 
 def test_plain_script_pins_its_seed(tmp_path: Path) -> None:

@@ -171,10 +171,11 @@ def test_short_call_finds_the_only_instance_that_is_not_blocked(route):
     with Simulation(seed=1) as sim:
         serve(sim, 8)
         hog = sim.client()
-        hog.submit(hog.job([b"6"] * 7, "work.nap"))
+        blocking = hog.submit(hog.job([b"6"] * 7, "work.nap"))
         sim.run(2)
         for client in [sim.client() for _ in range(3)]:
             assert timed(sim, lambda: client.call(route, b"0.02")) < 0.7  # noqa: B023  # called at once
+        blocking.job.cancel()
 
 
 @pytest.mark.parametrize("route", [["work.once"], ["front.on", "work.once"]], ids=["first", "later"])

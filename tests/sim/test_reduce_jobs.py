@@ -10,7 +10,6 @@ import pytest
 
 import palm
 from palm import DeadLettered, DeadlineExpired, HandlerFailed, JobCancelled, ReduceServer, RegisteredServer, WaitTimeout
-from palm.client.jobs.result_wait import STALL_TIMEOUT_S
 from palm.core.client import reduction_merge
 from palm.core.client.node import ClientNode
 from palm.errors import BadRequest
@@ -211,6 +210,14 @@ def test_message_with_too_many_bytes_to_reduce_fails_alone(monkeypatch: pytest.M
     assert "one message produced 124 bytes to reduce" in str(error) and result == b"yy"
 
 
+STALL_TIMEOUT_S = 10
+
+
+@pytest.fixture
+def short_stall_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("palm.client.jobs.result_wait.STALL_TIMEOUT_S", STALL_TIMEOUT_S)
+
+
 def pausing(before: int, after: int):
     yield from [b"1"] * before
     time.sleep(STALL_TIMEOUT_S + 10)
@@ -226,6 +233,7 @@ def pausing(before: int, after: int):
         (["sum.add", "late.twice", "join.both"], 50, [b"100" * 6]),
     ],
 )
+@pytest.mark.usefixtures("short_stall_timeout")
 def test_quiet_source_does_not_end_a_reduction(route: list[str], after: int, results: list[bytes]) -> None:
     """The source pauses for longer than the stall timeout, while messages are folded at any stage."""
     with simulate(Sum, name="sum", seed=1, service_s=0.005) as sim:
@@ -235,6 +243,7 @@ def test_quiet_source_does_not_end_a_reduction(route: list[str], after: int, res
         assert results_of(sim, pausing(250, after), route) == results
 
 
+@pytest.mark.usefixtures("short_stall_timeout")
 def test_reduction_whose_reducer_has_gone_still_times_out() -> None:
     """Only the merge of its partial results is outstanding."""
     with simulate(Join, name="join", instances=1, seed=1) as sim:

@@ -318,10 +318,11 @@ def test_short_messages_do_not_wait_behind_a_long_one(layout, function, before):
 @everywhere
 def test_call_does_not_wait_behind_the_long_message_of_another_client(layout):
     with cluster(layout, workers=2) as work:
-        work.start_job(work.sim.client(), [b"20"])
+        job, _ = work.start_job(work.sim.client(), [b"20"])
         work.sim.run(0.1)
         client = work.sim.client()
         assert max(work.timed_call(client, b"0.01") for _ in range(10)) < 0.5
+        job.cancel()
 
 
 @everywhere
