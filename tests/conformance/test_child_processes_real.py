@@ -16,6 +16,7 @@ from palm.observe.machine import cores
 from tests.conformance.child_processes import CHECKS, Check
 from tests.support import child_process_servers
 from tests.support.cluster import Cluster, Running, cluster, is_alive, wait_until
+from tests.support.forking_cluster import children_of, forking_cluster
 
 POLL_S = 0.1
 """The pause between two surveys, each of which queries every instance."""
@@ -24,47 +25,31 @@ POLL_S = 0.1
 @pytest.fixture
 def deployment() -> Iterator[Cluster]:
     """A cluster for one test, because stuck instances and failing children use CPU time until they are killed."""
+    with forking_cluster() as deployment:
+        yield deployment
+
+
+@pytest.fixture
+def unforked() -> Iterator[Cluster]:
+    """Like `deployment`, but children are new interpreters."""
     with cluster() as deployment:
         yield deployment
 
 
-@pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
-    with cluster() as deployment:
-        deployment.serve("--name", "offloaded", script=f"{child_process_servers.__file__}:Offloaded")
-        for _ in range(2):
-            deployment.serve("--name", "parallel", script=f"{child_process_servers.__file__}:Parallel")
-        with Client(deployment.endpoint, timeout=60) as client:
-            yield client
+def child_pids(running: Running) -> list[int]:
+    return [child.pid for child in children_of(running.pid)]
 
 
 @pytest.mark.conformance
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_child_processes_on_processes(client: Client, check: Check) -> None:
-    check(client)
-
-
-def children_of(running: Running) -> list[int]:
-    return [child.pid for child in psutil.Process(running.pid).children()]
-
-
-@pytest.mark.conformance
-def test_children_share_the_cores(client: Client) -> None:
-    """With up to three children, each child's numeric libraries get a third of the cores."""
-    child, *_ = client.call("offloaded.in_child", b"x").split()
-    assert psutil.Process(int(child)).environ()["OMP_NUM_THREADS"] == str(max(1, cores() // 3))
-
-
-@pytest.mark.conformance
-def test_child_holding_the_gil_does_not_block_its_instance(deployment: Cluster) -> None:
+def test_child_holding_the_gil_does_not_block_its_instance(unforked: Cluster) -> None:
     """The instance stays registered as busy for longer than a lease, and serves other calls. It is started with `python
     server.py run`.
     """
-    gil_in_child = deployment.start("run", script=child_process_servers.__file__)
+    gil_in_child = unforked.start("run", script=child_process_servers.__file__)
     gil_in_child.wait_for("serves at")
-    with Client(deployment.endpoint, timeout=60) as client:
+    with Client(unforked.endpoint, timeout=60) as client:
         [before] = [instance.peer for instance in client.instances() if instance.server == "gil_in_child"]
-        deployment.start("call", "gil_in_child.search", "x")
+        unforked.start("call", "gil_in_child.search", "x")
         wait_until(
             lambda: state_of(client, "gil_in_child") == "busy", 30, lambda: state_of(client, "gil_in_child"), POLL_S
         )
@@ -74,7 +59,7 @@ def test_child_holding_the_gil_does_not_block_its_instance(deployment: Cluster) 
             time.sleep(0.2)  # otherwise three processes would use all of the machine's CPU
         assert state_of(client, "gil_in_child") == "busy"
         assert [instance.peer for instance in client.instances() if instance.server == "gil_in_child"] == [before]
-    [child] = children_of(gil_in_child)
+    [child] = child_pids(gil_in_child)
     gil_in_child.kill()
     wait_until(lambda: not is_alive(child), 60, lambda: "the child has outlived its parent")
 
@@ -122,15 +107,15 @@ def test_holding_the_gil_without_a_child_makes_the_instance_stuck(deployment: Cl
 def test_killed_child_is_replaced(deployment: Cluster) -> None:
     """The child is killed once while idle and once during a call."""
     server = deployment.serve("--name", "killed", script=f"{child_process_servers.__file__}:Offloaded")
-    [first] = children_of(server)
+    [first] = child_pids(server)
     os.kill(first, signal.SIGKILL)
     with Client(deployment.endpoint, timeout=60) as client:
         assert client.call("killed.in_child", b"x").split()[1] == b"1"
         results = client.submit(client.job([b"3"], "killed.naps"))
         wait_until(lambda: state_of(client, "killed") != "idle", 30, lambda: "nothing runs", POLL_S)
-        [second] = children_of(server)
+        [second] = child_pids(server)
         os.kill(second, signal.SIGKILL)
-        assert list(results) == [b"%d" % pid for pid in children_of(server)] != [b"%d" % second]
+        assert list(results) == [b"%d" % pid for pid in child_pids(server)] != [b"%d" % second]
     server.wait_for(f"process {second} was killed by SIGKILL while it ran naps")
 
 
@@ -140,7 +125,7 @@ def test_message_for_a_frozen_child_goes_to_another_child(deployment: Cluster) -
     server = deployment.serve("--name", "stopped", script=f"{child_process_servers.__file__}:Offloaded")
     with Client(deployment.endpoint, timeout=60) as client:
         assert client.call("stopped.overruns", b"0") == b"0"
-        for child in children_of(server):
+        for child in child_pids(server):
             os.kill(child, signal.SIGSTOP)
         assert list(client.map([b"0.0", b"0.00"], "stopped.overruns", ordered=True)) == [b"0.0", b"0.00"]
     server.wait_for("its result is no longer needed")
@@ -174,11 +159,11 @@ def test_child_frozen_during_startup_is_replaced(deployment: Cluster, tmp_path: 
     script = tmp_path / "still.py"
     script.write_text(FREEZING_SERVER.replace("STARTED", str(tmp_path / "started")))
     server = deployment.serve(script=str(script))
-    [first] = children_of(server)
+    [first] = child_pids(server)
     os.kill(first, signal.SIGKILL)
     with Client(deployment.endpoint, timeout=60) as client:
         pid = client.call("still.in_parent", b"x")
-    assert pid == b"%d" % children_of(server)[0]
+    assert pid == b"%d" % child_pids(server)[0]
     assert " was not ready: it took " in server.output
 
 
@@ -208,7 +193,7 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(deployment
     one, two = (os.fsencode(tmp_path / name) for name in ("one", "two"))
     with Client(deployment.endpoint, timeout=60) as client:
         os.unlink(one)
-        [child] = children_of(servers[0])
+        [child] = child_pids(servers[0])
         os.kill(child, signal.SIGKILL)
         assert set(client.map([b""] * 50, "model.whose")) == {two}
         servers[0].wait_for("was not ready: it did not start: FileNotFoundError")
@@ -221,17 +206,20 @@ def test_instance_whose_children_cannot_restart_leaves_work_to_others(deployment
         )
         Path(os.fsdecode(one)).touch()
         os.unlink(two)
-        [child] = children_of(servers[1])
+        [child] = child_pids(servers[1])
         os.kill(child, signal.SIGKILL)
         assert client.call("model.whose", b"") == one
 
 
 @pytest.mark.conformance
-def test_ctrl_c_lets_children_finish_their_messages(deployment: Cluster) -> None:
-    """A terminal sends SIGINT to its foreground process group, which the children are not in."""
-    server = deployment.serve("--name", "left", script=f"{child_process_servers.__file__}:Offloaded")
-    [child] = children_of(server)
-    with Client(deployment.endpoint, timeout=60) as client:
+def test_children_share_the_cores_and_finish_their_messages_on_ctrl_c(unforked: Cluster) -> None:
+    """With up to three children, each child's numeric libraries get a third of the cores. A terminal sends SIGINT to
+    its foreground process group, which the children are not in.
+    """
+    server = unforked.serve("--name", "left", script=f"{child_process_servers.__file__}:Offloaded")
+    [child] = child_pids(server)
+    assert psutil.Process(child).environ()["OMP_NUM_THREADS"] == str(max(1, cores() // 3))
+    with Client(unforked.endpoint, timeout=60) as client:
         results = client.submit(client.job([b"3"], "left.naps"))
         wait_until(lambda: state_of(client, "left") != "idle", 30, lambda: "nothing runs", POLL_S)
         os.killpg(server.pid, signal.SIGINT)
@@ -248,3 +236,19 @@ def test_instance_fails_to_start_if_its_child_cannot(deployment: Cluster) -> Non
         "no_model does not start: its child process did not start: FileNotFoundError: no model here (" in server.output
     )
     assert "child_process_servers.py, line " in server.output
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[Client]:
+    with forking_cluster() as deployment:
+        deployment.serve("--name", "offloaded", script=f"{child_process_servers.__file__}:Offloaded")
+        for _ in range(2):
+            deployment.serve("--name", "parallel", script=f"{child_process_servers.__file__}:Parallel")
+        with Client(deployment.endpoint, timeout=60) as client:
+            yield client
+
+
+@pytest.mark.conformance
+@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
+def test_child_processes_on_processes(client: Client, check: Check) -> None:
+    check(client)

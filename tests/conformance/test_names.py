@@ -17,6 +17,7 @@ from palm.process.options import EXIT_USAGE_ERROR
 from palm.sim.cluster import ServerSpec, SimInstance
 from palm.testing.simulate import Simulation
 from tests.support.cluster import Cluster, Running, cluster, wait_until
+from tests.support.forking_cluster import forking_cluster
 
 EXAMPLES = Path(__file__).parents[2] / "examples"
 SCRIPTS = {"clean": str(EXAMPLES / "text" / "clean.py"), "primes": str(EXAMPLES / "parallel" / "primes.py")}
@@ -156,7 +157,7 @@ def test_name_is_free_after_its_last_instance_leaves(world: World) -> None:
 
 def test_workers_of_the_wrong_kind_are_not_restarted() -> None:
     """The supervisor exits when the first worker is rejected."""
-    with cluster() as started:
+    with forking_cluster() as started:
         started.serve("--name", "same", script=SCRIPTS["clean"])
         supervisor = started.start("run", SCRIPTS["primes"], "--name", "same", "--workers", "2")
         assert supervisor.wait() == EXIT_USAGE_ERROR
