@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import gc
 import os
 import socket
-import threading
+import sys
 from collections.abc import Iterator
 from pathlib import Path
+from subprocess import PIPE
 
 import pytest
 
@@ -15,6 +15,7 @@ from palm import Client
 from palm.errors import RegistryUnavailable
 from palm.net.etcd.settings import EtcdSettings
 from palm.process import endpoints
+from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.cluster import LETTERS, Cluster, cluster
 from tests.support.etcd import NEWEST, etcd, etcd_with_auth, free_ports
@@ -69,21 +70,40 @@ def test_fixed_port_is_rejected_with_several_workers(made: Cluster) -> None:
     assert "--port is for one process" in refused.output
 
 
+CLIENT_PER_REQUEST = """
+import ctypes, gc, os, sys, threading, time
+from pathlib import Path
+from palm import Client
+
+libc, M_ARENA_MAX = ctypes.CDLL(None), -8
+libc.mallopt(M_ARENA_MAX, 1)  # otherwise new threads keep touching new arenas
+
+def memory_after(clients):
+    for _ in range(clients):
+        with Client(sys.argv[-1], timeout=20) as client:
+            assert client.call("left.echo", b"hi") == b"hi"
+        gc.collect()  # garbage that piles up would grow the heap
+    libc.malloc_trim(0)
+    return 1024 * int(Path("/proc/self/smaps_rollup").read_text().split("Anonymous:")[1].split()[0])
+
+memory_bytes, descriptors, threads = memory_after(10), len(os.listdir("/proc/self/fd")), threading.active_count()
+growth = (memory_after(20) - memory_bytes) / 20
+assert growth < 20_000, f"each client leaks {growth} bytes"
+end = time.monotonic() + 30
+while len(os.listdir("/proc/self/fd")) > descriptors or threading.active_count() > threads:
+    assert time.monotonic() < end, "descriptors or threads leak"
+    time.sleep(0.05)  # grpc closes its sockets on a thread of its own
+"""
+
+
 def test_closed_clients_leak_nothing(made: Cluster) -> None:
-    """A web handler may create a client per request, so descriptors, threads and memory must not grow."""
+    """A web handler may create a client per request, so descriptors, threads and memory must not grow.
+
+    The clients run in a small process, because the free memory of a large one would hide a leak.
+    """
     made.serve("--name", "left")
-
-    def after(clients: int) -> tuple[int, int, int]:
-        for _ in range(clients):
-            assert is_served(made, "left")
-        gc.collect()
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
-        return len(os.listdir("/proc/self/fd")), threading.active_count(), pages * os.sysconf("SC_PAGE_SIZE")
-
-    descriptors, threads, memory_bytes = after(50)
-    descriptors_later, threads_later, memory_bytes_later = after(150)
-    assert descriptors_later <= descriptors and threads_later <= threads
-    assert memory_bytes_later < memory_bytes + 150 * 20_000
+    done = forked.run([sys.executable, "-c", CLIENT_PER_REQUEST, made.endpoint], stderr=PIPE, text=True, timeout=120)
+    assert done.returncode == 0, done.stderr
 
 
 @in_loop
