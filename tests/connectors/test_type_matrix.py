@@ -19,7 +19,7 @@ import psycopg
 import pyarrow
 import pyarrow.parquet
 import pytest
-from hypothesis import HealthCheck, Phase, example, given, seed, settings
+from hypothesis import HealthCheck, Phase, given, seed, settings
 from hypothesis import strategies as st
 from psycopg.rows import dict_row
 from psycopg.types.json import Jsonb
@@ -90,6 +90,21 @@ TEXT_COLUMNS = {
 """The columns that each sink stores in the form that the manual's table gives, because it lacks their type."""
 
 numbers = count()
+
+
+@pytest.fixture(scope="module")
+def tables():
+    """The known traps and some random tables. All tests use the same ones, because generating them is slow."""
+    generated = []
+
+    @seed(1)
+    @settings(max_examples=scaled(4), phases=[Phase.generate], suppress_health_check=list(HealthCheck))
+    @given(TABLES)
+    def generate(table):
+        generated.append(table)
+
+    generate()
+    return [KNOWN_TRAPS, *generated]
 
 
 @pytest.fixture(scope="module")
@@ -178,13 +193,14 @@ def parse(column, stored):
 
 @pytest.mark.parametrize("function", ["unhinted", "mapping", "record", "model"])
 @pytest.mark.parametrize("source", ["list", "csv", "jsonl", "parquet", "sqlite", "postgresql"])
-@seed(1)
-@settings(max_examples=scaled(4), phases=[Phase.explicit, Phase.generate], suppress_health_check=list(HealthCheck))
-@example(table=KNOWN_TRAPS)
-@given(table=TABLES)
 def test_a_value_reaches_every_sink_unchanged_or_fails_with_its_column(
-    source, function, table, client, postgres, tmp_path
+    source, function, tables, client, postgres, tmp_path
 ):
+    for table in tables:
+        check_table(source, function, table, client, postgres, tmp_path)
+
+
+def check_table(source, function, table, client, postgres, tmp_path):
     cells = [(name, value) for name, values in table.items() for value in values if can_store(source, name, value)]
     rows = [{"id": id} | dict.fromkeys(COLUMNS) | {name: value} for id, (name, value) in enumerate(cells)]
     name, is_hinted = f"job_{next(numbers)}", function in ("record", "model")

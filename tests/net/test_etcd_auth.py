@@ -17,6 +17,7 @@ import pytest
 from palm.errors import AuthRefused
 from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Revision
+from tests.support import forked
 from tests.support.aio import in_loop
 from tests.support.etcd import FLAVOURS, Cluster, Flavour, etcd, etcd_with_auth, make_certificates
 
@@ -200,7 +201,7 @@ asyncio.run(main())
 def test_rule_15_failed_handshake_gives_one_error_and_no_stderr(secure: Cluster) -> None:
     """With the wrong CA, the error comes long before the timeout and names the endpoint, cause and fix."""
     assert secure.certificates is not None
-    ran = subprocess.run(
+    ran = forked.run(
         [sys.executable, "-c", _WRONG_CA, secure.endpoints[0], secure.certificates.other_ca],
         capture_output=True,
         text=True,

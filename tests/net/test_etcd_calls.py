@@ -471,16 +471,16 @@ async def test_rule_14_oversized_value_error_names_the_limit(one: Cluster) -> No
 @in_loop
 async def test_full_etcd_rejects_writes_and_names_the_fix() -> None:
     """NOSPACE is a definite error. Reads and renewals keep working."""
-    with etcd(flags=[f"--quota-backend-bytes={16 * 2**20}"]) as cluster:
+    with etcd(flags=[f"--quota-backend-bytes={2 * 2**20}"]) as cluster:
         async with opened(cluster.settings()) as registry:
             lease = await registry.grant(60)
             with pytest.raises(RegistryRefused, match="--quota-backend-bytes"):
-                # etcd updates its size when it commits a batch, 0.1 s late, so more than 16 puts may succeed.
-                for number in range(300):
-                    await registry.put(f"{PREFIX}{number}", b"x" * 1_000_000)
+                # etcd updates its size when it commits a batch, 0.1 s late, so more than 20 puts may succeed.
+                for number in range(3000):
+                    await registry.put(f"{PREFIX}{number}", b"x" * 100_000)
             assert await registry.keep_alive(lease.id) == 60
             assert (await registry.get(PREFIX)).records
-            assert "of 16 MiB" in quota_warning(await registry.usage())
+            assert "of 2 MiB" in quota_warning(await registry.usage())
 
 
 @in_loop

@@ -54,15 +54,24 @@ class Ledger(palm.RegisteredServer):
 
 palm.run_server(Ledger, "ledger")
 """
+SLOW = """
+import time, palm
+
+class Letters(palm.RegisteredServer):
+    def step(self, message):
+        time.sleep(0.05)
+        return message
+"""
 
 
-def test_cluster_is_secured_and_reopened_under_load() -> None:
+def test_cluster_is_secured_and_reopened_under_load(tmp_path: Path) -> None:
     """At-most-once messages keep flowing in order without failures, and `status` reports each state. A server with a
     fixed port gets it back in the end.
     """
     [port] = free_ports(1)
+    (script := tmp_path / "slow.py").write_text(SLOW)
     with cluster() as made:
-        servers = [made.serve(), made.serve("--port", str(port))]
+        servers = [made.serve(script=str(script)), made.serve("--port", str(port), script=str(script))]
         with Client(made.endpoint) as client:
             stop: list[str] = []
 
