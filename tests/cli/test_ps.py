@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 from rich.console import Console
 
+from palm import Client
 from palm.cli.main import main
 from palm.cli.ps import PIPE_WIDTH, format_age, leader_notes, table
 from palm.core.message import Instance, Peer, Pong
@@ -84,11 +85,13 @@ def test_ps_shows_a_busy_and_an_unresponsive_instance() -> None:
         real_cluster.start("call", "busy.nap", "60")
         os.kill(stopped.pid, signal.SIGSTOP)
         try:
-            wait_until(lambda: _state(real_cluster, "busy") == "busy", 20, lambda: "it never was busy")
+            with Client(real_cluster.endpoint) as client:
+                wait_until(lambda: _is_busy(client), 20, lambda: "it never was busy")
             entries = {entry["server"]: entry for entry in json.loads(real_cluster.palm("ps", "--json").stdout)}
             table = real_cluster.palm("ps").stdout.decode()
         finally:
             os.kill(stopped.pid, signal.SIGCONT)
+        assert entries["busy"]["state"] == "busy"
         assert entries["busy"]["in_flight"] == 1 and "in nap for" in entries["busy"]["detail"]
         assert busy.pid == entries["busy"]["pid"]
         # Once its lease expires after a few seconds, it is correctly no longer listed.
@@ -197,9 +200,8 @@ def test_ages_use_the_largest_unit_that_fits() -> None:
     ]
 
 
-def _state(real_cluster: Cluster, server: str) -> str:
-    entries = json.loads(real_cluster.palm("ps", "--json").stdout)
-    return next((str(entry["state"]) for entry in entries if entry["server"] == server), "")
+def _is_busy(client: Client) -> bool:
+    return any(status.state == "busy" for status in client.survey())
 
 
 def test_a_missing_certificate_is_a_one_line_error() -> None:

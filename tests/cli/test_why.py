@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import threading
 import time
-from typing import Any
 
 import pytest
 
@@ -16,13 +15,11 @@ from tests.support.cluster import Cluster, wait_until
 
 def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
     """Covers a missing server, a slow function, a caller that takes no results, and a job that is making progress."""
-    found: dict[str, dict[str, Any]] = {}
 
-    def look() -> bool:
-        for entry in json.loads(letters.palm("why", "--json").stdout):
-            found[entry["route"]] = entry
+    def are_all_listed() -> bool:
+        still_s = {running.job.route: running.job.still_s for running in client.running_jobs()}
         # A job is listed 5 s after it was opened, and counts as stalled 5 s after it began, which is a little later.
-        return len(found) == 4 and all(found[route]["still_s"] > 0 for route in ("letters.doze", "letters.shout"))
+        return len(still_s) == 4 and all(still_s[route] > 0 for route in ("letters.doze", "letters.shout"))
 
     with Client(letters.endpoint, name="nightly") as client:
         slow = client.map([b"60"], "letters.doze")
@@ -30,12 +27,14 @@ def test_why_explains_the_waiting_jobs_of_all_clients(letters: Cluster) -> None:
         waits = [threading.Thread(target=next, args=(one, None), daemon=True) for one in (slow, absent)]
         for thread in waits:
             thread.start()
-        going = client.map(iter(lambda: time.sleep(0.05) or b"x", b""), "letters.echo")
+        going = client.map(iter(lambda: time.sleep(0.2) or b"x", b""), "letters.echo")
         waits.append(threading.Thread(target=list, args=(going,), daemon=True))
         waits[-1].start()
         unread = client.map((b"%d" % number for number in range(100_000)), "letters.shout")
         next(unread)
-        wait_until(look, 30, lambda: f"there are only {found}", every_s=1)
+        wait_until(are_all_listed, 30, lambda: f"there are only {client.running_jobs()}", every_s=1)
+        found = {entry["route"]: entry for entry in json.loads(letters.palm("why", "--json").stdout)}
+        assert len(found) == 4 and all(found[route]["still_s"] > 0 for route in ("letters.doze", "letters.shout"))
         missing = found["elsewhere.echo -> letters.echo"]
         assert missing["waits"] == "no live instance of elsewhere" and missing["client"] == "nightly"
         assert "busy in doze" in found["letters.doze"]["waits"]

@@ -33,18 +33,21 @@ class Keyed(KeyedServer):
 
 @pytest.mark.parametrize("route", [["where.row"], ["where.same", "where.row"], ["keyed.row", "where.row"]])
 def test_rows_know_their_file_and_line_also_when_retried(route, monkeypatch):
+    """The rows span several batches of the source and several chunks of the journal."""
+    monkeypatch.setattr("palm.client.connectors.file_source.BATCH_RECORDS", 16)
+    monkeypatch.setattr("palm.client.durable.commit.CHUNK_MESSAGES", 6)
     with simulate(Where, name="where") as sim:
         sim.serve(Keyed, name="keyed")
         (sim.folder / "a.csv").write_text('file,line,text\na.csv,2,x\n\na.csv,4,"two\nlines"\na.csv,6,x\na.csv,7,x\n')
-        (sim.folder / "b.jsonl").write_text("".join(f'{{"file":"b.jsonl","line":{n}}}\n' for n in range(1, 1201)))
+        (sim.folder / "b.jsonl").write_text("".join(f'{{"file":"b.jsonl","line":{n}}}\n' for n in range(1, 41)))
         client = sim.client()
         monkeypatch.setattr(Where, "is_broken", route == ["where.row"])
-        client.run("job", Files(sim.folder / "*.*"), route)
+        client.run("job", Files(sim.folder / "*.*"), route, window=4)
         Where.is_broken = False
         client.named_jobs.retry("job")
-        run = client.run("job", Files(sim.folder / "*.*"), route)
+        run = client.run("job", Files(sim.folder / "*.*"), route, window=4)
         results = [json.loads(result) for outcome in run.outcomes() for result in outcome.results]
-    assert len(results) == 1204 and all(result[:2] == result[2:] for result in results)
+    assert len(results) == 44 and all(result[:2] == result[2:] for result in results)
 
 
 def test_oversized_record_fails_only_a_function_that_reads_it():

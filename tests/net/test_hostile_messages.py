@@ -153,7 +153,9 @@ def test_two_hundred_thousand_parts_are_dropped_in_slices(
 
     loop = target.runner.get_loop()
     with raw_peer(context, target, peer.encode()) as socket:
-        socket.send_multipart([b""] * parts)
+        for _ in range(parts - 1):  # `send_multipart` would spend most of the test's time on its flags
+            socket.send(b"", zmq.SNDMORE)
+        socket.send(b"")
         socket.send(b"after it")
         loop.call_soon(count_turns_while_it_is_dropped)
         assert target.run_until(lambda: bool(target.server.inbox.received(peer)))

@@ -43,7 +43,8 @@ async def frame_arrives(rate: int = RATE, *, was_fast: bool = False) -> bool:
                 assert await world.run_until(lambda: both_there() or proxy.connections > 1, WAIT_TIMEOUT_S)
 
             def both_there() -> bool:
-                return server.inbox.received()[1:] == client.inbox.received() == [large] * sent
+                there, back = server.inbox.received()[1:], client.inbox.received()
+                return len(there) == len(back) == sent and there == back == [large] * sent
 
             if was_fast:
                 while sent * len(LARGE) < 2 * FAST_BYTES:
