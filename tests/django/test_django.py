@@ -15,7 +15,8 @@ from tests.support.users_project import PYTEST
 
 pytest.importorskip("pytest_django")
 
-PROJECT = Path(__file__).with_name("project")
+HERE = Path(__file__).parent
+PROJECT = HERE / "project"
 EXAMPLE = Path(__file__).parents[2] / "examples/django_shop"
 
 
@@ -30,15 +31,12 @@ def test_example_passes_its_tests() -> None:
     run_pytest(EXAMPLE)
 
 
-def test_bank_example_and_simulated_services_work_under_pytest_django() -> None:
-    more = str(Path(__file__).with_name("simulated_services.py"))
-    run_pytest(EXAMPLE.parent / "testing/django_bank", "-c", "pytest.ini", "bank", more)
-
-
-def test_explore_works_with_the_django_db_mark(postgres_url: str) -> None:
-    url, tests = urlsplit(postgres_url), str(Path(__file__).with_name("marked_tests.py"))
-    options = "-c", "pytest.ini", tests
-    run_pytest(EXAMPLE.parent / "testing/django_bank", *options, PGPORT=str(url.port), PGUSER=str(url.username))
+def test_bank_example_simulated_services_and_the_django_db_mark_work_under_pytest_django(postgres_url: str) -> None:
+    """They share a process, and so the simulator's PostgreSQL server. Only the last file creates a test database."""
+    url, files = urlsplit(postgres_url), ("bank", str(HERE / "simulated_services.py"), str(HERE / "marked_tests.py"))
+    options = "-c", "pytest.ini", "--noconftest", "-p", "given_order", *files
+    variables = {"PGPORT": str(url.port), "PGUSER": str(url.username), "PYTHONPATH": str(HERE)}
+    run_pytest(EXAMPLE.parent / "testing/django_bank", *options, **variables)
 
 
 @pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])
