@@ -14,6 +14,9 @@ from playwright.sync_api import Browser, Page, sync_playwright
 NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
 """The first of these renders the same pages without browser windows, for a third of the CPU time."""
 
+OPTIONS = ["--no-sandbox", "--no-zygote", "--disable-gpu", "--disable-software-rasterizer", "--in-process-gpu"]
+"""The sandbox does not work as root, and the pages are our own. The other options save helper processes."""
+
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
@@ -26,27 +29,17 @@ def browser() -> Iterator[Browser]:
         pytest.skip("no Chromium is installed here; `apt-get install chromium-headless-shell`, or `bash .ci/run`")
     assert program is not None, "no Chromium is installed (apt-get install chromium-headless-shell)"
     with sync_playwright() as playwright:
-        # The sandbox does not work as root, and the pages are our own.
-        browser = playwright.chromium.launch(executable_path=program, args=["--no-sandbox"])
+        browser = playwright.chromium.launch(executable_path=program, args=OPTIONS)
         yield browser
         browser.close()
 
 
 @pytest.fixture(scope="module")
-def shared_tab(browser: Browser) -> Page:
+def tab(browser: Browser) -> Page:
     """A tab that accepts every dialog. It is shared, because each new one starts a renderer process."""
     tab = browser.new_page()
     tab.on("dialog", lambda dialog: dialog.accept())
     return tab
-
-
-@pytest.fixture
-def tab(shared_tab: Page) -> Iterator[Page]:
-    """The shared tab, empty, 1280 by 720 pixels in size and with the light colour scheme."""
-    shared_tab.set_viewport_size({"width": 1280, "height": 720})
-    shared_tab.emulate_media(color_scheme="light")
-    yield shared_tab
-    shared_tab.goto("about:blank")
 
 
 @contextmanager

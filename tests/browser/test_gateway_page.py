@@ -64,13 +64,14 @@ def opened(tab: Page) -> Iterator[Open]:
 
     def open_(url: str, width: int = 1280, scheme: Any = "light") -> Page:
         allowed.append(url)
-        tab.set_viewport_size({"width": width, "height": 900})
+        tab.set_viewport_size({"width": width, "height": 720})
         tab.emulate_media(color_scheme=scheme)
         tab.goto(url)
         return tab
 
     with listening(tab, listeners):
         yield open_
+        tab.goto("about:blank")  # or the page would keep updating itself
     assert wrong == []
 
 
@@ -274,7 +275,7 @@ def test_operator_reads_logs_drains_an_instance_and_cancels_a_job(opened: Open, 
     assert shown.evaluate("window.pwned") is None
 
 
-def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(tab: Page, tmp_path: Path) -> None:
+def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(opened: Open, tmp_path: Path) -> None:
     journal = f"sqlite:///{tmp_path}/journal.db"
     with cluster() as made, Client(made.endpoint, journal=journal) as client:
         made.serve("--journal", journal)
@@ -284,7 +285,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(tab: Page,
         failing, stranded = client.enqueue("letters.fail", MARKUP, id=MARKUP), client.enqueue("mail.send", id="lonely")
         with pytest.raises(HandlerFailed):
             failing.result()
-        tab.goto(gateway(made, "--journal", journal).url)
+        tab = opened(gateway(made, "--journal", journal).url)
         expect(tab.locator("#problems")).to_contain_text("Tasks of mail have no dispatcher", timeout=30_000)
         expect(tab.locator("#named-jobs tbody td")).to_contain_text(["finished", f"nightly {MARKUP}", "3", "2", "1"])
         expect(tab.locator("#tasks")).to_contain_text("0 3 * * * Europe/Madrid")
@@ -305,7 +306,7 @@ def test_page_shows_the_journal_as_text_and_replays_and_cancels_tasks(tab: Page,
         assert stranded.info().is_cancelled and tab.evaluate("window.pwned") is None
 
 
-def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(tab: Page, tmp_path: Path) -> None:
+def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(opened: Open, tmp_path: Path) -> None:
     """A snapshot holds 50 failed tasks, and newer cancelled ones must not take their place."""
     journal = f"sqlite:///{tmp_path}/journal.db"
     with cluster() as made, Client(made.endpoint, journal=journal) as client:
@@ -315,7 +316,7 @@ def test_totals_agree_with_the_lists_and_the_navigation_leads_to_them(tab: Page,
                 task.result()
         for task in client.enqueue_many("letters.echo", ["x"] * 7, delay=3600):
             task.cancel()
-        tab.goto(gateway(made, "--journal", journal).url)
+        tab = opened(gateway(made, "--journal", journal).url)
         link = tab.get_by_role("navigation").get_by_role("link", name="Tasks 93 failed")
         link.click(timeout=30_000)
         expect(tab.locator("#tasks h2")).to_be_in_viewport()
