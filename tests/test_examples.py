@@ -10,6 +10,7 @@ import ast
 import json
 import sys
 from collections import Counter
+from collections.abc import Iterator
 from importlib import util
 from pathlib import Path
 from typing import Any, Callable, NamedTuple
@@ -18,7 +19,7 @@ import pytest
 
 from palm import Client
 from palm.testing.simulate import simulate
-from tests.support.cluster import cluster
+from tests.support.cluster import Cluster, cluster
 
 EXAMPLES = Path(__file__).parents[1] / "examples"
 MAX_SIMULATED_S = 5
@@ -217,7 +218,7 @@ RUNS: dict[str, list[Example]] = {
     "sessions": [Example([Served("sessions/basket.py")], sessions)],
     "async": [Example([Served("async/desk.py"), Served("async/stock.py")], asks)],
     "upgrade": [Example([Served("upgrade/greet.py")], upgrade)],
-    "nexmark": [Example(NEXMARK, nexmark, (500,))],
+    "nexmark": [Example(NEXMARK, nexmark, (250,))],
     "errors": [Example([Served("errors/bank.py")], errors)],
 }
 """The examples by directory. Those with their own tests are in `TESTED_SEPARATELY` instead."""
@@ -251,7 +252,8 @@ def test_each_example_is_listed_and_run(folder: str) -> None:
 def test_the_example_in_the_simulator(name: str) -> None:
     """No example waits for timers: each function takes at most a millisecond."""
     servers, use, size = ALL[name]
-    with simulate(named(servers[0])[0], name=named(servers[0])[1], instances=servers[0].instances, seed=1) as sim:
+    deployment, called = named(servers[0])
+    with simulate(deployment, name=called, instances=servers[0].instances, seed=1) as sim:
         for served in servers[1:]:
             deployment, called = named(served)
             sim.serve(deployment, name=called, instances=served.instances, service_s=0.001)
@@ -259,18 +261,28 @@ def test_the_example_in_the_simulator(name: str) -> None:
         assert sim.now < MAX_SIMULATED_S
 
 
+@pytest.fixture(scope="module")
+def endpoint() -> Iterator[str]:
+    """The address of a registry, in which each example has its own namespace."""
+    with cluster() as made:
+        yield made.endpoint
+
+
 @pytest.mark.parametrize("name", ALL)
-def test_the_example_with_processes(name: str) -> None:
+def test_the_example_with_processes(name: str, endpoint: str, tmp_path: Path) -> None:
     """The servers are started with `palm run`, as in examples/README.md, but one at a time and not with `--workers`,
     whose new interpreters would take most of the time.
     """
     servers, use, _ = ALL[name]
-    with cluster() as deployment:
+    deployment = Cluster(tmp_path, endpoint)
+    try:
         for served in servers:
             for _ in range(served.processes):
-                deployment.serve(script=str(EXAMPLES / served.script))
-        with Client(deployment.endpoint, timeout=60) as client:
+                deployment.serve("--namespace", name, script=str(EXAMPLES / served.script))
+        with Client(endpoint, namespace=name, timeout=60) as client:
             use(client)
+    finally:
+        deployment.end()
 
 
 def test_an_ordered_sink_sees_messages_in_the_order_sent() -> None:

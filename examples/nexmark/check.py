@@ -11,7 +11,6 @@ import sys
 import time
 import uuid
 from collections import Counter, defaultdict
-from dataclasses import asdict
 from typing import Any
 
 from queries import ROUTES, Bid  # type: ignore[import-not-found]  # in this directory
@@ -57,9 +56,9 @@ class Feed:
 
 def serial(query: int, bids: list[Bid]) -> list[Any]:
     if query == 1:
-        return [asdict(bid) | {"price": bid.price * 908 // 1000} for bid in bids]
+        return [vars(bid) | {"price": bid.price * 908 // 1000} for bid in bids]
     if query == 2:
-        return [asdict(bid) for bid in bids if bid.auction % 7 == 0]
+        return [vars(bid) for bid in bids if bid.auction % 7 == 0]
     windows: dict[float, list[Bid]] = defaultdict(list)
     for bid in bids:
         for start in [bid.at // 2 * 2 - back for back in range(0, 10, 2)] if query == 5 else [bid.at // 10 * 10]:
