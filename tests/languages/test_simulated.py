@@ -72,14 +72,17 @@ def test_functions_behave_as_on_real_processes(
         assert "odd is closed" in capfd.readouterr().err
 
 
+@pytest.mark.parametrize("programs", ["java"], indirect=True)
 def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[str]]) -> None:
-    """This covers failing parts, joined branches, and a reduction with a message that cannot be added."""
+    """This covers failing parts, joined branches, and a reduction with a message that cannot be added.
+
+    test_servers.py checks the same for JavaScript, on real processes.
+    """
     with simulate(simulated(programs["odd"]), name="odd", seed=7) as sim:
         for name in KINDS:
             sim.serve(simulated(programs[name]), name=name)
         client = sim.client(timeout=60)
-        gathered = client.call("parts.letters", b"a b!").decode()
-        assert gathered.startswith("a-b(3 ") and gathered.endswith(("IllegalArgumentException)", "RangeError)"))
+        assert client.call("parts.letters", b"a b!") == b"a-b(3 java.lang.IllegalArgumentException)"
         route = ["fork.sides", {"left": ["odd.echo"], "right": ["odd.words"]}, "meet.show", "total.add"]
         job = client.job([b"two boats", b"tar", b" ", b"t!"], route, errors="yield")
         error, *results = sorted(client.submit(job), key=lambda one: isinstance(one, bytes))
