@@ -10,6 +10,7 @@ import sys
 import tokenize
 from functools import cache
 from io import StringIO
+from itertools import chain
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -257,9 +258,11 @@ def strings_in(source: str) -> str:
 
 
 def is_in_a_string(fragment: str, sources: list[str]) -> bool:
-    """Return whether a module has `fragment` in a string. Only the modules that have all of its words are parsed."""
-    words = re.findall(r"\w+", fragment)
-    return any(all(word in source for word in words) and fragment in strings_in(source) for source in sources)
+    """Return whether a module has `fragment` in a string. Parsing is slow, so the likeliest modules come first."""
+    words = sorted(re.findall(r"\w+", fragment), key=len, reverse=True)
+    verbatim = (source for source in sources if fragment in source)
+    wrapped = (source for source in sources if all(word in source for word in words))
+    return any(fragment in strings_in(source) for source in chain(verbatim, wrapped))
 
 
 def test_troubleshooting_quotes_messages_that_exist() -> None:

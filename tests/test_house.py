@@ -23,7 +23,7 @@ SANS_IO_PACKAGES = ("core", "ports", "runtime")
 # Local paths and package registry hosts both tie a file to one machine.
 MACHINE_PATH = re.compile(r"(?<![\w.])/(?:work|opt(?!/homebrew)|tmp|root|home)/\w")
 PACKAGE_HOST = re.compile(
-    r"\b(?:pypi\.(?:org|io)|pythonhosted\.(?:org)|crates\.(?:io)|npmjs\.(?:org|com)|proxy\.golang\.(?:org)"
+    r"(?:pypi\.(?:org|io)|pythonhosted\.(?:org)|crates\.(?:io)|npmjs\.(?:org|com)|proxy\.golang\.(?:org)"
     r"|maven\.(?:apache\.)?(?:org)|deb\.debian\.(?:org))"
 )
 GENERATED_FOLDER = re.compile(r"\..*|__pycache__|build|dist|found|.*\.egg-info")
@@ -58,8 +58,11 @@ def written_by_hand(path: Path) -> bool:
     return not path.name.endswith("_pb2.py")
 
 
-def matching_lines(pattern: re.Pattern[str], paths: Iterable[Path]) -> list[str]:
-    """Return `file:line: text` for each line that matches `pattern`, skipping binary files."""
+def matching_lines(pattern: re.Pattern[str], paths: Iterable[Path], containing: str = "") -> list[str]:
+    """Return `file:line: text` for each line that matches `pattern`, skipping binary files.
+
+    `containing` is a text that every match contains. Looking for it first is much faster than the pattern alone.
+    """
     found = []
     for path in paths:
         try:
@@ -67,7 +70,7 @@ def matching_lines(pattern: re.Pattern[str], paths: Iterable[Path]) -> list[str]
         except UnicodeDecodeError:
             continue
         for number, line in enumerate(text.splitlines(), start=1):
-            if pattern.search(line):
+            if containing in line and pattern.search(line):
                 found.append(f"{path.relative_to(ROOT)}:{number}: {line.strip()}")
     return found
 
@@ -147,14 +150,14 @@ def test_modules_begin_with_a_docstring() -> None:
 
 def test_files_hold_no_machine_path_and_no_package_host() -> None:
     paths = [path for path in own_files() if path.name != "LICENSE"]
-    assert matching_lines(MACHINE_PATH, paths) + matching_lines(PACKAGE_HOST, paths) == []
+    assert matching_lines(MACHINE_PATH, paths, "/") + matching_lines(PACKAGE_HOST, paths) == []
 
 
 def test_nothing_advises_installing_palm_by_name() -> None:
     """PALM is not in a package registry, where its name would install something else, or nothing."""
     for name in ("palm", "-U palm-cluster", "'palm-cluster[gateway]'"):
         assert INSTALL_BY_NAME.search(f"pip install {name}")
-    assert matching_lines(INSTALL_BY_NAME, own_files()) == []
+    assert matching_lines(INSTALL_BY_NAME, own_files(), "palm") == []
 
 
 def test_every_referenced_page_exists() -> None:
@@ -162,7 +165,7 @@ def test_every_referenced_page_exists() -> None:
     pages = [f"/{path.relative_to(ROOT)}" for path in own_files() if path.suffix == ".md"]
     missing = [
         f"{match_line}: {page}"
-        for match_line in matching_lines(PAGE, own_files())
+        for match_line in matching_lines(PAGE, own_files(), ".md")
         for page in PAGE.findall(match_line.split(": ", 1)[1])
         if not any(existing.endswith(f"/{page}") for existing in pages)
     ]
