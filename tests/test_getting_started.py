@@ -17,6 +17,8 @@ import pytest
 from palm.process.palm_command import environment
 from tests.support import forked
 from tests.support.cluster import Cluster, Running, cluster, wait_until
+from tests.support.forking_cluster import forking_cluster
+from tests.support.users_project import PYTEST
 
 PAGE = Path(__file__).parents[1] / "docs" / "getting-started.md"
 BLOCKS = re.findall(r"^```(\w+)\n(.*?)^```", PAGE.read_text(encoding="utf-8"), re.DOTALL | re.MULTILINE)
@@ -43,7 +45,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def running() -> Iterator[Cluster]:
-    with cluster() as deployment:
+    with forking_cluster() as deployment:
         yield deployment
 
 
@@ -62,7 +64,7 @@ def serve(running: Cluster, folder: Path, command: str, instances: int) -> Runni
 
 def start(command: str, folder: Path, running: Cluster) -> subprocess.Popen[str]:
     program, *arguments = shlex.split(command)
-    module = [] if program == "python" else ["-m", program]
+    module = {"python": [], "pytest": ["-c", PYTEST]}.get(program, ["-m", program])
     return forked.Popen(
         [sys.executable, *module, *arguments],
         cwd=folder,

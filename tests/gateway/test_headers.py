@@ -21,7 +21,8 @@ from tests.gateway.conftest import Served, gateway
 from tests.gateway.test_grpc import message, stub
 from tests.gateway.test_stream import WebSocketClient
 from tests.support.aio import in_loop
-from tests.support.cluster import Running, cluster
+from tests.support.cluster import Running
+from tests.support.forking_cluster import forking_cluster
 
 TRACED = f"{Path(__file__).with_name('traced.py')}:Traced"
 TRACE, PARENT = "ab" * 16, "cd" * 8
@@ -30,7 +31,7 @@ TRACE, PARENT = "ab" * 16, "cd" * 8
 @pytest.fixture
 def traced(monkeypatch: pytest.MonkeyPatch) -> Iterator[tuple[Served, Running]]:
     monkeypatch.setenv("OTEL_TRACES_EXPORTER", "console")
-    with cluster() as made:
+    with forking_cluster() as made:
         server = made.serve(script=TRACED)
         yield gateway(made, "--forward-header", "X-User", "--otel", "--grpc-port", "0"), server
 

@@ -122,7 +122,7 @@ async def test_job_accepts_lines_or_a_json_array(served: Served) -> None:
 @in_loop
 async def test_stream_sends_results_while_the_function_runs(served: Served) -> None:
     """The function waits after each result until the client has it. This holds for JSON lines and for plain text."""
-    chat = served.cluster.serve(script=CHAT)
+    chat = served.cluster.serve("--functions", "answer", script=CHAT)
     async with session() as http, AsyncClient(served.cluster.endpoint) as client:
 
         async def acknowledge(text: bytes) -> bytes:

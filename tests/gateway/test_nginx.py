@@ -48,7 +48,7 @@ class Proxies(NamedTuple):
 def proxies(served: Served, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Proxies]:
     """One nginx with a port for each configuration. The shipped one also lists a gateway that is down."""
     folder = tmp_path_factory.mktemp("nginx")
-    served.cluster.serve(script=CHAT)
+    served.cluster.serve("--functions", "answer", script=CHAT)
     certificates = make_certificates(folder)
     ports = {kind: free_port() for kind in (*DIRECTIVES, "shipped")}
     servers = [plain_server(ports[kind], served.url, directives) for kind, directives in DIRECTIVES.items()]

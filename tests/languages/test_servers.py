@@ -33,7 +33,9 @@ from tests.conformance.test_child_processes_real import state_of
 from tests.conformance.test_stores_real import replica_set
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
+from tests.support import forked
 from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wait_gone, wait_until
+from tests.support.forking_cluster import forking_cluster
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -80,7 +82,7 @@ class Served(NamedTuple):
 @pytest.fixture(scope="module")
 def served(language: Language, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
     folder = tmp_path_factory.mktemp("db")
-    with cluster() as made:
+    with forking_cluster() if language.process == "python" else cluster() as made:
         odd = made.start("run", language.odd, "--info", "--db", str(folder / "kept"))
         others = [made.start("run", language.odd, "--info", "--name", "other") for _ in range(2)]
         for running in (odd, *others):
@@ -370,7 +372,7 @@ def test_small_results_are_read_in_bulk(language: Language) -> None:
         adapter = PythonAdapter((duty, logging.WARNING, None))
         connection = adapter.connect()
         # The child kills its process group when the connection closes, so it must not share the test runner's group.
-        process: Process = subprocess.Popen(
+        process: Process = forked.Popen(
             [sys.executable, "-c", PYTHON, *connection.arguments], pass_fds=connection.pass_fds, start_new_session=True
         )
     else:
