@@ -84,7 +84,8 @@ def run_template(requests: socket.socket) -> list[str]:
 def main() -> None:
     del sys.path[0]
     words = [*PALM, *sys.argv[1:]]
-    while sys.platform == "linux" and words[:4] == PALM:  # a worker needs a template of its own
+    can_adopt = hasattr(ctypes.CDLL(None), "prctl")  # not on macOS, or in its imitation by tests/support/mac
+    while can_adopt and words[:4] == PALM:  # a worker needs a template of its own
         Popen.template, requests = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():
             requests.close()
