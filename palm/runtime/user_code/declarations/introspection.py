@@ -111,8 +111,12 @@ def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
 def _held_by(wrapper: object) -> list[object]:
     """Return the objects that a function or another callable holds, directly or in a container."""
     if type(wrapper) is FunctionType:
-        held = [*gc.get_referents(*wrapper.__closure__ or ()), wrapper.__defaults__, wrapper.__kwdefaults__]
-        held.append(vars(wrapper))
+        held = [
+            *gc.get_referents(*wrapper.__closure__ or ()),
+            wrapper.__defaults__,
+            wrapper.__kwdefaults__,
+            vars(wrapper),
+        ]
     else:
         held = gc.get_referents(wrapper)
     return held + gc.get_referents(*(value for value in held if type(value) in (dict, list, tuple)))
