@@ -288,12 +288,12 @@ def test_shrinking_keeps_a_surviving_instance() -> None:
 
 def test_failure_that_does_not_reproduce_is_an_error(tmp_path: Path) -> None:
     """The error suggests `--guard`, and no file is written."""
-    (tmp_path / "twelve.yaml").write_text(TWELVE_FAULTS.replace("count: 300", "count: 50"))
     (tmp_path / "examples").symlink_to(ROOT / "examples")
-    with planted("only-twice"):
-        broken = run(load(tmp_path / "twelve.yaml"), 5)
-    with pytest.raises(HarnessError, match="exactly-once of main did not fail again with seed 5: .*--guard"):
-        find(tmp_path / "twelve.yaml", broken, jobs=1, seconds=60)
+    file, text = tmp_path / "few.yaml", FEW.replace("count: 100", "count: 5")
+    broken = run(parse(text.replace("45/s", "1000/s"), str(file)), 5)
+    file.write_text(text.replace("45/s", "1/s"))
+    with pytest.raises(HarnessError, match="goodput of main did not fail again with seed 5: .*--guard"):
+        find(file, broken, jobs=1, seconds=60)
     assert not (tmp_path / "found").exists()
 
 

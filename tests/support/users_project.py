@@ -18,7 +18,8 @@ PLUGIN = "palm" if any(entry.name == "palm" for entry in entry_points(group="pyt
 
 PYTEST_VARIABLES = {
     "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
-    "PYTEST_ADDOPTS": f"-p {PLUGIN} -p no:cacheprovider -W ignore::pytest.PytestAssertRewriteWarning",
+    "PYTEST_ADDOPTS": f"-p {PLUGIN} -p no:cacheprovider -W ignore::pytest.PytestAssertRewriteWarning"
+    " -p no:unraisableexception",  # it collects garbage five times at exit
 }
 
 PYTEST = f"""

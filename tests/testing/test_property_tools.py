@@ -214,17 +214,13 @@ def test_plugin_imports_nothing_heavy(tmp_path: Path) -> None:
     (tmp_path / "test_other.py").write_text("import sys\ndef test_it():\n    print('LOADED', *sorted(sys.modules))\n")
     env = {**os.environ, "PYTHONPATH": str(ROOT), "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
     command = [sys.executable, "-m", "pytest", "-s", "-p", "no:cacheprovider", "test_other.py"]
-
-    def loaded(*options: str) -> set[str]:
-        done = subprocess.run([*command, *options], cwd=tmp_path, env=env, capture_output=True, text=True, check=True)
-        return set(done.stdout.partition("LOADED")[2].split("\n")[0].split())
-
     # Load the plugin by name, as its entry point would, however PALM was installed here.
-    more = loaded("-p", "palm.pytest_plugin") - loaded()
-    assert {name for name in more if name.startswith("palm")} == {"palm", "palm.pytest_plugin"}
-    assert (
-        not {"asyncio", "google.protobuf", "greenlet", "grpc", "hypothesis", "msgspec", "simpy", "yaml", "zmq"} & more
-    )
+    command += ["-p", "palm.pytest_plugin"]
+    done = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=True)
+    loaded = set(done.stdout.partition("LOADED")[2].split("\n")[0].split())
+    assert {name for name in loaded if name.startswith("palm")} == {"palm", "palm.pytest_plugin"}
+    heavy = {"asyncio", "google.protobuf", "greenlet", "grpc", "hypothesis", "msgspec", "simpy", "yaml", "zmq"}
+    assert not heavy & loaded
 
 
 @given(

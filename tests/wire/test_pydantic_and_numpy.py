@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 import math
-import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Annotated, Any
@@ -21,6 +20,7 @@ import palm
 from palm import HandlerFailed, RegisteredServer
 from palm.testing import simulate
 from palm.wire.payloads import BadPayload, codec_of, encode_value
+from tests.support import forked
 
 
 def test_bools_and_numpy_scalars_encode_as_numbers() -> None:
@@ -173,6 +173,7 @@ def test_models_and_arrays_encode_without_a_hint() -> None:
 def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
     """The simulator substitutes its own date types, and pydantic builds a table by type on first use."""
     code = (
+        "import sys; assert 'pydantic' not in sys.modules\n"
         "import datetime, pydantic\n"
         "from palm.sim.user_code import sandbox\n"
         "from palm.wire.payloads import codec_of\n"
@@ -184,5 +185,5 @@ def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
         "    assert codec.encode(codec.decode(payload)) == payload\n"
     )
     code += "simulated(); real()" if first == "simulated" else "real(); simulated()"
-    ended = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+    ended = forked.run([sys.executable, "-c", code], capture_output=True, text=True)
     assert ended.returncode == 0, ended.stderr
