@@ -167,21 +167,20 @@ class ModuleScan:
 
 
 _scan = ModuleScan()
-"""Tracks the loaded modules for `related_modules`. Later scans skip the modules that an earlier scan classified as
-library code.
-"""
+_user_modules: set[str] = set()
+"""The names of the modules that the user wrote. Each module is classified once, because there may be thousands."""
 
 
 def related_modules(modules: Iterable[ModuleType]) -> list[ModuleType]:
     """Return the given modules, the other loaded modules of their packages, and all loaded modules that the user
     wrote.
     """
-    names = _scan.new_names()
-    for name in list(names):
+    for name in _scan.new_names():
+        _scan.known.add(name)
         module = sys.modules.get(name)
-        if not isinstance(module, ModuleType) or not is_user_file(getattr(module, "__file__", None) or "<none>"):
-            names.remove(name)
-            _scan.known.add(name)
+        if isinstance(module, ModuleType) and is_user_file(getattr(module, "__file__", None) or "<none>"):
+            _user_modules.add(name)
+    names = set(_user_modules)
     if packages := {module.__name__.partition(".")[0] for module in modules if module.__name__ not in names}:
         names.update(name for name in list(sys.modules) if name.partition(".")[0] in packages)
     return [module for name in sorted(names) if isinstance(module := sys.modules.get(name), ModuleType)]
