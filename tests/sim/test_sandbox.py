@@ -5,6 +5,7 @@ from __future__ import annotations
 import _thread
 import asyncio
 import copy
+import cProfile
 import datetime
 import multiprocessing
 import os
@@ -25,7 +26,6 @@ import uuid
 from collections.abc import Callable
 from concurrent.futures import Future
 from pathlib import Path
-from timeit import timeit
 from typing import Any, Iterable, get_args
 
 import grpc
@@ -477,13 +477,12 @@ def test_outermost_exit_restores_the_originals() -> None:
 
 
 def test_entering_and_leaving_is_cheap() -> None:
-    """Both together take under two microseconds."""
-
-    def both() -> None:
+    """Neither calls another function, since the simulator does both for every message."""
+    profile = cProfile.Profile()
+    with sandbox.installed(), profile:
         sandbox.enter(sandbox.enter(None))
-
-    with sandbox.installed():
-        assert min(timeit(both, number=1000) for _ in range(20)) / 1000 < 2e-6, sys.version
+    [entered] = [entry for entry in profile.getstats() if entry.code is sandbox.enter.__code__]
+    assert entered.callcount == 2 and not entered.calls
 
 
 def test_simulated_date_class_equals_the_real_one_in_dicts_and_hints() -> None:
