@@ -23,7 +23,7 @@ from palm.real.config import ProcessConfig
 from palm.real.faults import Faults
 from palm.real.host import RealHost
 from palm.real.keys import PresetKeys
-from palm.real.outbox import FLUSH_INTERVAL_S, TRIGGER_FLUSH_INTERVAL_S, Outbox, registration_of
+from palm.real.outbox import FLUSH_DELAY_S, IDLE_FLUSH_INTERVAL_S, TRIGGER_FLUSH_DELAY_S, Outbox, registration_of
 from palm.real.shim import ShimRegistry, ShimTransport
 from palm.runtime.driver import Instrument
 from palm.runtime.registry.directory import Directory
@@ -56,6 +56,11 @@ class Agent:
         self._machines: dict[Peer, str] = {}
         self._registries: list[ShimRegistry] = []
         self._first_seen: dict[str, int] = {}
+        self._loop = asyncio.get_running_loop()
+        has_triggers = any(isinstance(step.trigger, When) for step in scenario.script)
+        self._flush_delay_s = TRIGGER_FLUSH_DELAY_S if has_triggers else FLUSH_DELAY_S
+        self._is_flush_due = False
+        self.outbox.listeners.append(lambda entry: self._flush_soon())
 
     def host(self, peer: Peer, *, name: str = "", port: int = 0) -> RealHost:
         """Create a `RealHost`, which provides the network, clock and threads. `name` identifies the client if the
@@ -103,13 +108,14 @@ class Agent:
         return registry
 
     def _on_watch_events(self, changes: tuple[WatchEvent, ...]) -> None:
-        now, config = self.clock.now, self.config
+        config = self.config
         seen = {
-            registration_of(event): now
+            registration_of(event): self.clock.now
             for event in changes
             if event.kind is ChangeKind.PUT and event.record.version == 1
         }
         self._first_seen = seen | self._first_seen
+        self._flush_soon()
         if config.server:
             self.outbox.add(EntryKind.WATCH_EVENT, server=config.server, instance=config.name, detail=str(len(changes)))
 
@@ -131,7 +137,7 @@ class Agent:
         closes. The coroutine `begin` is started when the runner sends the start command.
         """
         tasks = BackgroundTasks(self._report_failure)
-        flusher = asyncio.create_task(self._flush())
+        tasks.add(asyncio.create_task(self._flush_while_idle()))
         if self._tape is not None:
             self._tape.start()
         self.channel.send(ready=True)
@@ -142,7 +148,7 @@ class Agent:
                     tasks.add(asyncio.create_task(begin))
                 else:
                     execute_command(command, argument)
-        flusher.cancel()
+            self.flush()
         if self._tape is not None:
             self._tape.close()
 
@@ -150,14 +156,20 @@ class Agent:
         """Tell the scenario runner about an internal error in PALM, which invalidates the test run."""
         self.channel.send(failed=f"{self.config.name}: {type(error).__name__}: {error}")
 
-    async def _flush(self) -> None:
-        has_triggers = any(isinstance(step.trigger, When) for step in self.scenario.script)
+    def _flush_soon(self) -> None:
+        """Schedule a flush, unless one is already due. This method is thread-safe."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._loop.call_soon_threadsafe(self._loop.call_later, self._flush_delay_s, self.flush)
+
+    async def _flush_while_idle(self) -> None:
         while True:
-            await asyncio.sleep(TRIGGER_FLUSH_INTERVAL_S if has_triggers else FLUSH_INTERVAL_S)
+            await asyncio.sleep(IDLE_FLUSH_INTERVAL_S)
             self.flush()
 
     def flush(self) -> None:
         """Send the scenario runner all events and state changes that have not yet been reported."""
+        self._is_flush_due = False
         self.outbox.flush(
             first_seen=self._first_seen,
             views=[{server: sorted(table) for server, table in item.view.items()} for item in self.directories],

@@ -8,9 +8,10 @@ from palm.real.channel import Channel
 from palm.sim.kernel import Clock
 from palm.sim.recorder import Recorder
 
-FLUSH_INTERVAL_S, TRIGGER_FLUSH_INTERVAL_S = 0.05, 0.01
-"""The interval in seconds at which log entries are sent to the scenario runner. The shorter one applies if a step of
-the script waits for an event. It costs about a fifth more CPU time.
+FLUSH_DELAY_S, TRIGGER_FLUSH_DELAY_S, IDLE_FLUSH_INTERVAL_S = 0.05, 0.01, 0.5
+"""How long a log entry waits for others before it is sent to the scenario runner. The shorter delay applies if a step
+of the script waits for an event. A process without new entries reports its state less often, because waking up for
+nothing would triple its CPU time.
 
 A server that is killed can lose the entries that it has not sent yet. Losing a server's entries does not affect the
 scenario's checks. The checks rely on the clients' entries, and clients are never killed.
