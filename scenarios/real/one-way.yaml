@@ -19,8 +19,10 @@ load:
   - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 200, file: examples/text/harbour.txt}, rate: 25/s, deadline: 40s}
 script:
   - {id: doubled, at: 500ms, do: twice, link: "edge <-> one", chance: 30%, for: 6s}
-  - {id: one-way, at: 1s, do: cut, link: "one -> two", for: 3s}
-  - {id: isolate, at: 2s, do: cut, link: "three <-> registry", for: 7s}
+  - {id: one-way, when: {event: handling, server: count, nth: 25}, do: cut, link: "one -> two", for: 3s}
+  # The first stage may avoid the silent host from the start. This step ensures that some messages are lost.
+  - {id: both, after: {step: one-way, plus: 0s}, do: cut, link: "one -> three", for: 1s}
+  - {id: isolate, after: {step: one-way, plus: 1s}, do: cut, link: "three <-> registry", for: 7s}
 expect:
   eventually:
     - {check: registered, servers: [clean, count], within: 15s, after: isolate}
