@@ -11,6 +11,7 @@ from palm.real.run import run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import parse
 from tests.support.containers import etcd_image
+from tests.support.real_runs import COMMAND, cheap_processes
 
 pytestmark = pytest.mark.containers
 
@@ -23,6 +24,9 @@ def test_scenario_passes_while_etcd_containers_are_killed_and_paused(
     """The faults are a dead leader and a lost quorum. Every fault has an effect, and no container is left."""
     monkeypatch.setenv(IMAGE_VARIABLE, etcd_image())
     scenario = parse(SCENARIO.read_text(), str(SCENARIO))
-    result = run_real(scenario, str(SCENARIO), 7, make_etcd=lambda folder, count: etcd_in_containers(count))
+    with cheap_processes():
+        result = run_real(
+            scenario, str(SCENARIO), 7, command=COMMAND, make_etcd=lambda folder, count: etcd_in_containers(count)
+        )
     assert [check for check in result.checks if check.verdict is not Verdict.HOLDS] == []
     assert result.ledger.delivered == 300 and result.ledger.adds_up

@@ -11,6 +11,7 @@ from palm.observe.record import read
 from palm.real.run import run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import load, parse
+from tests.support.real_runs import COMMAND, cheap_processes
 
 pytestmark = pytest.mark.conformance
 
@@ -49,7 +50,8 @@ def test_calibration_recovers_the_configured_times(tmp_path: Path) -> None:
     (tmp_path / "work.py").write_text(SERVER)
     path, recording = tmp_path / "recorded.yaml", tmp_path / "run.jsonl"
     path.write_text(SCENARIO.replace("COUNT", str(COUNT)))
-    result = run_real(load(path), str(path), 1, record=str(recording))
+    with cheap_processes():
+        result = run_real(load(path), str(path), 1, command=COMMAND, record=str(recording))
     assert result.verdict is Verdict.HOLDS
     with open(recording, "rb") as lines:
         found = calibrate(read({"run.jsonl": lines}))

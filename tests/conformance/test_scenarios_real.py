@@ -5,23 +5,19 @@ The simulated runs are in `tests/scenarios`.
 
 from __future__ import annotations
 
-import subprocess
-import sys
-import threading
+import re
+import shutil
 from collections.abc import Iterator
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from palm.errors import HarnessError
-from palm.net.children import fork_server
 from palm.real.run import RealResult, run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import load
-from tests.support import forked
-from tests.support.etcd import GO_SETTINGS
+from tests.support.real_runs import COMMAND, cheap_processes
 
 pytestmark = pytest.mark.conformance
 
@@ -40,10 +36,11 @@ LONG = ("worker-crash", "worker-frozen", "leader-crash", "no-registry", "under-l
 """Run only by `nox -s whole`. In CI, tests/client/test_faults.py, tests/hosts and tests/process/test_secure.py cover
 the same faults on real processes.
 """
+LIGHTER = ("connections", "one-way", "processes")
+"""Run with fewer messages, because their faults affect any message that is in flight."""
 
 MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
-COMMAND = [sys.executable, "-m", "tests.support.planted_process"]
 
 
 def failed_checks(result: RealResult) -> list[str]:
@@ -60,48 +57,38 @@ def with_bug(name: str) -> list[str]:
     return [*COMMAND, name]
 
 
-def edited_copy(path: Path, folder: Path, old: str, new: str) -> Path:
-    """Return a copy of the scenario file with `old` replaced by `new`."""
+def lighter_copy(path: Path, folder: Path, old: str = "", new: str = "") -> Path:
+    """Return a copy of the scenario file that sends a quarter of the messages in the same time, with `old` replaced by
+    `new`.
+    """
     text = path.read_text()
     assert old in text
-    folder.mkdir()
+    shutil.copytree(path.parent, folder, ignore=shutil.ignore_patterns("__pycache__"))
     (folder / "examples").symlink_to(ROOT / "examples")
     copy = folder / path.name
-    copy.write_text(text.replace(old, new))
+    copy.write_text(
+        re.sub(r"(count|rate|nth): (\d+)", lambda key: f"{key[1]}: {int(key[2]) // 4}", text.replace(old, new))
+    )
     return copy
 
 
 @pytest.fixture(scope="module")
-def cheap_processes() -> Iterator[None]:
-    """Start `COMMAND` in a fork of a process that has imported the simulator, and let etcd use less CPU time. The runs
-    in tests/real start new interpreters.
-    """
-    lock = threading.Lock()  # `forked` is not thread-safe
-
-    def popen(command, **options):
-        if command[: len(COMMAND)] != COMMAND:
-            return subprocess.Popen(command, **options)
-        with lock:
-            return forked.Popen(command, **options)
-
-    with pytest.MonkeyPatch.context() as patch:
-        for name, value in GO_SETTINGS.items():
-            patch.setenv(name, value)
-        patch.setattr(fork_server, "subprocess", SimpleNamespace(Popen=popen, DEVNULL=subprocess.DEVNULL))
-        yield
+def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
+    folder = tmp_path_factory.mktemp("lighter")
+    return FILES | {name: lighter_copy(FILES[name], folder / name) for name in LIGHTER}
 
 
 @pytest.fixture(scope="module")
-def real(cheap_processes: None, tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
+def real(files: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, Future[RealResult]]]:
     """Start this file's real runs, except the long ones, a few at a time. Yield their futures by name."""
     one_way = FOLDER / "one-way.yaml"
     folder = tmp_path_factory.mktemp("changed")
     # One run gets shorter limits, because it is expected to time out. The other duplicates every answer.
-    short = edited_copy(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
-    twice = edited_copy(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
-    with ThreadPoolExecutor(MAX_CONCURRENT_RUNS) as pool:
-        files = {name: path for name, path in FILES.items() if name not in LONG}
-        runs = {name: pool.submit(run_by_itself, path) for name, path in {**files, "revoked": REVOKED}.items()}
+    short = lighter_copy(one_way, folder / "short", "limit: 60s, settle: 30s", "limit: 14s, settle: 4s")
+    twice = lighter_copy(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
+    with cheap_processes(), ThreadPoolExecutor(MAX_CONCURRENT_RUNS) as pool:
+        runs = {name: pool.submit(run_by_itself, path) for name, path in files.items() if name not in LONG}
+        runs["revoked"] = pool.submit(run_by_itself, lighter_copy(REVOKED, folder / "revoked"))
         runs["no retries"] = pool.submit(run_real, load(short), str(short), 7, command=with_bug("no-retry"))
         runs["no memory"] = pool.submit(
             run_real, load(twice), str(twice), 7, command=with_bug("no-dedup-at-the-client")
@@ -112,11 +99,13 @@ def real(cheap_processes: None, tmp_path_factory: pytest.TempPathFactory) -> Ite
 
 
 @pytest.mark.parametrize("name", [pytest.param(name, marks=[pytest.mark.long] * (name in LONG)) for name in FILES])
-def test_scenario_passes_on_real_processes(name: str, real: dict[str, Future[RealResult]]) -> None:
+def test_scenario_passes_on_real_processes(
+    name: str, files: dict[str, Path], real: dict[str, Future[RealResult]]
+) -> None:
     """No check is skipped, and the ledger is exact."""
-    result = real[name].result() if name in real else run_by_itself(FILES[name])
+    result = real[name].result() if name in real else run_by_itself(files[name])
     assert failed_checks(result) == [] and result.skipped == () and result.unsupported == ()
-    count = sum(job.messages.count for job in load(FILES[name]).load)
+    count = sum(job.messages.count for job in load(files[name]).load)
     assert result.ledger.adds_up and result.ledger.delivered == result.ledger.sent == count
 
 

@@ -13,6 +13,7 @@ from palm.real.run import run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run as run_simulated
 from palm.scenario.scenario import load
+from tests.support.real_runs import COMMAND, cheap_processes
 
 STOCK = """
 import sqlite3
@@ -49,7 +50,9 @@ def test_object_from_init_is_usable_in_functions_in_both_worlds(tmp_path: Path) 
     (tmp_path / "stock.py").write_text(STOCK)
     file = tmp_path / "stock.yaml"
     file.write_text(SCENARIO)
-    for result in (run_simulated(load(file), 7), run_real(load(file), str(file), 7)):
+    with cheap_processes():
+        real = run_real(load(file), str(file), 7, command=COMMAND)
+    for result in (run_simulated(load(file), 7), real):
         assert result.verdict is Verdict.HOLDS and result.ledger.delivered == 20
 
 
