@@ -7,6 +7,7 @@ import os
 import subprocess
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -108,7 +109,8 @@ class Cluster:
         return entries
 
     def _all_serve(self) -> bool:
-        if len(self._keys("instances")) < len(SERVING) * len(PORTS) or not self._keys("leaders"):
+        counts = self._count_keys()
+        if counts["instances"] < len(SERVING) * len(PORTS) or not counts["leaders"]:
             return False  # reading the registry is much cheaper than `palm ps`
         entries = self.survey()
         self.leader = next((str(entry["host"]) for entry in entries if entry["role"] == "leader"), "")
@@ -127,9 +129,9 @@ class Cluster:
     def leftovers(self) -> list[str]:
         """Return the leftovers that an idle cluster should not have: stale records, work in flight and open clients."""
         alive = {process.pid: role for (_, role), process in self.running.items() if process.poll() is None}
-        clients, instances = self._keys("clients"), self._keys("instances")
-        if clients or len(instances) > sum(role in PORTS for role in alive.values()):
-            return [f"{len(clients)} clients and {len(instances)} instances are registered"]
+        counts = self._count_keys()
+        if counts["clients"] or counts["instances"] > sum(role in PORTS for role in alive.values()):
+            return [f"{counts['clients']} clients and {counts['instances']} instances are registered"]
         entries = [(f"{instance['server']} at {instance['host']}", instance) for instance in self.survey()]
         wrong = [f"{label} is registered but dead" for label, entry in entries if entry["pid"] not in alive]
         wrong += [
@@ -138,8 +140,10 @@ class Cluster:
         wrong += [f"{label} has {entry['in_flight']} in flight" for label, entry in entries if entry["in_flight"]]
         return wrong
 
-    def _keys(self, kind: str) -> list[str]:
-        return self._etcdctl("get", "--prefix", f"/palm/palm/{kind}/", "--keys-only").stdout.split()
+    def _count_keys(self) -> Counter[str]:
+        """Return the number of registry keys of each kind, such as `instances`."""
+        keys = self._etcdctl("get", "--prefix", "/palm/palm/", "--keys-only").stdout.split()
+        return Counter(key.split("/")[3] for key in keys)
 
     def _etcdctl(self, *arguments: str) -> subprocess.CompletedProcess[str]:
         return self._run_on_caller(wheel_program("etcdctl"), f"--endpoints={self.endpoints}", *arguments)

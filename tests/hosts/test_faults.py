@@ -11,7 +11,8 @@ from tests.hosts import faults
 from tests.hosts.cluster import REGISTRY, SERVING, START_S, Cluster, cluster
 from tests.support.cluster import wait_until
 
-COUNT = 1_500
+COUNT, STAGE_S = 200, "0.03"
+"""A job lasts three seconds, with few messages."""
 APPEND = """
 import sys
 from palm import Client
@@ -23,8 +24,10 @@ with Client(sys.argv[1]) as client:
 
 @pytest.fixture(scope="module")
 def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    with cluster(tmp_path_factory.mktemp("hosts")) as running:
-        yield running
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("STAGE_S", STAGE_S)
+        with cluster(tmp_path_factory.mktemp("hosts")) as running:
+            yield running
 
 
 def test_job_under_a_fault_is_exact_and_leaves_nothing(deployment: Cluster) -> None:

@@ -15,7 +15,7 @@ import pytest
 
 from tests.hosts.network import Host, Process, network
 from tests.support.cluster import LETTERS, START_S, wait_until
-from tests.support.etcd import QUICK_LOGIN, ROOT_PASSWORD, wheel_program
+from tests.support.etcd import GO_SETTINGS, QUICK_LOGIN, ROOT_PASSWORD, wheel_program
 
 CAPTURE = """
 import socket, sys
@@ -86,6 +86,8 @@ def until(condition: Callable[[], bool]) -> None:
 def net(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Network]:
     monkeypatch.setenv("PATH", f"{Path(wheel_program('etcdctl')).parent}:{os.environ['PATH']}")
     monkeypatch.setenv("PALM_ETCD_PASSWORD", ROOT_PASSWORD)  # all users share this password
+    for variable, value in GO_SETTINGS.items():
+        monkeypatch.setenv(variable, value)
     with network("registry", "server", "member", "outsider") as hosts:
         made = Network(hosts, tmp_path)
         url = f"http://{made.etcd}"
