@@ -8,6 +8,8 @@ from pathlib import Path
 import imported_image
 
 CHANGES = ["ENV PATH=/bin", 'ENTRYPOINT ["/bin/etcd"]']
+# The image is for tests, so use less CPU time. A killed member keeps its data without fsync, because the kernel has it.
+CHANGES += ["ENV GOMAXPROCS=1 GOGC=400 ETCD_UNSAFE_NO_FSYNC=true"]
 
 
 def binary() -> Path:

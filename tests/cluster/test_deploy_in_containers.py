@@ -56,6 +56,7 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
     (tmp_path / "early.yaml").write_text(yaml.safe_dump(EARLY_HEALTH_CHECKS))
     port = free_port()
     project, url = f"palm-test-{port}", f"http://127.0.0.1:{port}"
+    of_project = {"label": f"com.docker.compose.project={project}"}
     variables = {**os.environ, "PALM_IMAGE": image, "PALM_PORT": str(port)}
 
     def compose(*words: str) -> str:
@@ -65,7 +66,7 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
         return done.stdout
 
     def services() -> dict[str, Any]:
-        found = engine.containers.list(all=True, filters={"label": f"com.docker.compose.project={project}"})
+        found = engine.containers.list(all=True, filters=of_project)
         return {one.labels["com.docker.compose.service"]: one for one in found}
 
     def states() -> dict[str, Any]:
@@ -85,7 +86,11 @@ def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> No
             )
             assert b"shout is drained" in services()["server"].logs()
         finally:
-            compose("down", "--volumes")
+            # This is `compose down --volumes`, which needs a second of CPU time to start.
+            for container in services().values():
+                container.remove(v=True, force=True)
+            for leftover in (*engine.volumes.list(filters=of_project), *engine.networks.list(filters=of_project)):
+                leftover.remove()
 
 
 class Pod:

@@ -140,7 +140,7 @@ def test_no_watch_event_is_lost_doubled_or_out_of_order_under_chaos(seed: int) -
         rotations = [registry_at([*members[turn:], *members[:turn]]) for turn in range(len(members))]
         late = registry_at(members)
         seen: dict[str, list[Event]] = {name: [] for name in [*(member.name for member in members), "late"]}
-        writer = Writer(registry=writing, prefix=prefix)
+        writer = Writer(registry=writing, prefix=prefix, pause_s=0.08)
         keeper = await LeaseKeeper.begin(keeping, "held/one", LEASE_TTL_S)
 
         async def watch_late() -> None:

@@ -10,7 +10,7 @@ import pytest
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
-from tests.support.containers import etcd_members_on
+from tests.support.containers import etcd_on
 
 pytestmark = pytest.mark.containers
 
@@ -70,7 +70,7 @@ def test_server_answers_earlier_and_later_clients_and_drains_on_sigterm(image: s
     call = "call", "--etcd", ETCD, "--timeout", "30", "my_server.shout"
     with (
         Network() as network,
-        etcd_members_on(network, "etcd") as (etcd,),
+        etcd_on(network, "etcd") as etcd,
         palm(image, network, *call, "early") as early,
         palm(image, network, "run", "/app/server.py", "--etcd", ETCD, file=server_file) as server,
     ):

@@ -16,7 +16,7 @@ import sys
 import time
 import urllib.request
 from base64 import b64decode
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import cache
@@ -25,7 +25,7 @@ from tempfile import TemporaryDirectory
 
 import pytest
 
-from tests.support.etcd import GO_SETTINGS, wheel_program
+from tests.support.etcd import wheel_program
 
 # The reaper's image cannot be pulled here, and each container is removed by its own `with` block anyway.
 os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
@@ -232,38 +232,45 @@ def _events_of(line: str) -> Iterator[Event]:
 
 @contextmanager
 def etcd_members(*names: str) -> Iterator[Sequence[Member]]:
-    """Run an etcd cluster with one container per member on a private network, and remove it all on exit."""
-    with Network() as network, etcd_members_on(network, *names) as members:
-        yield members
+    """Run an etcd cluster with one container per member, and remove it on exit.
 
-
-@contextmanager
-def etcd_members_on(network: Network, *names: str) -> Iterator[Sequence[Member]]:
-    """Run an etcd cluster on an existing network, where each member answers at `http://NAME:2379`."""
-    cluster = ",".join(f"{name}=http://{name}:2380" for name in names)
+    The members use this machine's loopback interface. A network of their own would triple the cost of each start.
+    """
+    peer_urls = {name: f"http://127.0.0.1:{free_port()}" for name in names}
     with ExitStack() as stack:
-        members = [_enter_member(stack, network, name, cluster) for name in names]
+        members = []
+        for name in names:
+            port = free_port()
+            url = f"http://127.0.0.1:{port}"
+            container = _etcd_container(name, url, url, peer_urls).with_kwargs(network_mode="host")
+            members.append(Member(name=name, port=port, container=stack.enter_context(container)))
         for member in members:
             member.wait_healthy()
         yield members
 
 
-def _enter_member(stack: ExitStack, network: Network, name: str, cluster: str) -> Member:
-    port = free_port()
-    container = DockerContainer(etcd_image()).with_network(network).with_network_aliases(name)
-    container.with_command([
+@contextmanager
+def etcd_on(network: Network, name: str) -> Iterator[Member]:
+    """Run one etcd member on an existing network, where it answers at `http://NAME:2379`."""
+    listen_url, client_url = (f"http://{host}:{CLIENT_PORT}" for host in ("0.0.0.0", name))
+    container = _etcd_container(name, listen_url, client_url, {name: "http://127.0.0.1:2380"})
+    member = Member(name=name, port=free_port(), container=container.with_network(network).with_network_aliases(name))
+    bind_to_loopback(container, CLIENT_PORT, member.port)
+    with container:
+        member.wait_healthy()
+        yield member
+
+
+def _etcd_container(name: str, listen_url: str, client_url: str, peer_urls: Mapping[str, str]) -> DockerContainer:
+    cluster = ",".join(f"{member}={url}" for member, url in peer_urls.items())
+    return DockerContainer(etcd_image()).with_command([
         f"--name={name}", "--data-dir=/data", "--logger=zap", "--log-level=warn",
-        "--listen-client-urls=http://0.0.0.0:2379", f"--advertise-client-urls=http://{name}:2379",
-        "--listen-peer-urls=http://0.0.0.0:2380", f"--initial-advertise-peer-urls=http://{name}:2380",
+        f"--listen-client-urls={listen_url}", f"--advertise-client-urls={client_url}",
+        f"--listen-peer-urls={peer_urls[name]}", f"--initial-advertise-peer-urls={peer_urls[name]}",
         f"--initial-cluster={cluster}", "--initial-cluster-state=new",
         # A paused member is detected after a second, which leaves slack for a shared machine.
         "--heartbeat-interval=100", "--election-timeout=1000",
     ])  # fmt: skip
-    for variable, value in GO_SETTINGS.items():
-        container.with_env(variable, value)
-    bind_to_loopback(container, CLIENT_PORT, port)
-    stack.enter_context(container)
-    return Member(name=name, port=port, container=container)
 
 
 def bind_to_loopback(container: DockerContainer, inside: int, outside: int) -> None:

@@ -40,8 +40,10 @@ START_S = 20.0
 ROOT_PASSWORD = "root-password"
 QUICK_LOGIN = "--bcrypt-cost=4"
 """By default, etcd spends 80 ms of CPU time checking each client's password."""
-GO_SETTINGS = {"GOMAXPROCS": "1", "GOGC": "400"}
-"""Environment variables that save a fifth of etcd's CPU time, with fewer threads and garbage collections."""
+GO_SETTINGS = {"GOMAXPROCS": "1", "GOGC": "400", "ETCD_UNSAFE_NO_FSYNC": "true"}
+"""Environment variables that save a third of etcd's CPU time, with fewer threads, garbage collections and disk syncs.
+A killed member still keeps its data, because the kernel has it.
+"""
 
 # The kernel's parent-death signal follows the thread that started the child, so a member restarted by a short-lived
 # worker thread would die with it. This thread lives until the tests end.
