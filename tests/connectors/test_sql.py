@@ -6,6 +6,7 @@ import copy
 import json
 import sqlite3
 import time
+import weakref
 from collections.abc import Iterator
 from contextlib import closing
 from decimal import Decimal
@@ -32,13 +33,16 @@ class Database:
     def __init__(self, url: str) -> None:
         self.url = url
         self.is_postgres = url.startswith("postgresql")
+        if self.is_postgres:  # each new connection would start a server process
+            self._postgres = psycopg.connect(url, autocommit=True, prepare_threshold=None)
+            weakref.finalize(self, self._postgres.close)
 
     def __call__(self, sql: str) -> list[tuple[Any, ...]]:
-        path = self.url.removeprefix("sqlite:///")
-        connection: Any = psycopg.connect(path) if self.is_postgres else sqlite3.connect(path)
-        with closing(connection), connection:
-            cursor = connection.execute(sql)
+        if self.is_postgres:
+            cursor = self._postgres.execute(sql)
             return cursor.fetchall() if cursor.description else []
+        with closing(sqlite3.connect(self.url.removeprefix("sqlite:///"))) as connection, connection:
+            return connection.execute(sql).fetchall()
 
 
 @pytest.fixture(params=["sqlite", "postgresql"])

@@ -92,11 +92,11 @@ class ZmqWorld:
         await member.transport.aclose(linger_s=0.0)
 
     async def run_until(self, reached: Callable[[], bool], timeout_s: float) -> bool:
-        deadline = time.monotonic() + timeout_s
+        start = time.monotonic()
         while not reached():
-            if time.monotonic() >= deadline:
+            if (waited_s := time.monotonic() - start) >= timeout_s:
                 return False
-            await asyncio.sleep(0.001)
+            await asyncio.sleep(max(0.001, min(waited_s / 20, 0.02)))  # long waits poll less often
         return True
 
     async def sleep(self, duration_s: float) -> None:
