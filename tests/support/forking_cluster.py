@@ -5,9 +5,10 @@ Use `tests.support.cluster` to test what a new interpreter sees, such as its imp
 
 from __future__ import annotations
 
+import os
 import tempfile
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import psutil
@@ -38,4 +39,9 @@ def forking_cluster(endpoint: str = "") -> Iterator[Cluster]:
 
 def children_of(pid: int) -> list[psutil.Process]:
     """Return the processes that a `palm run` has started itself, without the template that it forks them from."""
-    return [child for child in psutil.Process(pid).children() if child.name() != forking_palm.TEMPLATE_NAME]
+    children = []
+    for child in psutil.Process(pid).children():
+        with suppress(ProcessLookupError):
+            if os.getsid(child.pid) == child.pid:  # only the template has no session of its own
+                children.append(child)
+    return children

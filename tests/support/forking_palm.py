@@ -15,12 +15,10 @@ import subprocess
 import sys
 import threading
 import time
-from pathlib import Path
 
 from tests.support.forked_main import renumber, reopen_streams, run_program
 from tests.support.unused_grpc import keep_inherited_grpc
 
-TEMPLATE_NAME = "template"
 PALM = [sys.executable, "-P", "-m", "palm"]
 CHILD = [sys.executable, "-P", "-m", "palm.cli.child"]
 PR_SET_CHILD_SUBREAPER = 36
@@ -43,6 +41,7 @@ class Popen(subprocess.Popen):
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
             socket.send_fds(self.template, [request.encode()], list(fds.values()))
             self.pid, self._child_created = int(self.template.recv(16)), True
+            assert self.template.recv(16) == b"adopted"
             ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0)
         self._close_pipe_fds(*pipes)
 
@@ -51,8 +50,6 @@ def run_template(requests: socket.socket) -> list[str]:
     """Fork a process for each request, until the command exits. Returns only in a new process, with its command."""
     os.closerange(3, requests.fileno())
     os.closerange(requests.fileno() + 1, 1024)
-    own_name = Path("/proc/self/comm").read_text().strip()
-    Path("/proc/self/comm").write_text(TEMPLATE_NAME)
     while True:
         request, fds, _, _ = socket.recv_fds(requests, 1 << 18, 16)
         if not request:
@@ -60,17 +57,17 @@ def run_template(requests: socket.socket) -> list[str]:
         if not os.fork():
             break
         os.wait()
+        requests.send(b"adopted")
         for fd in fds:
             os.close(fd)
     first_parent = os.getpid()
-    if os.fork():
+    if pid := os.fork():
+        requests.send(b"%d" % pid)
         os._exit(0)
+    requests.close()
     os.setsid()
-    Path("/proc/self/comm").write_text(own_name)
     while os.getppid() == first_parent:
         time.sleep(0.001)
-    with requests:
-        requests.send(b"%d" % os.getpid())
     words, numbers, folder, variables = json.loads(request)
     renumber(fds, numbers)
     os.chdir(folder)
