@@ -21,24 +21,6 @@ key_value.PAGE_KEYS = {PAGE_KEYS}
 """
 
 
-@pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
-    script = tmp_path_factory.mktemp("stores") / "servers.py"
-    script.write_text(Path(store_servers.__file__).read_text() + SMALL_PAGES)
-    with cluster() as deployment:
-        for name in ("Plain", "Parallel"):
-            for _ in range(3):
-                deployment.serve("--name", name.lower(), script=f"{script}:{name}")
-        with Client(deployment.endpoint, timeout=30) as client:
-            yield client
-
-
-@pytest.mark.conformance
-@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
-def test_stores_on_processes(client: Client, check: Check) -> None:
-    check(client)
-
-
 def test_writes_survive_killing_all_instances(tmp_path: Path) -> None:
     """Every instance gets SIGKILL and restarts with the same `--db`."""
     options = ("--name", "kv", "--db", str(tmp_path))
@@ -82,6 +64,24 @@ def test_rolling_restart_keeps_an_in_memory_store() -> None:
             assert running[which].wait() == 0
             running[which] = deployment.serve("--name", "kv", script=f"{store_servers.__file__}:Plain")
             assert store.list() == sorted(written)
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+    script = tmp_path_factory.mktemp("stores") / "servers.py"
+    script.write_text(Path(store_servers.__file__).read_text() + SMALL_PAGES)
+    with cluster() as deployment:
+        for name in ("Plain", "Parallel"):
+            for _ in range(3):
+                deployment.serve("--name", name.lower(), script=f"{script}:{name}")
+        with Client(deployment.endpoint, timeout=30) as client:
+            yield client
+
+
+@pytest.mark.conformance
+@pytest.mark.parametrize("check", CHECKS, ids=lambda check: check.__name__)
+def test_stores_on_processes(client: Client, check: Check) -> None:
+    check(client)
 
 
 def replica_set(client: Client, server: str = "kv") -> tuple[StoreMember, ...]:

@@ -13,7 +13,7 @@ from tests.support.cluster import LETTERS, START_S, wait_until
 JOB = """
 from palm import Client
 with Client() as client:
-    job = client.job((b"%d" % number for number in range(800)), ["letters.step"])
+    job = client.job([b"0.06"] * 140, ["letters.nap"])
     results = client.submit(job)
     next(results)
     print("under way", flush=True)
@@ -91,7 +91,7 @@ def test_job_continues_when_another_process_takes_over_the_registry(tmp_path: Pa
         assert start(host, tmp_path / "found.log", "-c", FOUND).wait(START_S) == 0
         assert "found" in (tmp_path / "found.log").read_text()
         assert job.wait(START_S) == 0
-        assert "800 " in (tmp_path / "job.log").read_text()
+        assert "140 " in (tmp_path / "job.log").read_text()
         term = r"is led by this instance, term (\d+)"
         [before] = re.findall(term, logs[0].read_text())
         later = re.findall(term, logs[1].read_text() + logs[2].read_text())
