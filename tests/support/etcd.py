@@ -124,7 +124,6 @@ class Member:
             f"--listen-metrics-urls=http://127.0.0.1:{self._metrics_port}",
             "--logger=zap",
             QUICK_LOGIN,
-            "--unsafe-no-fsync",  # the tests kill processes, not the machine
             *self.flags,
             *more,
         ]
