@@ -133,7 +133,8 @@ def whole(session: nox.Session) -> None:
     generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
     values = ("tests/cli/test_scenario.py", "tests/client/test_values_unchanged.py")
     session.run("pytest", *generated, *values, env={"PALM_ALL_EXAMPLES": "yes"})
-    session.run("pytest", "tests/conformance/test_etcd_machine.py", env={"PALM_ALL_EXAMPLES": "yes"})
+    real = ("tests/conformance/test_etcd_machine.py", "tests/conformance/test_scenarios_real.py")
+    session.run("pytest", *real, env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
 
 

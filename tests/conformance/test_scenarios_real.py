@@ -17,6 +17,7 @@ from palm.errors import HarnessError
 from palm.real.run import RealResult, run_real
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import load
+from tests.support.examples import ALL
 from tests.support.real_runs import COMMAND, cheap_processes
 
 pytestmark = pytest.mark.conformance
@@ -36,8 +37,8 @@ LONG = ("worker-crash", "worker-frozen", "leader-crash", "no-registry", "under-l
 """Run only by `nox -s whole`. In CI, tests/client/test_faults.py, tests/hosts and tests/process/test_secure.py cover
 the same faults on real processes.
 """
-LIGHTER = ("connections", "one-way", "processes")
-"""Run with fewer messages, because their faults affect any message that is in flight."""
+LIGHTER = () if ALL else ("connections", "one-way", "processes")
+"""Run with fewer messages in CI, because their faults affect any message that is in flight."""
 
 MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
@@ -88,7 +89,7 @@ def real(files: dict[str, Path], tmp_path_factory: pytest.TempPathFactory) -> It
     twice = lighter_copy(one_way, folder / "twice", '"edge <-> one", chance: 30%', '"* -> edge", chance: 100%')
     with cheap_processes(), ThreadPoolExecutor(MAX_CONCURRENT_RUNS) as pool:
         runs = {name: pool.submit(run_by_itself, path) for name, path in files.items() if name not in LONG}
-        runs["revoked"] = pool.submit(run_by_itself, lighter_copy(REVOKED, folder / "revoked"))
+        runs["revoked"] = pool.submit(run_by_itself, REVOKED if ALL else lighter_copy(REVOKED, folder / "revoked"))
         runs["no retries"] = pool.submit(run_real, load(short), str(short), 7, command=with_bug("no-retry"))
         runs["no memory"] = pool.submit(
             run_real, load(twice), str(twice), 7, command=with_bug("no-dedup-at-the-client")
