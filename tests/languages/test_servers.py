@@ -35,7 +35,7 @@ from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
 from tests.support import forked
 from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wait_gone, wait_until
-from tests.support.forking_cluster import forking_cluster
+from tests.support.forking_cluster import children_of, forking_cluster
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -110,7 +110,7 @@ def client(served: Served) -> Iterator[Client]:
 
 
 def workers(running: Running, language: Language) -> list[psutil.Process]:
-    return [child for child in psutil.Process(running.pid).children() if child.name().startswith(language.process)]
+    return [child for child in children_of(running.pid) if child.name().startswith(language.process)]
 
 
 def test_function_can_return_one_several_or_no_results(client: Client) -> None:
