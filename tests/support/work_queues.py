@@ -1,6 +1,6 @@
 """The order in which worker processes run the tests.
 
-Tests on real processes spend most of their time waiting, so they start first, and one worker uses the spare CPU time
+Tests on real processes spend most of their time waiting, so they start first, and two workers use the spare CPU time
 for tests in the simulator. The run ends with many short simulator tests, which keep all cores busy to the end. Workers
 that would then only compete for the cores and their caches exit early.
 """
@@ -13,6 +13,7 @@ from collections.abc import Sequence
 
 import pytest
 
+CPU_BOUND_WORKERS = 2
 CPU_BOUND = (
     *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "observe", "runtime", "scenario")),
     *(f"tests/{name}/" for name in ("scenarios", "sim", "streams", "system", "testing", "wire")),
@@ -73,7 +74,7 @@ class WorkQueues:
             self._others.appendleft(group)
 
     def _queue_of(self, worker: int) -> deque[list[int]]:
-        if worker == 0:
+        if worker < CPU_BOUND_WORKERS:
             return self._cpu_bound or self._others
         return self._others if self._others or worker > (os.cpu_count() or 1) else self._cpu_bound
 
