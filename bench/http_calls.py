@@ -13,7 +13,7 @@ import psutil
 from aiohttp import ClientSession, TCPConnector, web
 
 from bench.figures import Figure, alternate, compared
-from bench.processes import Fleet, ask
+from bench.processes import Fleet, ask, cpu_s
 
 PAYLOAD_BYTES = 100
 CONNECTIONS = 16
@@ -29,10 +29,10 @@ def measure(*, smoke: bool, rounds: int) -> Figure:
         def rate(url: str) -> float:
             """Return the calls per second of the server's CPU time."""
             ask("bench.http_calls:load", url=url, calls=calls // 10)
-            process = listener(url)
-            before_s = cpu_s(process)
+            pids = [listener_pid(url)]
+            before_s = cpu_s(pids)
             ask("bench.http_calls:load", url=url, calls=calls)
-            return calls / max(cpu_s(process) - before_s, 0.01)
+            return calls / (cpu_s(pids) - before_s)
 
         palm, baseline = alternate(rounds, lambda: rate(gateway), lambda: rate(bare))
     return compared(
@@ -82,16 +82,12 @@ def serve_bare() -> None:
     asyncio.run(serve())
 
 
-def listener(url: str) -> psutil.Process:
+def listener_pid(url: str) -> int:
     port = urlsplit(url).port
     [pid] = {
         connection.pid
         for connection in psutil.net_connections("tcp")
         if connection.status == "LISTEN" and tuple(connection.laddr)[1:] == (port,)
     }
-    return psutil.Process(pid)
-
-
-def cpu_s(process: psutil.Process) -> float:
-    times = process.cpu_times()
-    return float(times.user + times.system)
+    assert pid is not None, f"another user's process listens at {url}"
+    return pid

@@ -6,27 +6,25 @@ import time
 import urllib.request
 from statistics import median
 
-import psutil
-
 from bench.figures import Figure, alternate
-from bench.http_calls import cpu_s, listener
-from bench.processes import Fleet, ask
+from bench.http_calls import listener_pid
+from bench.processes import Fleet, ask, cpu_s
 
 
 def measure(*, smoke: bool, rounds: int) -> Figure:
     seconds = 1 if smoke else 5
     with Fleet() as fleet:
         etcd = fleet.registry()
-        server = psutil.Process(fleet.server("echo", etcd).pid)
+        server = fleet.server("echo", etcd)
         url = fleet.gateway(etcd)
         ask("bench.client:instances", etcd=etcd, server="echo", count=1)
-        watched = server, listener(f"http://{etcd}")
+        watched = [server.pid, listener_pid(f"http://{etcd}")]
 
         def closed() -> float:
             """Return the percentage of a core that the server and registry use."""
-            before_s = sum(map(cpu_s, watched))
+            before_s = cpu_s(watched)
             time.sleep(seconds)
-            return (sum(map(cpu_s, watched)) - before_s) / seconds * 100
+            return (cpu_s(watched) - before_s) / seconds * 100
 
         def opened() -> float:
             with urllib.request.urlopen(f"{url}events", timeout=30) as events:
