@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from aiohttp import ClientSession, ClientTimeout
 
 from bench.figures import Figure
-from bench.http_calls import listener
+from bench.http_calls import listener_pid
 from bench.processes import Fleet, ask, peak_rss_kib
 
 PAYLOAD_BYTES = 100
@@ -53,4 +53,4 @@ def _peak(messages: int) -> int:
         fleet.server("echo", etcd)
         gateway = fleet.gateway(etcd)
         ask("bench.gateway_memory:stream", url=gateway, messages=messages)
-        return peak_rss_kib(listener(gateway).pid)
+        return peak_rss_kib(listener_pid(gateway))
