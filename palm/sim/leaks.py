@@ -90,5 +90,6 @@ def _referents(value: object) -> Iterable[tuple[str, object]]:
         return zip(repeat(""), value)
     if not type(value).__module__.startswith(("palm.core.", "palm.runtime.")):
         return []
-    names = chain(*(vars(kind).get("__slots__", ()) for kind in type(value).__mro__), getattr(value, "__dict__", ()))
+    names = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ())]
+    names += getattr(value, "__dict__", ())
     return [(name, getattr(value, name, None)) for name in names if (type(value), name) not in ALLOWED_REFERENCES]

@@ -32,7 +32,7 @@ def test_example_passes_its_tests() -> None:
 
 
 def test_bank_example_simulated_services_and_the_django_db_mark_work_under_pytest_django(postgres_url: str) -> None:
-    """They share a process, and so the simulator's PostgreSQL server. Only the last file creates a test database."""
+    """The three files share a process, and so the simulator's PostgreSQL server. Only the last creates a database."""
     url, files = urlsplit(postgres_url), ("bank", str(HERE / "simulated_services.py"), str(HERE / "marked_tests.py"))
     options = "-c", "pytest.ini", "--noconftest", "-p", "given_order", *files
     variables = {"PGPORT": str(url.port), "PGUSER": str(url.username), "PYTHONPATH": str(HERE)}
