@@ -31,7 +31,7 @@ def deployment() -> Iterator[Cluster]:
 
 @pytest.fixture
 def unforked() -> Iterator[Cluster]:
-    """Like `deployment`, but children are new interpreters."""
+    """A cluster for one test, whose child processes are new interpreters instead of forks."""
     with cluster() as deployment:
         yield deployment
 

@@ -74,7 +74,7 @@ def test_functions_behave_as_on_real_processes(
 
 @pytest.mark.parametrize("programs", ["java"], indirect=True)
 def test_all_server_kinds_behave_as_on_real_processes(programs: dict[str, list[str]]) -> None:
-    """This covers failing parts, joined branches, and a reduction with a message that cannot be added.
+    """A scatter with a failing part, joined branches, and a reduction with a message that cannot be added all work.
 
     test_servers.py checks the same for JavaScript, on real processes.
     """

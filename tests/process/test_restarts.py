@@ -74,7 +74,7 @@ def made(registry: Cluster) -> Iterator[Cluster]:
 
 @pytest.fixture
 def unforked(registry: Cluster, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
-    """Like `made`, but workers are new interpreters."""
+    """A cluster on the shared registry, whose workers are new interpreters instead of forks."""
     own = Cluster(tmp_path_factory.mktemp("logs"), registry.endpoint)
     yield own
     own.end()

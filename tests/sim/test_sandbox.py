@@ -477,7 +477,7 @@ def test_outermost_exit_restores_the_originals() -> None:
 
 
 def test_entering_and_leaving_is_cheap() -> None:
-    """Neither calls another function, since the simulator does both for every message."""
+    """`sandbox.enter` calls no other function, because the simulator calls it twice for every message."""
     profile = cProfile.Profile()
     with sandbox.installed(), profile:
         sandbox.enter(sandbox.enter(None))
