@@ -1,4 +1,4 @@
-"""A loopback TCP proxy that injects faults: it can reset, refuse, stall, delay or throttle connections.
+"""A loopback TCP proxy that injects faults: it can reset connections, and withhold or delay their data.
 
 When a scenario has connection faults, a proxy is placed between each process and its peers or etcd. The proxy sees only
 bytes, so faults that affect single messages are injected by `palm.real.shim` instead.
@@ -36,55 +36,26 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._server: asyncio.Task[asyncio.Server] | None = None
-        self._open: set[_Connection] = set()
-        self._refusing = False
-        self._stalled = False
-        self.limit_bytes: int | None = None
+        self._open: set[Connection] = set()
+        self._is_refusing = False
         self.lag_s = 0.0
-        self.rate: int | None = None
-        """The bandwidth limit for each direction of each connection, in bytes per second, or None."""
-        self.connections = 0
-        self.bytes_to_client = 0
-        self.bytes_to_server = 0
-        self.cuts_by_limit = 0
-        self.held_bytes = 0
-        """The number of bytes that arrived while their connection was stalled."""
         self.late_bytes = 0
         """The number of bytes that were delayed by `lag`."""
 
     def start(self) -> None:
         self._server = asyncio.create_task(asyncio.start_server(self._serve, sock=self._listener))
 
-    @property
-    def open_connections(self) -> int:
-        return len(self._open)
-
-    def cut(self, *, refuse: bool = False) -> int:
-        """Reset all connections and return how many there were. If `refuse` is true, new connections are also reset
-        until `resume` is called.
-        """
-        self._refusing = refuse
+    def cut(self) -> int:
+        """Reset all connections and return how many there were."""
         broken, self._open = self._open, set()
         for connection in broken:
             connection.reset()
         return len(broken)
 
-    def stall(self, *, new_too: bool = True) -> None:
-        """Stop forwarding without closing connections.
-
-        If `new_too` is false, connections that are opened later work normally, and the current connections stay stalled
-        permanently.
-        """
-        self._stalled = new_too
-        for connection in self._open:
-            connection.is_stalled = True
-            if not new_too:
-                connection.to_server.is_held = connection.to_client.is_held = True
-
-    def hold_answers(self, *, break_after_s: float | None = None) -> None:
+    def hold_answers(self, *, break_after_s: float) -> None:
         """Stop forwarding data to the client on the current connections. Data from the client still reaches the server.
 
-        If `break_after_s` is given, each connection is reset that many seconds after its first response is withheld.
+        Each connection is reset `break_after_s` seconds after its first response is withheld.
         """
         for connection in self._open:
             connection.break_after_s = break_after_s
@@ -106,17 +77,6 @@ class Proxy:
         for connection in self._open:
             connection.changed.set()
 
-    def resume(self) -> None:
-        """Undo `cut(refuse=True)` and `stall()`, and forward the buffered data."""
-        self._refusing = self._stalled = False
-        for connection in self._open:
-            connection.is_stalled = False
-            connection.changed.set()
-
-    def limit(self, size_bytes: int | None) -> None:
-        """Reset each connection once it has carried `size_bytes` to the client. Pass None to remove the limit."""
-        self.limit_bytes = size_bytes
-
     async def aclose(self) -> None:
         """Close the proxy and all its connections. A proxy that was never started can be closed too."""
         if self._server is None:
@@ -125,20 +85,22 @@ class Proxy:
         server = await self._server
         server.close()
         tasks = [connection.task for connection in self._open]
-        self.cut(refuse=True)
+        self.cut()
+        self._is_refusing = True  # a connection that was already accepted may still be added
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.connections += 1
-        connection = _Connection(self, reader, writer, is_stalled=self._stalled)
+        self._add(Connection(self, reader, writer))
+
+    def _add(self, connection: Connection) -> None:
         self._open.add(connection)
         connection.task.add_done_callback(lambda _: self._open.discard(connection))
-        if self._refusing:
+        if self._is_refusing:
             connection.reset()
 
 
 @dataclass(slots=True)
-class _Direction:
+class Direction:
     """The data that has arrived from one end of a connection and has not been forwarded yet."""
 
     chunks: deque[tuple[float, bytes]] = field(default_factory=deque)
@@ -148,16 +110,13 @@ class _Direction:
     """Whether forwarding has stopped for good."""
 
 
-class _Connection:
+class Connection:
     """One connection through the proxy. In each direction, one task receives the data and another forwards it."""
 
-    def __init__(
-        self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, *, is_stalled: bool
-    ) -> None:
-        self.to_server = _Direction()
-        self.to_client = _Direction()
-        self.is_stalled = is_stalled
-        self.break_after_s: float | None = None
+    def __init__(self, proxy: Proxy, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.to_server = Direction()
+        self.to_client = Direction()
+        self.break_after_s = inf
         self.changed = asyncio.Event()
         """Set whenever a waiting task may be able to continue."""
         self._proxy = proxy
@@ -189,39 +148,29 @@ class _Connection:
             for writer in self._writers:
                 writer.close()
 
-    async def _receive(self, reader: asyncio.StreamReader, direction: _Direction) -> None:
-        proxy, arrived_at = self._proxy, 0.0
+    async def _receive(self, reader: asyncio.StreamReader, direction: Direction) -> None:
         while data := await reader.read(_CHUNK_BYTES):
-            arrived_at = max(arrived_at, self._loop.time()) + (len(data) / proxy.rate if proxy.rate else 0)
-            if self._is_blocked(direction):
-                proxy.held_bytes += len(data)
-                if self.break_after_s is not None:
-                    self._loop.call_later(self.break_after_s, self.reset)
-            elif self._lag_s(direction):
-                proxy.late_bytes += len(data)
-            direction.chunks.append((arrived_at, data))
-            direction.buffered_bytes += len(data)
-            self.changed.set()
+            self._buffer(direction, data, self._loop.time())
             await self._wait_until(lambda: direction.buffered_bytes <= MAX_BUFFERED_BYTES)
         direction.chunks.append((-inf, b""))
         self.changed.set()
 
-    async def _forward(self, direction: _Direction, writer: asyncio.StreamWriter) -> None:
-        proxy, carried_bytes = self._proxy, 0
+    def _buffer(self, direction: Direction, data: bytes, arrived_at: float) -> None:
+        if direction.is_held:
+            self._loop.call_later(self.break_after_s, self.reset)
+        elif self._lag_s(direction):
+            self._proxy.late_bytes += len(data)
+        direction.chunks.append((arrived_at, data))
+        direction.buffered_bytes += len(data)
+        self.changed.set()
+
+    async def _forward(self, direction: Direction, writer: asyncio.StreamWriter) -> None:
         while data := await self._next_due(direction):
-            carried_bytes += len(data)
-            if direction is self.to_server:
-                proxy.bytes_to_server += len(data)
-            else:
-                proxy.bytes_to_client += len(data)
-                if proxy.limit_bytes is not None and carried_bytes >= proxy.limit_bytes:
-                    proxy.cuts_by_limit += 1
-                    raise ConnectionResetError
             writer.write(data)
             await writer.drain()
         writer.write_eof()
 
-    async def _next_due(self, direction: _Direction) -> bytes:
+    async def _next_due(self, direction: Direction) -> bytes:
         """Remove and return the direction's first chunk, once no fault holds it back."""
         while True:
             await self._wait_until(lambda: bool(direction.chunks) and not self._is_blocked(direction))
@@ -242,8 +191,8 @@ class _Connection:
             self.changed.clear()
             await self.changed.wait()
 
-    def _is_blocked(self, direction: _Direction) -> bool:
-        return self.is_stalled or direction.is_held
+    def _is_blocked(self, direction: Direction) -> bool:
+        return direction.is_held
 
-    def _lag_s(self, direction: _Direction) -> float:
+    def _lag_s(self, direction: Direction) -> float:
         return self._proxy.lag_s if direction is self.to_client else 0.0

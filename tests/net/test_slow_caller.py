@@ -14,9 +14,9 @@ from palm.net.etcd.settings import EtcdSettings
 from palm.net.host import NetHost
 from palm.net.zmq import send_backlog
 from palm.net.zmq.transport import TransportSettings, ZmqTransport
-from palm.real.proxy import Proxy
 from palm.runtime.server_instance import ServerInstance
 from tests.support.peer_id import new_peer
+from tests.support.proxy import LinkProxy
 
 COUNT = 30
 RESULT = bytes(1_000_000)
@@ -43,7 +43,7 @@ def test_slow_caller_gets_every_result_once(monkeypatch: pytest.MonkeyPatch) -> 
         etcd = f"127.0.0.1:{await registry.start('127.0.0.1', 0)}"
         with socket.create_server(("127.0.0.1", 0)) as held:
             port = held.getsockname()[1]
-        proxy = Proxy(f"127.0.0.1:{port}")
+        proxy = LinkProxy(f"127.0.0.1:{port}")
         proxy.rate = 10_000_000
         proxy.start()
         transport = ZmqTransport(new_peer(), TransportSettings(bind_port=port, advertise_host=proxy.endpoint))

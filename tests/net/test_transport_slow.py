@@ -8,10 +8,10 @@ from contextlib import aclosing
 import zmq
 
 from palm.ports.transport import Peer
-from palm.real.proxy import Proxy
 from palm.wire.fragments import FAST_BYTES, FAST_NS, MIN_PART_BYTES, PART_BYTES, can_reassemble
 from tests.conformance.ports.transport_world import WAIT_TIMEOUT_S, arrived
 from tests.support.planted import planted
+from tests.support.proxy import LinkProxy
 from tests.support.zmq_world import ZmqWorld, new_peer
 
 RATE = 1_000_000
@@ -26,7 +26,7 @@ async def frame_arrives(rate: int = RATE, *, was_fast: bool = False) -> bool:
     """
     async with ZmqWorld() as world:
         server, client = await world.member("server"), await world.member("client")
-        proxy = Proxy(server.transport.bind().removeprefix("tcp://"))
+        proxy = LinkProxy(server.transport.bind().removeprefix("tcp://"))
         proxy.rate = None if was_fast else rate
         async with aclosing(proxy):
             proxy.start()

@@ -10,9 +10,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from palm import Client
-from palm.real.proxy import Proxy
 from tests.support.cluster import cluster
 from tests.support.etcd import free_ports
+from tests.support.proxy import LinkProxy
 
 SERVER = """
 from palm import RegisteredServer
@@ -26,9 +26,9 @@ SIZES = [4_000_000, *[1_000_000] * 6]
 
 
 @contextmanager
-def slow(target: str) -> Iterator[Proxy]:
+def slow(target: str) -> Iterator[LinkProxy]:
     """Run a 12 Mbit/s proxy to `target` on its own event loop."""
-    proxy, loop = Proxy(target), asyncio.new_event_loop()
+    proxy, loop = LinkProxy(target), asyncio.new_event_loop()
     proxy.rate = RATE
     thread = threading.Thread(target=loop.run_forever)
     thread.start()

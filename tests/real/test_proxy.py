@@ -9,8 +9,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from palm.real.proxy import MAX_BUFFERED_BYTES, Proxy
+from palm.real.proxy import MAX_BUFFERED_BYTES
 from tests.support.aio import in_loop
+from tests.support.proxy import LinkProxy
 
 WITHIN_S = 10.0
 
@@ -37,10 +38,10 @@ class Server:
 
 
 @asynccontextmanager
-async def through_a_proxy() -> AsyncIterator[tuple[Server, Proxy]]:
+async def through_a_proxy() -> AsyncIterator[tuple[Server, LinkProxy]]:
     server = Server()
     listening = await asyncio.start_server(server.serve, "127.0.0.1", 0)
-    proxy = Proxy(f"127.0.0.1:{listening.sockets[0].getsockname()[1]}")
+    proxy = LinkProxy(f"127.0.0.1:{listening.sockets[0].getsockname()[1]}")
     proxy.start()
     try:
         async with asyncio.timeout(WITHIN_S):
@@ -50,7 +51,7 @@ async def through_a_proxy() -> AsyncIterator[tuple[Server, Proxy]]:
         listening.close()
 
 
-async def dial(proxy: Proxy) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+async def dial(proxy: LinkProxy) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
     host, _, port = proxy.endpoint.rpartition(":")
     return await asyncio.open_connection(host, int(port))
 
@@ -93,7 +94,7 @@ async def test_connection_before_start_waits() -> None:
     """The endpoint can be handed out before the proxy runs."""
     server = Server()
     listening = await asyncio.start_server(server.serve, "127.0.0.1", 0)
-    proxy = Proxy(f"127.0.0.1:{listening.sockets[0].getsockname()[1]}")
+    proxy = LinkProxy(f"127.0.0.1:{listening.sockets[0].getsockname()[1]}")
     try:
         async with asyncio.timeout(WITHIN_S):
             reader, writer = await dial(proxy)
@@ -258,7 +259,7 @@ async def test_limit_resets_each_connection_after_a_byte_count() -> None:
 
 @in_loop
 async def test_unreachable_upstream_resets_the_client() -> None:
-    proxy = Proxy("127.0.0.1:9")
+    proxy = LinkProxy("127.0.0.1:9")
     proxy.start()
     try:
         async with asyncio.timeout(WITHIN_S):
