@@ -3,9 +3,8 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 [ -x .venv/bin/pip ] || {
-  echo "Installing PALM and its dependencies into .venv; the first run takes about a minute" >&2
   python3 -m compileall -q palm tests/support & # on the core that the installation leaves idle
-  python3 -m venv .venv
+  bash tools/make_venv.sh
 }
 # The tests start hundreds of processes, so let them share compiled bytecode.
 unset PYTHONDONTWRITEBYTECODE
