@@ -21,6 +21,7 @@ from collections.abc import Generator, Iterator
 import psutil
 import pytest
 from hypothesis import Phase, settings
+from hypothesis.internal.conjecture import providers
 
 from palm.sim.user_code import sandbox
 from tests.support.forked import fork_servers
@@ -39,6 +40,19 @@ settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.e
 settings.load_profile("palm")
 
 
+def pytest_sessionstart() -> None:
+    # Reading extra certificates would triple the CPU time that Node takes to start.
+    os.environ.pop("NODE_EXTRA_CA_CERTS", None)
+    # Background jobs and `nohup` ignore SIGINT and SIGHUP, and so would all child processes.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, a handler is not inherited by exec
+    # Hypothesis draws some values from the constants of the project's imported modules, and has no setting for that.
+    # The examples would depend on which tests a worker has run before.
+    if settings.default.derandomize:
+        providers.is_local_module_file = lambda path: False
+
+
 @pytest.fixture(scope="session", autouse=True)
 def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
@@ -46,20 +60,6 @@ def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterato
         patch.setitem(os.environ, "XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.delenv("PALM_JOURNAL", raising=False)
         yield
-
-
-@pytest.fixture(scope="session", autouse=True)
-def no_extra_certificates_for_node() -> None:
-    """Reading them would triple the CPU time that Node takes to start, and the tests connect only to this machine."""
-    os.environ.pop("NODE_EXTRA_CA_CERTS", None)
-
-
-@pytest.fixture(scope="session", autouse=True)
-def restore_signal_handlers() -> None:
-    """Stop ignoring SIGINT and SIGHUP. Background jobs and `nohup` ignore them, and so would all child processes."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
-        signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, a handler is not inherited by exec
 
 
 @pytest.fixture(scope="module", autouse=True)
