@@ -306,10 +306,6 @@ def _time(request: web.Request, name: str) -> datetime | None:
     text = request.query.get(name)
     try:
         # An unescaped plus sign arrives as a space.
-        return (
-            None
-            if text is None
-            else datetime.fromisoformat(re.sub(r"(?<=:\d\d) |(?<=\.\d{3}) |(?<=\.\d{6}) ", "+", text))
-        )
+        return None if text is None else datetime.fromisoformat(re.sub(r"(:\d\d(?:\.\d+)?) ", r"\1+", text))
     except ValueError:
         raise BadRequest(f"{name} is {text!r:.80}; it must be a time such as 2030-01-31T08:00:00Z") from None

@@ -21,6 +21,7 @@ import msgspec
 import msgspec.inspect
 
 from palm.wire import marks
+from palm.wire.json_times import ROUNDS_UP, truncate_times
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.pydantic_payloads import is_model, model_encoder, wants_pydantic
 from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
@@ -37,7 +38,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     """
     try:
         read = msgspec.json.Decoder(hint, dec_hook=_read_time).decode
-        unsupported = _unsupported_type(msgspec.inspect.type_info(hint))
+        unsupported = _unsupported_type(info := msgspec.inspect.type_info(hint))
     except TypeError as error:
         raise TypeError(f"msgspec cannot represent {name} in JSON: {error}") from error
     if unsupported is not None:
@@ -45,6 +46,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
     classes = [part for part in nested_hints(hint, into_records=True) if isinstance(part, type)]
     has_bytes = any(kind in _BINARY for kind in classes)
     schema = _json_schema(hint) if has_bytes else {}
+    has_times = any(map(time_class, classes))
     has_classes = any(map(_field_names, classes))
     with_defaults = [kind for kind in classes if _class_defaults(kind)]
     # In the usual case, only the row itself has defaults, and counting its fields shows whether one is missing.
@@ -57,6 +59,8 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
 
     def decode(payload: bytes) -> Any:
         try:
+            if has_times and ROUNDS_UP.search(payload):
+                payload = marks.write_marked(truncate_times(marks.parse_marked(payload), info))
             value = read(_with_base64(payload, schema) if has_bytes and marks.UTF8 in payload else payload)
         except _DECODE_ERRORS as error:
             raise BadPayload(_describe_error(error)) from None

@@ -314,11 +314,68 @@ def test_pandas_times_are_times(client):
             client.call("site.tomorrow", value)
 
 
-def test_nanoseconds_in_json_are_rounded_or_truncated_as_documented():
-    text = b'"2026-12-31T23:59:59.999999999Z"'
-    assert codec_of(datetime).decode(text) == datetime(2027, 1, 1, tzinfo=UTC)
-    event = codec_of(pydantic.create_model("Event", at=(datetime, ...))).decode(b'{"at": %s}' % text)
-    assert event.at == datetime(2026, 12, 31, 23, 59, 59, 999999, tzinfo=UTC)
+LAST_NS, LAST_US = "2026-12-31T23:59:59.999999999Z", datetime(2026, 12, 31, 23, 59, 59, 999999, tzinfo=UTC)
+
+
+class Seen(msgspec.Struct, tag=True, rename="upper"):
+    at: Annotated[datetime, msgspec.Meta(description="when")] | None
+
+
+class Quoted(msgspec.Struct, tag=True, rename="upper"):
+    at: str
+
+
+class Packed(msgspec.Struct, tag=True, array_like=True):
+    text: str
+    at: datetime
+
+
+class Stamp(NamedTuple):
+    at: datetime
+    text: str
+
+
+@pytest.mark.parametrize(
+    ("hint", "sent", "received"),
+    [
+        (datetime, LAST_NS, LAST_US),
+        (datetime, "9999-12-31T23:59:59.9999999", datetime.max),
+        (time, "23:59:59.9999995+00:00", LAST_US.timetz()),
+        (list[timedelta], ["-PT0.9999999S", "P0.9999999D"], [-timedelta(0, 0, 999999), timedelta(0, 86399, 991360)]),
+        (dict[datetime, str], {LAST_NS: LAST_NS}, {LAST_US: LAST_NS}),
+        (tuple[str, datetime, Decimal], [LAST_NS, LAST_NS, "0.12345678"], (LAST_NS, LAST_US, Decimal("0.12345678"))),
+        (
+            list[Seen | Quoted],
+            [{"type": "Seen", "AT": LAST_NS}, {"type": "Quoted", "AT": LAST_NS}],
+            [Seen(LAST_US), Quoted(LAST_NS)],
+        ),
+        (Packed, ["Packed", LAST_NS, LAST_NS], Packed(LAST_NS, LAST_US)),
+        (
+            list[Stamp | dict[str, str]],
+            [[LAST_NS, LAST_NS], {"at": LAST_NS}],
+            [Stamp(LAST_US, LAST_NS), {"at": LAST_NS}],
+        ),
+        (Annotated[datetime, Field(description="for pydantic")], LAST_NS, LAST_US),
+        (pandas.Timestamp, LAST_NS, pandas.Timestamp(LAST_NS)),
+    ],
+)
+def test_nanoseconds_are_truncated_in_times_and_kept_in_strings(hint, sent, received):
+    assert codec_of(hint).decode(json.dumps(sent).encode()) == received
+
+
+def test_nanoseconds_are_truncated_in_the_simulator():
+    class Clock(palm.RegisteredServer):
+        def year(self, at: datetime) -> int:
+            return at.year
+
+        @palm.rpc
+        def year_of(self, at: datetime, note: bytes) -> tuple[int, str]:
+            return at.year, note.decode()
+
+    with simulate(Clock, name="clock") as sim:
+        client = sim.client()
+        assert client.call("clock.year", json.dumps(LAST_NS).encode(), returns=int) == 2026
+        assert client.call("clock.year_of", {"at": LAST_NS, "note": b"abcd"}, returns=list) == [2026, "abcd"]
 
 
 def test_decimal_field_keeps_the_digits_of_a_json_number():

@@ -129,6 +129,11 @@ def test_common_spellings_of_dates_and_times_are_read(tmp_path):
         "2024-01-02T03:04:05Z",
     ]
     assert column(tmp_path, time, ["9:30"]) == ["09:30:00"]
+    assert column(tmp_path, datetime, ["1735689599.9999999", "1735689599999", "1735689599"]) == [
+        "2024-12-31T23:59:59.999999Z",
+        "2024-12-31T23:59:59.999000Z",
+        "2024-12-31T23:59:59Z",
+    ]
 
 
 @pytest.mark.parametrize(("cell", "format"), [("01/02/2024", "%m/%d/%Y"), ("2.1.24", "%d.%m.%y"), ("24002", "%y%j")])

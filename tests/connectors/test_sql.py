@@ -289,12 +289,12 @@ def test_a_value_that_its_column_would_change_is_rejected_with_the_name(db: Data
     db("CREATE TABLE t (id INT PRIMARY KEY, n BIGINT, x DOUBLE PRECISION, price NUMERIC(9, 2), day DATE, at TIMESTAMP)")
     bad = [("n", 2**70), ("x", 2**60 + 1)]
     if db.is_postgres:
-        db("ALTER TABLE t ADD COLUMN r REAL")
+        db("ALTER TABLE t ADD COLUMN r REAL, ADD COLUMN took INTERVAL")
         for exact in 0.1, 0.1 + 0.2, 0.10000000149011612, 99999.99, 2**24, 2**40, 1.2345679e8, 3e38, 0, "NaN":
             write(Table("t", url=db.url), {"id": 1, "r": exact})
         bad += [("r", 2**24 + 1), ("r", 140000.01), ("r", 1 / 3), ("r", "0.123456789"), ("r", 1e39)]
         bad += [("n", "one"), ("price", 1.234), ("price", 1e9), ("day", "2024-01-02T03:04:05")]
-        bad += [("at", "2024-01-02T03:04:05+02:00"), ("at", "2024-01-02T03:04:05.123456789")]
+        bad += [("at", "2024-01-02T03:04:05+02:00"), ("at", "2024-01-02T03:04:05.123456789"), ("took", "PT0.9999999S")]
     for column, value in bad:
         with pytest.raises(ResultRejected, match=f"column '{column}'"):
             write(Table("t", url=db.url), {"id": 1, column: value})

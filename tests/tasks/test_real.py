@@ -165,7 +165,7 @@ def test_http_accepts_a_task_and_serves_its_status_as_the_openapi_document_says(
 @sqlite_only
 def test_http_cancels_replays_and_deletes_a_task(site: Site) -> None:
     http = site.http
-    url = http.post("/enqueue/ledger.square?at=2100-01-01T01:00:00+01:00", content="6").headers["Location"]
+    url = http.post("/enqueue/ledger.square?at=2100-01-01T01:00:00.000000999+01:00", content="6").headers["Location"]
     assert http.get(url).json()["due_at"] == 4102444800
     assert [http.get(f"{url}/result?wait=0.01").status_code, http.post(f"{url}/replay").status_code] == [202, 409]
     assert http.post(f"{url}/cancel").json()["error"]["error"] == "JobCancelled"

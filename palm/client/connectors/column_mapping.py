@@ -13,7 +13,7 @@ from uuid import UUID
 
 import msgspec
 
-from palm.client.durable.row_values import as_text, encode_exactly, fits_float
+from palm.client.durable.row_values import NANOSECONDS, as_text, encode_exactly, fits_float
 from palm.wire.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of
 
 _POSTGRES_TYPES = {
@@ -125,6 +125,8 @@ def _is_rounded(text: str, value: Any, sql_type: str) -> bool:
             return bool(moment[1].strip("0:") or (moment[2] or "").strip("0"))
         has_lost_zone = "without" in sql_type and (moment[3] or "").strip("+-0:")
         return bool(has_lost_zone) or len((moment[2] or "").rstrip("0")) > (int(size[1]) if size else 6)
+    if sql_type.startswith("interval"):
+        return NANOSECONDS.search(text) is not None
     if sql_type == "double precision":
         return isinstance(value, int | Decimal) and value == value and not _is_double(value)
     if (sql_type == "real" or sql_type.startswith("numeric(")) and _NUMBER.fullmatch(text):

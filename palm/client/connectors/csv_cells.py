@@ -49,6 +49,8 @@ _BOOLEANS = dict.fromkeys(["true", "t", "yes", "y", "on", "1"], True) | dict.fro
 )
 _RFC_3339 = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[-+]\d\d:\d\d)?)?")
 _DATE_AND_TIME = re.compile(r"(.+?)(?:(?:T|,?\s+)(\d\d?:\d\d.*)|(?<=^\d{8})T?(\d{6}Z?))?")
+_UNIX_TIME = re.compile(r"(\d{9,10}(?:\.\d{1,6})?)(?:(?<=\.\d{6})\d+)?|1\d{12}")
+"""Matches seconds, whose group omits the digits beyond microseconds, or milliseconds."""
 _YEAR_FIRST = re.compile(r"(\d{4})([-/.])(\d\d?)\2(\d\d?)|((?:1[6-9]|2\d)\d\d)()(\d\d)(\d\d)")
 _YEAR_LAST = re.compile(r"(\d\d?)([-/.]) ?(\d\d?)\2 ?(\d{4})")
 _TIME = re.compile(
@@ -176,8 +178,8 @@ class CellParser:
         return moment.date() if self._kind == "date32" else moment
 
     def _parse_moment(self, text: str) -> datetime:
-        if unix_time := re.fullmatch(r"(\d{9,10}(?:\.\d+)?)|1\d{12}", text):
-            return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=float(text) / (1 if unix_time[1] else 1000))
+        if unix_time := _UNIX_TIME.fullmatch(text):
+            return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=float(unix_time[1] or int(text) / 1000))
         parts = _DATE_AND_TIME.fullmatch(text)
         if parts is None:
             raise ValueError

@@ -178,7 +178,7 @@ class JobTypes:
         return _recode_rows(payloads, columns)
 
     def find_nanoseconds(self, payloads: list[bytes]) -> dict[int, str]:
-        """Return the reason for each payload, by index, that has a time which the first function would round."""
+        """Return the reason for each payload, by index, that has a time which the first function would shorten."""
         if not _LONG_FRACTION.search(b" ".join(payloads)):
             return {}
         columns = {

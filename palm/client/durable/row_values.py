@@ -126,7 +126,7 @@ def json_value(value: Any, target: ColumnType) -> Any:
     if isinstance(value, Decimal) and target not in ("decimal", "string") and value.is_finite():
         return msgspec.Raw(str(value))  # a JSON number
     if isinstance(value, str) and kind_of(target) in TIME_KINDS and NANOSECONDS.search(value):
-        raise AdviceError("has nanoseconds, which Python would round: declare the field as str")
+        raise AdviceError("has nanoseconds, which Python would drop: declare the field as str")
     return typed_value(value, "bool[int]") if target == "bool" else value
 
 
@@ -190,10 +190,10 @@ def _parse_bytes(text: str) -> bytes:
     return bytes.fromhex(text[2:]) if text.startswith("\\x") else base64.b64decode(text, "-_", validate=True)
 
 
-def _parse_duration(text: str) -> timedelta:
-    """Parse an ISO 8601 duration, or `2 days 03:04:05` as PostgreSQL and Python write it."""
+def _parse_duration(text: str) -> timedelta | str:
+    """Parse an ISO 8601 duration, or `2 days 03:04:05` as PostgreSQL and Python write it. Never drops nanoseconds."""
     if not (text and (match := _CLOCK_DURATION.fullmatch(text))):
-        return msgspec.convert(text, timedelta)
+        return text if NANOSECONDS.search(text) else msgspec.convert(text, timedelta)
     days, sign, hours, minutes, seconds = match.groups("0")
     clock = timedelta(hours=int(hours), minutes=int(minutes), microseconds=int(Decimal(seconds) * 10**6))
     return timedelta(int(days)) + (-clock if sign == "-" else clock)
