@@ -53,7 +53,7 @@ class Proxies:
         plain, key = without_key(address)
         known = self._to_peers.get((peer, address))
         if known is None:
-            known = self._to_peers[peer, address] = machine, _start_proxy(plain.removeprefix(_TCP))
+            known = self._to_peers[peer, address] = machine, Proxy(plain.removeprefix(_TCP)).start()
         return with_key(_TCP + known[1].endpoint, key)
 
     def close_peer(self, peer: Peer, keep: Address = "") -> None:
@@ -65,8 +65,8 @@ class Proxies:
         """Return two copies of the etcd settings that point to proxies, one for requests and one for watches. Separate
         proxies let requests and watches fail independently.
         """
-        request_proxies = [_start_proxy(target) for target in settings.targets]
-        watch_proxies = [_start_proxy(target) for target in settings.targets]
+        request_proxies = [Proxy(target).start() for target in settings.targets]
+        watch_proxies = [Proxy(target).start() for target in settings.targets]
         for proxy in watch_proxies:
             proxy.lag(self._lag_s)
         self._request_proxies += request_proxies
@@ -123,12 +123,6 @@ class Proxies:
         return self._network.selects(ends, self._machine, machine) or self._network.selects(
             ends, machine, self._machine
         )
-
-
-def _start_proxy(target: str) -> Proxy:
-    proxy = Proxy(target)
-    proxy.start()
-    return proxy
 
 
 def _via_proxies(settings: EtcdSettings, proxies: Iterable[Proxy]) -> EtcdSettings:

@@ -35,15 +35,15 @@ class Proxy:
         self.target = host, int(port)
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
-        self._server: asyncio.Task[asyncio.Server] | None = None
         self._open: set[Connection] = set()
         self._is_refusing = False
         self.lag_s = 0.0
         self.late_bytes = 0
         """The number of bytes that were delayed by `lag`."""
 
-    def start(self) -> None:
+    def start(self) -> Proxy:
         self._server = asyncio.create_task(asyncio.start_server(self._serve, sock=self._listener))
+        return self
 
     def cut(self) -> int:
         """Reset all connections and return how many there were."""
@@ -78,10 +78,7 @@ class Proxy:
             connection.changed.set()
 
     async def aclose(self) -> None:
-        """Close the proxy and all its connections. A proxy that was never started can be closed too."""
-        if self._server is None:
-            self._listener.close()
-            return
+        """Close a started proxy and all its connections."""
         server = await self._server
         server.close()
         tasks = [connection.task for connection in self._open]
