@@ -2,13 +2,22 @@
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Iterable, Protocol
 
 from palm.core.effect import Effect
 from palm.core.event import Event
 
 NEVER_NS = 1 << 63
 """A time that is later than any deadline."""
+
+
+def earliest(deadlines: Iterable[int | None]) -> int | None:
+    """Return the earliest of the deadlines that are set. This runs after most events, and is faster than `min`."""
+    first = None
+    for due in deadlines:
+        if due is not None and (first is None or due < first):
+            first = due
+    return first
 
 
 class Node(Protocol):

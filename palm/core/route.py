@@ -106,7 +106,7 @@ def servers_after(routes: Iterable[Route]) -> dict[str, tuple[str, ...]]:
     """
     after: dict[str, dict[str, None]] = {}
     for route in dict.fromkeys(routes):
-        for index, stage in enumerate(route):
+        for index, stage in enumerate(route[:-1]):
             firsts = [branch.first for branch in branches_after(route, index)]
             for following in firsts or [stage_after(route, index)]:
                 if following < len(route):

@@ -83,7 +83,7 @@ class SqliteConnection:
         self._notifications: dict[tuple[str, str], None] = {}
         self._raw = raw
         self._url = url
-        self._is_read_only = False
+        self._is_read_only = self._refuses_writes = False
         self.is_open = True
 
     @property
@@ -93,12 +93,14 @@ class SqliteConnection:
 
     def execute(self, sql: str, parameters: Sequence[Any] = ()) -> list[Row]:
         try:
+            self._update_write_protection(sql)
             return self._raw.execute(sql, parameters).fetchall()
         except _FAILURES as error:
             raise self._journal_error(error) from error
 
     def executemany(self, sql: str, rows: Iterable[Sequence[Any]]) -> None:
         try:
+            self._update_write_protection(sql)
             self._raw.executemany(sql, rows)
         except _FAILURES as error:
             raise self._journal_error(error) from error
@@ -108,11 +110,9 @@ class SqliteConnection:
 
     def begin(self, read_only: bool) -> None:
         self._notifications.clear()
-        if read_only != self._is_read_only:
-            self.execute(f"PRAGMA query_only = {int(read_only)}")
-            self._is_read_only = read_only
+        self._is_read_only = read_only
         if read_only:
-            self.execute("BEGIN")
+            self.execute("BEGIN DEFERRED")
             return
         # Poll for the write lock here. SQLite's busy handler sleeps for up to 100 ms between attempts, which would let
         # a process that commits in a loop starve the other processes.
@@ -134,6 +134,15 @@ class SqliteConnection:
     def close(self) -> None:
         self._raw.close()
         self.is_open = False
+
+    def _update_write_protection(self, sql: str) -> None:
+        """Make SQLite refuse writes in a read-only transaction, and allow them in others.
+
+        Changing the setting discards all prepared statements, so it waits for a statement that might write.
+        """
+        if self._refuses_writes != self._is_read_only and not sql.startswith(("SELECT", "BEGIN DEFERRED", "ROLLBACK")):
+            self._raw.execute(f"PRAGMA query_only = {int(self._is_read_only)}")
+            self._refuses_writes = self._is_read_only
 
     def _journal_error(self, error: Exception) -> JournalError:
         journal = f"the journal {self._url}"

@@ -40,6 +40,7 @@ simulations, the collector repeatedly scans the objects of thousands of simulate
 Short simulations leave their garbage in the oldest generation, which is expensive to collect.
 """
 _SOURCE_LOCATION = re.compile(rb'\.py"?, line \d')
+_COMMA = ord(",")  # searching for one byte is several times as fast as searching for a string
 _MAX_SHOWN_BYTES = 256  # bytes of each frame shown in the trace; the hash covers the whole frame
 
 
@@ -86,16 +87,15 @@ class Trace:
         the current time. The argument `fate` is the outcome of sending those bytes.
         """
         data = b"".join(parts)
-        size = len(data)
         # A traceback names files by their absolute paths, which must not make the hash differ between checkouts.
-        content = b"" if b", line " in data and _SOURCE_LOCATION.search(data) else data
+        content = b"" if _COMMA in data and b", line " in data and _SOURCE_LOCATION.search(data) else data
         # Hash the sizes too, so that different splits of the same bytes have different hashes.
         self._hash.update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {len(content)}\n".encode())
         self._hash.update(content)
         self.records += 1
         if self._sink is not None:
             shown = data[:_MAX_SHOWN_BYTES].hex()
-            line = {"at": self._kernel.now, "from": src, "to": dst, "fate": fate, "bytes": size, "frame": shown}
+            line = {"at": self._kernel.now, "from": src, "to": dst, "fate": fate, "bytes": len(data), "frame": shown}
             self._sink(json.dumps({**line, "hash": self.hexdigest()[:16]}))
 
     def hexdigest(self) -> str:
@@ -256,10 +256,7 @@ class Task:
             else:
                 self._waiting = None
                 waiting = self._coroutine.send(None)
-        except StopIteration:
-            self._finish()
-            return
-        except Cancelled:
+        except (StopIteration, Cancelled):
             self._finish()
             return
         except BaseException:  # propagates to the caller of `run`

@@ -7,6 +7,7 @@ finished jobs.
 from __future__ import annotations
 
 from collections import deque
+from functools import cache
 from itertools import chain, repeat
 from typing import Container, Iterable
 
@@ -29,7 +30,7 @@ ALLOWED_REFERENCES = {
 """The attributes that may still refer to finished jobs without being reported as memory leaks, given as (class,
 attribute name) pairs. These attributes are exempt because each holds a bounded amount of data.
 """
-_ATOMS = frozenset({str, bytes, int, float, bool, type(None)})
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
 def open_jobs(engine: ClientEngine) -> list[JobId]:
@@ -67,29 +68,31 @@ def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> 
     """
     found: dict[str, None] = {}
     seen: dict[int, object] = {}
+    may_hold_job = cache(_may_hold_job)  # for one search only, because a class may refer to its simulation
     pending = deque([("", root)])
     while pending:
         path, value = pending.popleft()  # breadth-first, to report the shortest path
-        if isinstance(value, JobId):
+        if type(value) is JobId:
             if value not in still_open:
                 found[path] = None
-        elif id(value) not in seen:
-            seen[id(value)] = value
-            pending += [
-                (f"{path}.{name}" if name else path, referent)
-                for name, referent in _referents(value)
-                if type(referent) not in _ATOMS
-            ]
+        elif (key := id(value)) not in seen:
+            seen[key] = value
+            for name, referent in _referents(value):
+                if may_hold_job(type(referent)):
+                    pending.append((f"{path}.{name}" if name else path, referent))
     return sorted(found)
 
 
 def _referents(value: object) -> Iterable[tuple[str, object]]:
     if isinstance(value, dict):
         return zip(repeat(""), chain.from_iterable(value.items()))
-    if isinstance(value, (list, tuple, set, frozenset, deque)):
+    if isinstance(value, _COLLECTIONS):
         return zip(repeat(""), value)
-    if not type(value).__module__.startswith(("palm.core.", "palm.runtime.")):
-        return []
     names = [name for kind in type(value).__mro__ for name in vars(kind).get("__slots__", ())]
     names += getattr(value, "__dict__", ())
     return [(name, getattr(value, name, None)) for name in names if (type(value), name) not in ALLOWED_REFERENCES]
+
+
+def _may_hold_job(kind: type) -> bool:
+    """Whether the search looks at the instances of a class."""
+    return issubclass(kind, (dict, *_COLLECTIONS)) or kind.__module__.startswith(("palm.core.", "palm.runtime."))

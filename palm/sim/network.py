@@ -46,7 +46,7 @@ _SECOND_DRAW = 1 << 63  # added to an ordinal to get a second random number for 
 class Path:
     """One direction of the network route between two machines, with its link model and its active fault rules."""
 
-    __slots__ = ("_network", "busy_until", "cuts", "dst", "link", "only_delays", "rules", "src", "version")
+    __slots__ = ("_network", "busy_until", "cuts", "dst", "hold", "link", "only_delays", "rules", "src", "version")
 
     def __init__(self, network: Network, src: str, dst: str) -> None:
         self._network = network
@@ -55,6 +55,8 @@ class Path:
         self.busy_until = 0
         self.rules: tuple[Rule, ...] = ()
         self.cuts: tuple[Rule, ...] = ()
+        self.hold: Rule | None = None
+        """The rule that holds this path's frames. The oldest has them all, so that they stay in order."""
         self.link = network.default_link
         self.only_delays = True
         """Whether the only effect of this network path is to delay frames. The value is true if the path has no faults,
@@ -71,6 +73,7 @@ class Path:
             link = self.link = network.link_between(self.src, self.dst)
             self.rules = network.rules_between(self.src, self.dst)
             self.cuts = tuple(rule for rule in self.rules if type(rule.action) is Cut)
+            self.hold = next((rule for rule in self.rules if type(rule.action) is Hold), None)
             self.only_delays = not (self.rules or link.loss or link.twice or link.shuffle or link.rate)
 
 
@@ -191,7 +194,7 @@ class Pipe(Generic[T]):
         for _ in range(fate.copies):
             self.in_flight += 1
             self.in_flight_bytes += fate.size
-            if self._oldest_hold() is not None:
+            if path.hold is not None:
                 kernel.trace.record(self.src, self.dst, "held", *parts)
                 self._notify_observer("held", kernel.now, parts)
             self._transmit(item, parts, fate.delay, fate)
@@ -240,13 +243,9 @@ class Pipe(Generic[T]):
     def _displacement(self, ordinal: int, delay: int) -> int:
         return int(self._key.unit(ordinal | _SECOND_DRAW) * max(2 * delay, _MIN_DISPLACEMENT_NS))
 
-    def _oldest_hold(self) -> Rule | None:
-        """Return the rule that holds this pipe's frames. The oldest has them all, so that they stay in order."""
-        self.path.refresh()
-        return next((rule for rule in self.path.rules if type(rule.action) is Hold), None)
-
     def _transmit(self, item: T, parts: tuple[bytes, ...], delay: int, fate: FrameFate) -> None:
-        if (hold := self._oldest_hold()) is not None:
+        self.path.refresh()
+        if (hold := self.path.hold) is not None:
             hold._held.append(partial(self._transmit, item, parts, delay, fate))
             return
         if self.closed:

@@ -106,7 +106,7 @@ class ServerInstrument:
         terms = {
             effect.batch.header.term: None
             for effect in effects
-            if isinstance(effect, Send | Invoke)
+            if isinstance(effect, (Send, Invoke))
             and effect.batch.header.direction == Direction.TO_WORKER
             and (isinstance(effect, Send) or effect.invoke_id < 0)
         }

@@ -15,6 +15,7 @@ from msgspec import structs
 from palm.core.delivery.parts import concatenate_ids
 from palm.core.delivery.quarantine import is_poison
 from palm.core.message import Header, JobId, Peer, Retry, Status, TaskKind
+from palm.core.node import earliest
 from palm.core.parallel.assigner import Assigned, Assigner, Assignments
 from palm.core.parallel.unit_table import RemovedMessages, UnitTable
 from palm.core.parallel.work_queue import CONTINUATIONS, WorkUnit
@@ -62,7 +63,7 @@ class Dispatch:
     def deadline(self) -> int | None:
         """The time at which `balancer.review()` and `assign()` must next be called, or None if no timer is needed."""
         deadlines = (self.balancer.deadline, self.table.delayed[0][0] if self.table.delayed else None)
-        return min((due for due in deadlines if due is not None), default=None)
+        return earliest(deadlines)
 
     @property
     def has_at_most_once(self) -> bool:

@@ -54,7 +54,7 @@ class FairQueue(Generic[Item]):
     def next_queue(self) -> deque[Item] | None:
         """Return the FIFO queue to serve next, or None if all are empty."""
         while self._levels:
-            starving = [level for level, turns in self._skipped.items() if turns >= MAX_SKIPPED_TURNS]
+            starving = self._skipped and [level for level, turns in self._skipped.items() if turns >= MAX_SKIPPED_TURNS]
             level = max(starving or self._levels)
             clients = self._levels[level]
             while (jobs := clients.first()) is not None:
@@ -144,10 +144,9 @@ class _UsageOrder(Generic[Member]):
             self._virtual_time += step
             # Advancing `_virtual_time` takes credit away from the member that is next in line. Add the same amount to
             # this member's usage, so that their order stays fair.
-            next_used = min(
-                (self._used[other] for _, _, other in self._heap[:3] if other != key), default=self._virtual_time
-            )
-            self._used[key] = before + cost + min(step, max(0.0, self._virtual_time - next_used))
+            others_used = [self._used[other] for _, _, other in self._heap[:3] if other != key]
+            lost_credit = max(0.0, self._virtual_time - min(others_used)) if others_used else 0.0
+            self._used[key] = before + cost + min(step, lost_credit)
         return member
 
     def _entry(self, key: Hashable) -> tuple[float, int, Hashable]:

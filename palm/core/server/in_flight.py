@@ -139,7 +139,7 @@ class InFlight:
         """
         if self.unable.reason:
             return self.unable.reason, self._unable_since
-        function = next((accepted.header.target.function for accepted in self._batches.values()), "")
+        function = next(iter(self._batches.values())).header.target.function if self._batches else ""
         if self.occupied.function and function:
             return self.occupied.function, self.occupied.since
         return function, self.progress_at

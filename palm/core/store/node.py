@@ -29,7 +29,7 @@ from palm.core.event import (
     Tick,
 )
 from palm.core.message import Batch, Done, Failure, Header, Hello, Instance, JobId, Payload, Peer, Status
-from palm.core.node import Node
+from palm.core.node import Node, earliest
 from palm.core.peers.terms import Leadership, StepDownPolicy
 from palm.core.route import Stage
 from palm.core.server.node import ServerNode
@@ -140,11 +140,7 @@ class StoreNode:
         inner = self.inner.deadline
         if self.primary is None:
             return inner
-        first = self.leadership.until
-        for due in (inner, self.primary.deadline, self._step_down_policy.due):
-            if due is not None and due < first:
-                first = due
-        return first
+        return earliest((inner, self.leadership.until, self.primary.deadline, self._step_down_policy.due))
 
     def handle(self, event: Event, now: int) -> list[Effect]:
         if (
@@ -164,11 +160,6 @@ class StoreNode:
 
     def _dispatch(self, event: Event, now: int) -> list[Effect]:
         match event:
-            case BatchReceived() if self._is_for_store(event.batch.header):
-                return self._on_batch(event.peer, event.batch, now)
-            case Bounced() if event.batch.header.route[0].function == COPY:
-                if self.primary is not None:
-                    self.primary.on_bounced(event.peer)
             case ControlReceived():
                 if isinstance(event.control, Hello):
                     self._highest_client_term = max(self._highest_client_term, event.control.term)
@@ -179,6 +170,11 @@ class StoreNode:
             case Tick():
                 effects = self._forward(event, now)
                 return effects + self._publish_unreachable_primary(now) + self._resign_if_unreachable(now)
+            case BatchReceived() if self._is_for_store(event.batch.header):
+                return self._on_batch(event.peer, event.batch, now)
+            case Bounced() if event.batch.header.route[0].function == COPY:
+                if self.primary is not None:
+                    self.primary.on_bounced(event.peer)
             case ReplicaSetRead():
                 if self.primary is not None:
                     self.primary.wall_offset_ns = event.wall_offset_ns
@@ -232,7 +228,7 @@ class StoreNode:
         """Adjust the actions that the wrapped state machine requests, so that the wrapped state machine and the store
         can share connections and a registry watch.
         """
-        if _LINK_EFFECTS.isdisjoint(map(type, effects)):
+        if not effects or _LINK_EFFECTS.isdisjoint(map(type, effects)):
             return effects
         filtered: list[Effect] = []
         for effect in effects:
@@ -340,8 +336,7 @@ class StoreNode:
 
     def _advance_primary(self, primary: Primary, now: int) -> list[Effect]:
         # Watch the other instances even while the store is unused: they report when this instance is unreachable.
-        effects: list[Effect] = []
-        effects += self._watch_siblings()
+        effects = self._watch_siblings()
         if primary.is_dormant:
             return effects
         siblings = {peer: sibling for peer, sibling in self._siblings.items() if peer != self._instance.peer}

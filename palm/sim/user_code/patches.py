@@ -28,7 +28,7 @@ class Patches:
         """
         original = getattr(holder, name)
         if isinstance(holder, ModuleType):
-            if isinstance(replacement, FunctionType) and not isinstance(original, FunctionType | type):
+            if isinstance(replacement, FunctionType) and not isinstance(original, (FunctionType, type)):
                 replacement = staticmethod(replacement)  # like a builtin, it must not become a method in a class
             self.replaced[id(original)] = (original, replacement)
         self.set(holder, name, replacement)

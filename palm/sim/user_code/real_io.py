@@ -144,11 +144,13 @@ class RealIO:
         if event == "return":
             if frame.f_back is not None and is_user_file(frame.f_back.f_code.co_filename):
                 self._check(frame)
-        elif event == "c_return" and not is_palm_file(frame.f_code.co_filename):
+        elif event == "c_return":
             package = (function.__module__ or type(function.__self__).__module__).partition(".")[0]
+            if package in sys.stdlib_module_names or is_palm_file(frame.f_code.co_filename):
+                return
             if package == "cimpl":  # confluent-kafka, whose own threads use the sockets
                 self.record(frame, f"used a real client. {KAFKA_CLIENT}", "confluent_kafka")
-            elif package not in sys.stdlib_module_names:
+            else:
                 self._check(frame, package)
 
     def _check(self, frame: FrameType | None, library: str = "") -> None:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from abc import ABCMeta
+from functools import cache
 from typing import Any
 
 from palm.sim.user_code.system_calls import refuse
 
 
-def refuse_methods(real: Any, reasons: dict[str, str]) -> type:
+@cache  # creating the classes would take a tenth of each installation of the sandbox
+def refuse_methods(real: Any, **reasons: str) -> type:
     """Return a replacement for the class `real`, whose named methods raise an error in user code.
 
     Instances of `real` count as instances of the replacement.

@@ -66,7 +66,12 @@ def marked_methods(server: object, attribute: str) -> Mapping[str, Any]:
 
     Returns a mapping from each such method's name to the attribute's value. Methods of base classes come first.
     """
-    return _marked_methods(type(server).__mro__, attribute)
+    return {
+        name: getattr(function, attribute)
+        for base in reversed(type(server).__mro__[:-1])  # without `object`
+        for name, function in _functions_in(base)
+        if hasattr(function, attribute)
+    }
 
 
 def functions_behind(owner: type, name: str) -> list[FunctionType]:
@@ -93,19 +98,14 @@ def clear_caches() -> None:
     _method_signature.cache_clear()
     _method_hints.cache_clear()
     _codec.cache_clear()
-    _marked_methods.cache_clear()
+    _functions_in.cache_clear()
 
 
 @lru_cache(maxsize=MAX_CACHED_METHODS)
-def _marked_methods(mro: tuple[type, ...], attribute: str) -> Mapping[str, Any]:
-    marks = {}
-    for base in reversed(mro[:-1]):  # without `object`
-        for name in vars(base):
-            for function in functions_behind(base, name):
-                if hasattr(function, attribute):
-                    marks[name] = getattr(function, attribute)
-                    break
-    return marks
+def _functions_in(owner: type) -> list[tuple[str, FunctionType]]:
+    """Return each function behind the class's own attributes, with the attribute's name. The outermost comes last."""
+    names = [name for name, member in vars(owner).items() if _can_wrap(member)]
+    return [(name, function) for name in names for function in reversed(functions_behind(owner, name))]
 
 
 def _held_by(wrapper: object) -> list[object]:

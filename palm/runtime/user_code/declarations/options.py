@@ -241,7 +241,7 @@ def set_options(method: Callable[..., Any], options: Options) -> None:
 
 def options_of(method: Callable[..., Any]) -> Options:
     options = getattr(
-        method.__func__ if isinstance(method, staticmethod | classmethod) else method, _ATTRIBUTE, DEFAULT_OPTIONS
+        method.__func__ if isinstance(method, (staticmethod, classmethod)) else method, _ATTRIBUTE, DEFAULT_OPTIONS
     )
     return options if isinstance(options, Options) else DEFAULT_OPTIONS
 
