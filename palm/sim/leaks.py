@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import deque
 from functools import cache
 from itertools import chain, repeat
-from typing import Container, Iterable
+from typing import Callable, Container, Iterable
 
 from palm.core.message import JobId
 from palm.core.scheduling.balancer import Balancer
@@ -68,7 +68,8 @@ def _references_to_finished_jobs(root: object, still_open: Container[JobId]) -> 
     """
     found: dict[str, None] = {}
     seen: dict[int, object] = {}
-    may_hold_job = cache(_may_hold_job)  # for one search only, because a class may refer to its simulation
+    # The cache is for one search only, because a class may refer to its simulation.
+    may_hold_job: Callable[[type], bool] = cache(_may_hold_job)
     pending = deque([("", root)])
     while pending:
         path, value = pending.popleft()  # breadth-first, to report the shortest path
