@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import signal
 import sys
 import time
 import weakref
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
+from functools import partial
 
 import pytest
 
@@ -98,6 +100,22 @@ def test_no_clean_up_code_runs_after_a_kill(name: str) -> None:
     gc.collect()
     assert kernel() is None, "the dead process keeps its world in memory"
     assert ran == []
+
+
+@pytest.mark.parametrize("raises", [False, True])
+def test_signal_handler_runs_whole_if_the_signal_arrives_while_the_simulation_closes(raises: bool) -> None:
+    def handler(number, frame):
+        ran.append("handler")
+        if raises:
+            raise TimeoutError
+
+    before = signal.signal(signal.SIGUSR1, handler)
+    try:
+        with pytest.raises(TimeoutError) if raises else nullcontext(), simulate(Cleans, name="cleans") as sim:
+            sim.cluster.world.stacks.at_close(partial(signal.raise_signal, signal.SIGUSR1))
+    finally:
+        assert signal.signal(signal.SIGUSR1, before) is handler
+    assert ran == ["handler"]
 
 
 class Steps(RegisteredServer):

@@ -16,7 +16,7 @@ from typing import NoReturn, Protocol, cast
 from greenlet import GreenletExit, getcurrent, greenlet
 
 from palm.sim.user_code.environment import outside_user_code
-from palm.sim.user_code.unwinding import skip_frames, user_code_skipped
+from palm.sim.user_code.unwinding import signals_deferred, skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
 """The maximum number of idle greenlets kept for reuse. Reusing a greenlet saves 10 microseconds, and each idle greenlet
@@ -124,7 +124,7 @@ class Stacks:
         Greenlets must be freed explicitly, because the garbage collector never frees a suspended greenlet.
         """
         self._is_closing = True
-        with outside_user_code(), user_code_skipped():
+        with outside_user_code(), signals_deferred(), user_code_skipped():
             for stack in [*self._busy, *self._idle]:
                 if stack is not getcurrent():
                     stack.parent = getcurrent()

@@ -12,10 +12,13 @@ from __future__ import annotations
 import ctypes
 import gc
 import logging
+import signal
 import sys
+import threading
 import warnings
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
+from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
@@ -46,6 +49,19 @@ def user_code_skipped() -> Iterator[None]:
         sys.settrace(tracer)
         sys.unraisablehook = unraisable
         logging.disable(disabled)
+
+
+@contextmanager
+def signals_deferred() -> Iterator[None]:
+    """Postpone signal handlers until the end of the `with` block, so that `user_code_skipped` does not abort them.
+    Python's own Ctrl-C handler still runs at once.
+    """
+    with ExitStack() as pending, ExitStack() as replaced:
+        for number in range(1, signal.NSIG) if threading.get_ident() == threading.main_thread().ident else ():
+            if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
+                replaced.callback(signal.signal, number, handler)
+                signal.signal(number, partial(pending.callback, handler))
+        yield
 
 
 @contextmanager
