@@ -278,6 +278,19 @@ def test_signal_during_connect_or_close_leaves_no_second_engine(endpoint, step, 
             break
 
 
+@pytest.mark.filterwarnings("error:coroutine .* was never awaited")
+def test_handler_can_raise_anywhere_at_the_end_of_an_iteration(client) -> None:
+    finished = []
+
+    def finish_job() -> None:
+        finished.append(client.map([b"one"], "echo.echo"))
+        assert list(finished[-1]) == [b"one"]
+
+    finish_job()
+    with handling(signal.SIGUSR1, raise_time_limit):
+        interrupt_everywhere(signal.SIGUSR1, TimeLimit, lambda: next(finished[-1], None), finish_job)
+
+
 @pytest.mark.parametrize("ordered", [pytest.param(True, marks=LONG), False])
 def test_interrupted_iteration_continues_or_says_that_it_cannot(client, ordered) -> None:
     """As with any iterator, the one result that is being returned may be lost. Nothing else is, silently."""

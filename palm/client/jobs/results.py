@@ -51,7 +51,7 @@ class Results(Iterator[Result]):
         except BaseException as error:  # re-raised
             _fail_if_interrupted(job, error)
             try:
-                raise_if(complete(reader.leave(error)))
+                raise_if(complete(reader.leave, error))
             finally:
                 del self  # so that a saved traceback does not keep the job alive
             raise
@@ -78,7 +78,7 @@ class Results(Iterator[Result]):
     def close(self) -> None:
         """Cancel the job's unfinished messages and end the iteration."""
         self._runner.stop()
-        raise_if(complete(self._reader.leave(None)))
+        raise_if(complete(self._reader.leave, None))
 
     def __del__(self) -> None:
         if reader := getattr(self, "_reader", None):

@@ -245,15 +245,15 @@ class _Chain:
     def for_plain(self) -> Function:
         def run(payload: Any) -> Any:
             scope, check = Scope(), _ResultCheck(CURRENT.get(), self._timeout_ns)
-            raise_if(complete(self._enter(scope, CURRENT.get())))
+            raise_if(complete(self._enter, scope, CURRENT.get()))
             try:
                 result = self._function(payload)
                 if isinstance(result, Iterator):
                     return _results_within(scope, check, result)
                 check.finish(result)
             except BaseException as error:  # raised again, unless a middleware replaces it
-                raise_if(complete(scope.leave(error)))
-            raise_if(complete(scope.leave(None)))
+                raise_if(complete(scope.leave, error))
+            raise_if(complete(scope.leave, None))
             return result
 
         return run
@@ -290,7 +290,7 @@ class _Chain:
         async def run(payloads: Any) -> list[Any]:
             return await self._run_batch(payloads, awaits)
 
-        return run if awaits else lambda payloads: complete(run(payloads))
+        return run if awaits else lambda payloads: complete(run, payloads)
 
     async def _run_batch(self, payloads: Sequence[Any], awaits: bool) -> list[Any]:
         """Run the middleware separately for each message of a batch, each in its own `contextvars.Context`. The
@@ -359,5 +359,5 @@ def _results_within(scope: Scope, check: _ResultCheck, results: Iterator[Any]) -
             yield from map(check.add, results)
         check.finish()
     except BaseException as error:  # raised again, unless a middleware replaces it
-        raise_if(complete(scope.leave(error)))
-    raise_if(complete(scope.leave(None)))
+        raise_if(complete(scope.leave, error))
+    raise_if(complete(scope.leave, None))

@@ -15,9 +15,10 @@ from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iter
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from contextvars import Context
 from types import coroutine
-from typing import Any, TypeVar
+from typing import Any, TypeVar, TypeVarTuple
 
 Value = TypeVar("Value")
+Arguments = TypeVarTuple("Arguments")
 
 Middleware = Callable[[Any], object]
 """A middleware function, which takes an object that describes the call. The function may yield once, at the point where
@@ -116,12 +117,15 @@ def is_async(function: Callable[..., object]) -> bool:
     return any(inspect.iscoroutinefunction(form) or inspect.isasyncgenfunction(form) for form in forms)
 
 
-def complete(step: Coroutine[Any, Any, Value]) -> Value:
-    """Run a `Scope` coroutine to completion without an event loop, and return its result. Raises RuntimeError if a
-    middleware suspends.
+def complete(function: Callable[[*Arguments], Coroutine[Any, Any, Value]], *arguments: *Arguments) -> Value:
+    """Call a `Scope` coroutine function, run it to completion without an event loop, and return its result. Raises
+    RuntimeError if a middleware suspends.
+
+    The coroutine is created here because a signal handler can raise on entry to this function, which would leave the
+    caller's coroutine never awaited.
     """
     try:
-        step.send(None)
+        (step := function(*arguments)).send(None)
     except StopIteration as end:
         value: Value = end.value
         return value
