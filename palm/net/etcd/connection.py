@@ -16,6 +16,7 @@ from palm.errors import BadRequest, RegistryRefused, RegistryUnavailable
 from palm.net.etcd.grpc_errors import classify_status
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.system.forks import no_grpc_in_children
+from palm.ports.transport import DIALED_PORTS
 from palm.runtime.etcd.failures import CONNECTION_LOST, TIMED_OUT, Failure, Fate
 from palm.wire import etcd as wire
 
@@ -69,8 +70,8 @@ class Dialer:
                 self._credentials = _read_credentials(self._settings)
         with no_grpc_in_children():
             if self._credentials is None:
-                return GrpcConnection(grpc.aio.insecure_channel(endpoint, options=options))
-            return GrpcConnection(grpc.aio.secure_channel(endpoint, self._credentials, options=options))
+                return GrpcConnection(grpc.aio.insecure_channel(endpoint, options=options), endpoint)
+            return GrpcConnection(grpc.aio.secure_channel(endpoint, self._credentials, options=options), endpoint)
 
 
 class GrpcConnection:
@@ -78,7 +79,8 @@ class GrpcConnection:
     `palm.runtime.etcd.connection.Connection`.
     """
 
-    def __init__(self, channel: Any) -> None:  # grpc's channels and calls are untyped
+    def __init__(self, channel: Any, endpoint: str) -> None:  # grpc's channels and calls are untyped
+        DIALED_PORTS[id(self)] = endpoint.rpartition(":")[2]
         self._channel = channel
         self._pid = os.getpid()
         self._is_closed = False
@@ -135,6 +137,7 @@ class GrpcConnection:
         idle, self._idle_renewal = self._idle_renewal, None
         if idle is not None:
             idle[1].cancel()
+        DIALED_PORTS.pop(id(self), None)
         await self._channel.close()
 
     async def _renew(self, method: wire.Method[wire.Q, wire.A], request: wire.Q, token: str) -> wire.A | Failure:

@@ -24,7 +24,7 @@ from palm.net.zmq.options import Context, TransportSettings, set_common, set_dia
 from palm.net.zmq.port_probe import is_refused
 from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.send_backlog import SendBacklog
-from palm.ports.transport import Address, Frame, Peer, Sink, TransportCounters
+from palm.ports.transport import DIALED_PORTS, Address, Frame, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, can_reassemble
 
 EXPIRY_BATCH_S: Final = 0.02
@@ -110,6 +110,7 @@ class ZmqLink:
         if endpoint.startswith("tcp://["):
             socket.set(zmq.IPV6, 1)
         if endpoint.startswith("tcp://"):
+            DIALED_PORTS[id(self)] = endpoint.rpartition(":")[2]
             with suppress(zmq.ZMQError):  # invalid address: treat it as unreachable, and let frames time out
                 socket.connect(endpoint)
         self._read_monitor()
@@ -182,6 +183,7 @@ class ZmqLink:
             self._channel.socket.disable_monitor()
             self._monitor.close(0)
         self._channel.close(linger_ms)
+        DIALED_PORTS.pop(id(self), None)
         queued, self.queue = self.queue, deque()
         return queued
 

@@ -20,6 +20,7 @@ from functools import cache, partial
 from types import FrameType
 from typing import Any, NamedTuple
 
+from palm.ports.transport import DIALED_PORTS
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, outside_user_code
 from palm.sim.user_code.file_versions import FileVersions
@@ -221,7 +222,9 @@ def _on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _peer_of(descriptor: int) -> str:
-    """Return the address at the other end of a socket, or "" if there is none or it is a server of the simulator."""
+    """Return the address at the other end of a socket, or "" if there is none, it is a server of the simulator, or
+    the socket belongs to a real PALM client.
+    """
     is_blocking = posix.get_blocking(descriptor)
     probe = _socket.socket(fileno=descriptor)
     try:
@@ -230,7 +233,7 @@ def _peer_of(descriptor: int) -> str:
         probe.detach()
         posix.set_blocking(descriptor, is_blocking)
     if probe.family in (_socket.AF_INET, _socket.AF_INET6):
-        return f"{peer[0]}:{peer[1]}"
+        return "" if str(peer[1]) in DIALED_PORTS.values() else f"{peer[0]}:{peer[1]}"
     return peer if isinstance(peer, str) and not _IGNORED.search(peer) else ""
 
 
