@@ -36,7 +36,6 @@ class Proxy:
         self._listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
         self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
         self._open: set[Connection] = set()
-        self._is_refusing = False
         self.lag_s = 0.0
         self.late_bytes = 0
         """The number of bytes that were delayed by `lag`."""
@@ -83,7 +82,6 @@ class Proxy:
         server.close()
         tasks = [connection.task for connection in self._open]
         self.cut()
-        self._is_refusing = True  # a connection that was already accepted may still be added
         await asyncio.gather(*tasks, return_exceptions=True)
 
     def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -92,7 +90,7 @@ class Proxy:
     def _add(self, connection: Connection) -> None:
         self._open.add(connection)
         connection.task.add_done_callback(lambda _: self._open.discard(connection))
-        if self._is_refusing:
+        if self._listener.fileno() < 0:  # it was accepted just before `aclose`
             connection.reset()
 
 

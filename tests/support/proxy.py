@@ -21,7 +21,7 @@ class LinkProxy(base.Proxy):
 
     def __init__(self, target: str) -> None:
         super().__init__(target)
-        self._is_stalled = False
+        self._is_refusing = self._is_stalled = False
         self.limit_bytes: int | None = None
         self.rate: int | None = None
         """The bandwidth limit for each direction of each connection, in bytes per second, or None."""
@@ -66,7 +66,9 @@ class LinkProxy(base.Proxy):
 
     def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.connections += 1
-        self._add(_LinkConnection(self, reader, writer))
+        self._add(connection := _LinkConnection(self, reader, writer))
+        if self._is_refusing:
+            connection.reset()
 
 
 class _LinkConnection(base.Connection):

@@ -56,7 +56,7 @@ class Connection:
         self._answered: deque[tuple[Effect | None, str]] = deque()
         self._session = service.accept(self)
         if process is not None:
-            process.at_end(self._on_process_end)
+            process.at_end(self._reset)  # another process may find the connection in a module-level pool
 
     @property
     def is_readable(self) -> bool:
@@ -124,10 +124,6 @@ class Connection:
             self._is_closed = True
             self._service.resets.pop(self._reset, None)
             self._to_service(self._session.close, 0)
-
-    def _on_process_end(self) -> None:
-        self._disconnect()
-        self._end(is_reset=True)  # another process may find the connection in a module-level pool
 
     # -- the service's end --------------------------------------------------------------------------------------------
 
