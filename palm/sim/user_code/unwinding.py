@@ -18,7 +18,6 @@ import threading
 import warnings
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from functools import partial
 from types import CodeType, FrameType, FunctionType
 from typing import Any
 
@@ -60,7 +59,7 @@ def signals_deferred() -> Iterator[None]:
         for number in range(1, signal.NSIG) if threading.get_ident() == threading.main_thread().ident else ():
             if callable(handler := signal.getsignal(number)) and handler is not signal.default_int_handler:
                 replaced.callback(signal.signal, number, handler)
-                signal.signal(number, partial(pending.callback, handler))
+                signal.signal(number, lambda *arguments, handler=handler: pending.callback(handler, *arguments))
         yield
 
 
