@@ -8,6 +8,7 @@ tools/fetch_current_etcd.sh); tests that need it skip if it is missing, except i
 from __future__ import annotations
 
 import importlib.util
+import json
 import os
 import shutil
 import signal
@@ -17,6 +18,7 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
+from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
@@ -242,7 +244,7 @@ class Cluster:
         credentials = [f"--user={user}"] if user else []
         done = subprocess.run(
             [wheel_program("etcdctl"), f"--endpoints={','.join(self.endpoints)}", *credentials, *arguments],
-            env={**os.environ, "ETCDCTL_API": "3"},
+            env={**os.environ, "ETCDCTL_API": "3", "GOMAXPROCS": "1", "GOGC": "400"},
             input=stdin,
             capture_output=True,
             text=True,
@@ -301,22 +303,30 @@ def etcd_with_auth(flavour: Flavour = "wheel", *, members: int = 1, flags: Seque
     `/palm/`.
     """
     with etcd(flavour, members=members, flags=flags) as cluster:
-        cluster.etcdctl("user", "add", f"root:{ROOT_PASSWORD}")
-        cluster.etcdctl("user", "grant-role", "root", "root")
-        cluster.etcdctl("role", "add", "palm")
-        cluster.etcdctl("role", "grant-permission", "palm", "--prefix=true", "readwrite", "/palm/")
-        cluster.etcdctl("user", "add", "palm:secret")
-        cluster.etcdctl("user", "grant-role", "palm", "palm")
-        cluster.etcdctl("auth", "enable")
+        keys = {"key": b64encode(b"/palm/").decode(), "range_end": b64encode(b"/palm0").decode()}
+        # These are calls of etcd's JSON gateway. Starting `etcdctl` for each would cost more than starting etcd.
+        for path, fields in (
+            ("user/add", {"name": "root", "password": ROOT_PASSWORD}),
+            ("user/grant", {"user": "root", "role": "root"}),
+            ("role/add", {"name": "palm"}),
+            ("role/grant", {"name": "palm", "perm": {"permType": "READWRITE", **keys}}),
+            ("user/add", {"name": "palm", "password": "secret"}),
+            ("user/grant", {"user": "palm", "role": "palm"}),
+            ("enable", {}),
+        ):
+            url = f"http://{cluster.endpoints[0]}/v3/auth/{path}"
+            _unproxied.open(url, json.dumps(fields).encode(), timeout=START_S).close()
         yield cluster
 
 
 def make_certificates(folder: Path) -> Certificates:
-    """Create certificates that are valid for a day, using the `openssl` program."""
-    _make_ca(folder, "ca")
-    _make_ca(folder, "other-ca")
-    _make_signed_certificate(folder, "server")
-    _make_signed_certificate(folder, "client")
+    """Create certificates that are valid for a day."""
+    from tests.support.certificates import write_certificate  # few tests need it, and its library is large
+
+    ca = write_certificate(folder, "ca")
+    write_certificate(folder, "other-ca")
+    write_certificate(folder, "server", issuer=ca)
+    write_certificate(folder, "client", issuer=ca)
     path = {name: str(folder / name) for name in os.listdir(folder)}
     return Certificates(
         ca=path["ca.pem"],
@@ -335,28 +345,6 @@ def free_ports(count: int) -> list[int]:
 
 
 _reserved_ports: list[Ports] = []
-
-
-_NEW_KEY = ("-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:prime256v1", "-nodes")
-
-
-def _make_ca(folder: Path, name: str) -> None:
-    _openssl(folder, "req", "-x509", *_NEW_KEY, "-keyout", f"{name}.key", "-out", f"{name}.pem", "-subj", f"/CN={name}",
-             "-days", "1")  # fmt: skip
-
-
-def _make_signed_certificate(folder: Path, name: str) -> None:
-    (folder / f"{name}.ext").write_text(
-        "subjectAltName=IP:127.0.0.1,DNS:localhost\nextendedKeyUsage=serverAuth,clientAuth\n"
-    )
-    _openssl(folder, "req", *_NEW_KEY, "-keyout", f"{name}.key", "-out", f"{name}.csr", "-subj", f"/CN={name}")
-    _openssl(folder, "x509", "-req", "-in", f"{name}.csr", "-CA", "ca.pem", "-CAkey", "ca.key", "-CAcreateserial",
-             "-out", f"{name}.pem", "-days", "1", "-extfile", f"{name}.ext")  # fmt: skip
-
-
-def _openssl(folder: Path, *arguments: str) -> None:
-    done = subprocess.run(["openssl", *arguments], cwd=folder, capture_output=True, text=True, timeout=30)
-    assert done.returncode == 0, done.stderr
 
 
 def _with_parent_death_signal(command: list[str]) -> list[str]:
