@@ -26,6 +26,9 @@ from tests.support.etcd import free_ports
 START_S = 120.0
 KAFKA_JARS = Path(os.environ.get("PALM_KAFKA_JARS") or Path.home() / ".cache/palm/kafka")
 
+_DATA = "/dev/shm" if os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 4 << 30 else "/tmp"
+"""The folder for PostgreSQL's data, of which a run writes up to a gigabyte. Its user may have no access to TMPDIR."""
+
 _PYTEST = psutil.Process()
 """pytest's main process, which imports this module before it forks the workers."""
 
@@ -74,11 +77,11 @@ def pgbouncer_url(postgres_url: str) -> Iterator[str]:
 
 
 @pytest.fixture
-def replicated_postgres() -> Iterator[tuple[int, int]]:
+def replicated_postgres(postgres_server: str) -> Iterator[tuple[int, int]]:
     """The ports of a new PostgreSQL server and of its streaming standby, which `SELECT pg_promote()` promotes."""
     ports = free_ports(2)
-    primary, standby = (Path(tempfile.mkdtemp(prefix="palm-postgres-", dir="/tmp")) for _ in ports)
-    _initdb(primary)
+    primary, standby = (Path(tempfile.mkdtemp(prefix="palm-postgres-", dir=_DATA)) for _ in ports)
+    _run([*_as_postgres(primary), "cp", "-Rp", str(_shared_folder("postgres") / "initial"), "data"], primary)
     with _running(_postgres_command(primary, ports[0]), primary, "ready to accept"):
         source = ["--dbname", f"postgresql://palm@127.0.0.1:{ports[0]}", "--checkpoint=fast", "--no-sync"]
         _run([*_postgres_program("pg_basebackup", standby), *source, "--write-recovery-conf", "-D", "data"], standby)
@@ -103,6 +106,8 @@ def kafka_servers() -> Iterator[str]:
     java = [_installed(program, "Kafka is not installed (it needs Java, Maven and `bash tools/fetch_kafka.sh`)")]
     java += ["-Xms256m", "-Xmx256m", "-Xmn32m", "-XX:TieredStopAtLevel=1", "-XX:CompileThresholdScaling=10"]
     java += ["-XX:+UseSerialGC", "-XX:-UsePerfData", "-XX:MetaspaceSize=128m"]
+    # Nothing is logged, and this spares the loading of 400 classes.
+    java += ["-Dlog4j2.loggerContextFactory=org.apache.logging.log4j.simple.SimpleLoggerContextFactory"]
     java += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote", "-cp", f"{KAFKA_JARS}/*"]
     port, controller = free_ports(2)
     folder = Path(tempfile.mkdtemp(prefix="palm-kafka-"))
@@ -122,6 +127,8 @@ def kafka_servers() -> Iterator[str]:
         num.io.threads=2
         num.network.threads=1
         background.threads=2
+        metric.reporters=
+        metadata.max.idle.interval.ms=0
         """
     )
     # This is what `kafka-storage format` writes, which would need another JVM.
@@ -136,21 +143,19 @@ def kafka_servers() -> Iterator[str]:
 
 
 def _start_postgres(folder: Path) -> int:
-    _initdb(folder)
+    options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
+    _run([*_postgres_program("initdb", folder), *options, "initial"], folder)
+    _run([*_as_postgres(folder), "cp", "-Rp", "initial", "data"], folder)  # a copy is much cheaper than another initdb
     [port] = free_ports(1)
     _spawn(_postgres_command(folder, port), folder, "QUIT")
     _wait_for(folder, "ready to accept connections")
     return port
 
 
-def _initdb(folder: Path) -> None:
-    options = ["--username=palm", "--auth=trust", "--encoding=UTF8", "--no-locale", "--no-sync"]
-    _run([*_postgres_program("initdb", folder), *options, "data"], folder)
-
-
 def _postgres_command(folder: Path, port: int) -> list[str]:
     settings = ["listen_addresses=127.0.0.1", f"port={port}", "unix_socket_directories=", "max_connections=200"]
     settings += ["fsync=off", "full_page_writes=off", "autovacuum=off", "jit=off", "bgwriter_lru_maxpages=0"]
+    settings += ["shared_buffers=16MB"]
     return [*_postgres_program("postgres", folder), "-D", "data", *(f"--{one}" for one in settings)]
 
 
@@ -184,14 +189,17 @@ def _running(command: list[str], folder: Path, ready_line: str) -> Iterator[None
 
 def _shared(name: str, start: Callable[[Path], int]) -> int:
     """Return the port of this run's server called `name`, starting the server if no other test process has."""
-    # Use the system's folder for temporary files, because the user postgres may have no access to TMPDIR.
-    folder = Path("/tmp", f"palm-{name}-{_PYTEST.pid}-{_PYTEST.create_time():.0f}")
+    folder = _shared_folder(name)
     folder.mkdir(exist_ok=True)
     with open(folder / "lock", "w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not (folder / "port").exists():
             (folder / "port").write_text(str(start(folder)))
         return int((folder / "port").read_text())
+
+
+def _shared_folder(name: str) -> Path:
+    return Path(_DATA, f"palm-{name}-{_PYTEST.pid}-{_PYTEST.create_time():.0f}")
 
 
 def _installed(program: str | None, missing: str) -> str:
