@@ -18,11 +18,11 @@ OPTIONS = ["--no-sandbox", "--no-zygote", "--disable-gpu", "--disable-software-r
 """The sandbox does not work as root, and the pages are our own. The other options save helper processes."""
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
     """Launch the installed Chromium. Skips only if there is none and this is not CI.
 
-    The fixture is module-scoped, because Playwright runs an event loop on the test thread while it is active.
+    The fixture ends with this folder's tests, because Playwright runs an event loop on the test thread meanwhile.
     """
     program = next(filter(None, map(shutil.which, NAMES)), None)
     if program is None and os.environ.get("CI") != "true":
@@ -35,11 +35,12 @@ def browser() -> Iterator[Browser]:
 
 
 @pytest.fixture(scope="module")
-def tab(browser: Browser) -> Page:
+def tab(browser: Browser) -> Iterator[Page]:
     """A tab that accepts every dialog. It is shared, because each new one starts a renderer process."""
     tab = browser.new_page()
     tab.on("dialog", lambda dialog: dialog.accept())
-    return tab
+    yield tab
+    tab.close()
 
 
 @contextmanager
