@@ -23,6 +23,7 @@ from typing import IO, Any
 
 from palm.errors import HarnessError, PalmError
 from palm.runtime.user_code.declarations.functions import Function
+from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
 from palm.sim.user_code.user_files import is_user_file
 
@@ -201,8 +202,6 @@ def run_logged(path: str, seed: int, out: IO[str], inspection: Inspection) -> di
     """Simulate a scenario with one seed, and write its log to `out`. Return a summary for the parent process, which
     compares two such runs.
     """
-    from palm.scenario.run.simulation import run
-
     logger = TraceLogger(out.write, inspection)
     try:
         result = run(load(path), seed, trace=logger.log, wrap=logger.wrap)
@@ -232,8 +231,6 @@ def warm_up(path: str, seed: int) -> None:
         if next(events) >= WARM_UP_EVENTS:
             raise _WarmedUp
 
-    from palm.scenario.run.simulation import run
-
     with suppress(PalmError):
         run(load(path), seed, trace=stop_when_warm)
 
@@ -241,8 +238,7 @@ def warm_up(path: str, seed: int) -> None:
 def main() -> None:
     """Read one request per line from stdin, and print one line of JSON when each run has finished."""
     replies = os.fdopen(os.dup(1), "w")
-    silent = os.open(os.devnull, os.O_WRONLY)
-    os.dup2(silent, 1)  # discard what user code prints
+    os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # discard what user code prints
     run_before: set[str] = set()
     for line in sys.stdin:
         path, seed, out_path, event, *calls = json.loads(line)

@@ -310,6 +310,17 @@ def test_exception_in_a_custom_check_fails_only_that_candidate(tmp_path: Path) -
         run(parse(write(with_only(read(shrunk.text, file), [])), file), 1)
 
 
+def test_cached_runs_do_not_outlive_their_search(tmp_path: Path) -> None:
+    """The same scenario passes after the user has fixed the check."""
+    (tmp_path / "examples").symlink_to(ROOT / "examples")
+    text = FEW.replace("{check: goodput, job: main, least: 45/s}", "{check: custom, run: 'checks.py:own'}")
+    candidate = Candidate(text=text.replace("count: 100", "count: 1"))
+    for complaint in ("wrong", ""):
+        (tmp_path / "checks.py").write_text(f"def own(history):\n    return {complaint!r}\n")
+        with Trials(str(tmp_path / "few.yaml"), 1, Target("custom", "own"), seconds=600) as runs:
+            assert bool(runs.first_failing([candidate])) == bool(complaint)
+
+
 def test_found_file_adjusts_relative_paths(tmp_path: Path) -> None:
     """This covers servers, their upgrades, payload functions and expected results."""
     (tmp_path / "examples").symlink_to(ROOT / "examples")

@@ -17,7 +17,7 @@ from collections import Counter, deque
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from types import TracebackType
 from typing import Callable, Iterable, Iterator, Mapping, NamedTuple, Self
 
@@ -140,9 +140,14 @@ def run_candidate(candidate: Candidate, file: str, seed: int, target: Target) ->
     return result
 
 
+_parse_cached = lru_cache(maxsize=1)(parse)  # a candidate is validated and then run
+
+
+@lru_cache(maxsize=256)
 def _run_text(text: str, file: str, seed: int, target: Target) -> TrialResult:
+    """Run a scenario. The outcome is cached, because many candidates have the same control run."""
     try:
-        scenario = parse(text, file)
+        scenario = _parse_cached(text, file)
         outcome = try_run(scenario, seed)
     except ScenarioError as error:
         return TrialResult(fails=False, explanation=str(error))
@@ -242,6 +247,9 @@ class Trials:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        # The user's code may change before the next search.
+        _parse_cached.cache_clear()
+        _run_text.cache_clear()
         if self._pool is not None:
             self._pool.shutdown(cancel_futures=True)
 
@@ -291,8 +299,7 @@ class Trials:
         if candidate not in self._cache:
             if future is None and self.is_exhausted:
                 return candidate, TrialResult(fails=False, explanation="the search ran out of time")
-            error = self._validation_error(candidate)
-            if error:
+            if error := self._validation_error(candidate):
                 self._cache[candidate] = TrialResult(fails=False, explanation=error)
             else:
                 self.count += 1
@@ -304,7 +311,7 @@ class Trials:
         candidates without running them.
         """
         try:
-            parse(candidate.text, self._file)
+            _parse_cached(candidate.text, self._file)
         except ScenarioError as error:
             return str(error)
         return ""
