@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import resource
-import signal
 from pathlib import Path
 
 import pytest
@@ -16,6 +13,7 @@ from palm.lab.mutation import prepend
 from palm.lab.planted import Planted
 from palm.lab.score import CONTROL, score
 from palm.observe.machine import cores
+from tests.lab import bad_runs
 from tests.support.planted import PLANTED
 
 ROOT = Path(__file__).parents[2] / "scenarios"
@@ -36,7 +34,7 @@ def test_control_runs_pass_without_the_planted_bug() -> None:
 def test_hanging_run_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """Scoring continues whatever a bug does."""
     monkeypatch.setattr(score_module, "WAIT_LIMIT_S", 0.5)
-    monkeypatch.setattr(score_module, "_run_case", _linger)
+    monkeypatch.setattr(score_module, "_run_case", bad_runs.linger)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
     assert [outcome.detail for outcome in row.outcomes.values()] == ["did not end within 0 s"]
 
@@ -44,41 +42,23 @@ def test_hanging_run_is_stopped_and_counts_as_found(monkeypatch: pytest.MonkeyPa
 @pytest.mark.long
 def test_run_limit_is_in_cpu_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a busy machine a healthy run may take any wall time, but a spinning run is still stopped."""
-    monkeypatch.setattr(score_module, "_run_case", _spin)
+    monkeypatch.setattr(score_module, "_run_case", bad_runs.spin)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
     assert [outcome.detail for outcome in row.outcomes.values()] == ["did not end within 60 s of CPU time"]
 
 
-def _spin(*args: object) -> None:
-    resource.setrlimit(resource.RLIMIT_CPU, (1, resource.RLIM_INFINITY))
-    while True:
-        pass
-
-
-def _linger(*args: object) -> None:
-    signal.pause()
-
-
 def test_crashed_process_counts_as_found(monkeypatch: pytest.MonkeyPatch) -> None:
     """The result gives its exit code."""
-    monkeypatch.setattr(score_module, "_run_case", _die)
+    monkeypatch.setattr(score_module, "_run_case", bad_runs.die)
     [row, _] = score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE])
     assert [outcome.detail for outcome in row.outcomes.values()] == ["the process exited with code 7"]
 
 
-def _die(*args: object) -> None:
-    os._exit(7)
-
-
 def test_bug_that_cannot_be_planted_stops_scoring(monkeypatch: pytest.MonkeyPatch) -> None:
     """This is a harness error, and must not count as found."""
-    monkeypatch.setattr(score_module, "_run_case", _refuse)
+    monkeypatch.setattr(score_module, "_run_case", bad_runs.refuse)
     with pytest.raises(HarnessError, match="no line"):
         list(score(ROOT, seeds=1, jobs=1, bugs=[NOWHERE]))
-
-
-def _refuse(end: score_module.Connection, *args: object) -> None:
-    end.send(score_module.RunOutcome("no run", "no line"))
 
 
 def test_score_needs_the_scenarios_directory(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
