@@ -8,6 +8,7 @@ import re
 
 import pytest
 
+from palm.cli.main import main
 from palm.client.connection import REGISTRY_S
 from tests.support.cluster import Cluster, cluster, palm
 from tests.support.etcd import free_ports
@@ -77,11 +78,12 @@ def test_debug_shows_the_remote_traceback(letters: Cluster) -> None:
     "arguments",
     [("letters", "x"), ("letters.echo",), ("letters.echo", "x", "--timeout", "soon"), ("a.b.c", "x"), ("l/r.f", "x")],
 )
-def test_invalid_command_line_exits_with_2(arguments: tuple[str, ...]) -> None:
+def test_invalid_command_line_exits_with_2(arguments: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     """The registry is not contacted, and no traceback is shown."""
-    completed = palm("call", *arguments)
-    assert completed.returncode == 2
-    assert b"usage: palm call" in completed.stderr and b"Traceback" not in completed.stderr
+    with pytest.raises(SystemExit, match="^2$"):
+        main(["call", *arguments])
+    errors = capsys.readouterr().err
+    assert "usage: palm call" in errors and "Traceback" not in errors
 
 
 def test_missing_registry_is_reported_within_the_timeout() -> None:

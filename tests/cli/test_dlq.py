@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from palm import Client, DeadLettered
+from palm.cli.main import main
 from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.wire.metadata import encode_metadata
 from tests.support.cluster import Cluster, cluster, palm
@@ -120,14 +121,18 @@ def test_replay_keeps_letters_that_fail_again(sick: Cluster, folder: str) -> Non
     assert [stored.id for stored in letters.all()] == [bad]
 
 
-def test_purge_removes_the_named_letters(folder: str) -> None:
+def test_purge_removes_the_named_letters(folder: str, capfd: pytest.CaptureFixture[str]) -> None:
     """The command needs ids or `--all`, and says so if both are missing."""
     letters = DeadLetterStore(folder, "palm")
     letters.save("a-client", 1, [DeadLetter(n, b"x", ["a.f", "b.g"], "died") for n in range(3)])
-    assert palm("dlq", "purge", "--dlq", folder).returncode == 1
-    assert json.loads(palm("dlq", "purge", "2", "--json", "--dlq", folder).stdout) == {"removed": 1}
-    assert b"a.f -> b.g  died" in palm("dlq", "ls", "--dlq", folder).stdout
-    assert palm("dlq", "show", "3", "--payload", "--dlq", folder).stdout == b"x"
-    assert b"no dead letter 2" in palm("dlq", "show", "2", "--dlq", folder).stderr
-    assert palm("dlq", "purge", "--all", "--dlq", folder).returncode == 0
-    assert b"no dead letters" in palm("dlq", "ls", "--dlq", folder).stderr
+
+    def offline(*argv: str) -> subprocess.CompletedProcess[str]:
+        return subprocess.CompletedProcess(argv, main(["dlq", *argv, "--dlq", folder]), *capfd.readouterr())
+
+    assert offline("purge").returncode == 1
+    assert json.loads(offline("purge", "2", "--json").stdout) == {"removed": 1}
+    assert "a.f -> b.g  died" in offline("ls").stdout
+    assert offline("show", "3", "--payload").stdout == "x"
+    assert "no dead letter 2" in offline("show", "2").stderr
+    assert offline("purge", "--all").returncode == 0
+    assert "no dead letters" in offline("ls").stderr

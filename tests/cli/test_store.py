@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from itertools import islice
+from itertools import count, islice
 
 import pytest
 
 from palm import Client
 from palm.cli.main import main
 from tests.support import store_servers
-from tests.support.cluster import Cluster, cluster
+from tests.support.cluster import Cluster, cluster, wait_until
 
 
 @pytest.fixture(scope="module")
@@ -21,16 +21,16 @@ def served() -> Iterator[Cluster]:
         yield real_cluster
 
 
-def test_store_operations(served: Cluster) -> None:
+def test_store_operations(served: Cluster, capfdbinary: pytest.CaptureFixture[bytes]) -> None:
     """Only values go to stdout. A missing key gives one line on stderr and exit code 1."""
 
-    def store(*argv: str, stdin: bytes = b"") -> tuple[int, bytes]:
-        ran = served.palm("store", "kv", *argv, stdin=stdin)
-        return ran.returncode, ran.stdout
+    def store(*argv: str) -> tuple[int, bytes]:
+        return main(["store", "kv", *argv, "--etcd", served.endpoint]), capfdbinary.readouterr().out
 
     assert store("set", "one", "a") == (0, b"a\n")
     assert store("get", "a") == (0, b"one")
-    assert store("append", "-", "a", stdin=b" two") == (0, b"7\n")
+    appended = served.palm("store", "kv", "append", "-", "a", stdin=b" two")
+    assert (appended.returncode, appended.stdout) == (0, b"7\n")
     assert store("get", "a", "--json") == (0, b'{"text": "one two"}\n')
     assert store("set", "x", "k", "--session", "s") == (0, b"k\n")
     assert store("put", "-1", "-5 degrees") == (0, b"")
@@ -66,10 +66,13 @@ def test_atomic_operations_and_expiry(served: Cluster, capsys: pytest.CaptureFix
 def test_watch_prints_changes_as_they_happen(served: Cluster) -> None:
     """The command prints one line per change, and exits after `--count` changes."""
     watch = served.start("store", "kv", "watch", "w", "--count", "2", "--json")
-    for number in range(100):
-        if watch.process.poll() is not None:
-            break
-        assert served.palm("store", "kv", "set", f"{number}", "w").returncode == 0
+    numbers = count()
+
+    def has_ended() -> bool:
+        assert main(["store", "kv", "set", f"{next(numbers)}", "w", "--etcd", served.endpoint]) == 0
+        return watch.process.poll() is not None
+
+    wait_until(has_ended, 60, lambda: watch.output, every_s=0.2)
     assert watch.wait() == 0
     first, second = (json.loads(line) for line in watch.output.splitlines())
     assert (first["kind"], first["key"], int(second["text"])) == ("set", "w", int(first["text"]) + 1)
@@ -90,7 +93,7 @@ def test_last_instance_warns_that_its_keys_will_be_lost(served: Cluster) -> None
     def stopped(*, keys: int) -> str:
         one = served.serve("--name", "short", script=f"{store_servers.__file__}:Plain")
         for number in range(keys):
-            assert served.palm("store", "short", "put", str(number), "a value").returncode == 0
+            assert main(["store", "short", "put", str(number), "a value", "--etcd", served.endpoint]) == 0
         one.interrupt()
         assert one.wait() == 0
         return one.output
