@@ -25,6 +25,7 @@ from palm.testing import simulate
 from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
+from tests.support.real_runs import COMMAND, cheap_processes
 
 HERE = Path(__file__).parent
 KINDS = ("parts", "fork", "meet", "total")
@@ -167,5 +168,6 @@ def test_same_seed_gives_the_same_trace(scenario_file: Path) -> None:
 )
 def test_scenario_also_runs_on_real_processes(scenario_file: Path) -> None:
     """The scenario's fault kills an instance as its program starts the twentieth message."""
-    result = run_real(load(scenario_file), str(scenario_file), 1)
+    with cheap_processes():
+        result = run_real(load(scenario_file), str(scenario_file), 1, command=COMMAND)
     assert result.verdict is Verdict.HOLDS, result

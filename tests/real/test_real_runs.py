@@ -19,6 +19,7 @@ from palm.scenario.actions.registry import RejectPasswords
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.scenario import Scenario, load, parse
 from palm.scenario.script import At, Step, When
+from tests.support.real_runs import COMMAND, cheap_processes
 
 ROOT = Path(__file__).parents[2]
 SCRIPT = """
@@ -186,7 +187,8 @@ def test_fault_at_a_mark_in_a_child_kills_only_the_child(tmp_path: Path) -> None
     (tmp_path / "marked.py").write_text(MARKED)
     file = tmp_path / "point.yaml"
     file.write_text(POINT)
-    result = run_real(load(file), str(file), 7)
+    with cheap_processes():
+        result = run_real(load(file), str(file), 7, command=COMMAND)
     assert result.verdict is Verdict.HOLDS, result.checks
     assert result.history.touched["dies"] == 1 and result.ledger.delivered == 20
 

@@ -11,6 +11,7 @@ from palm.real.run import run_real
 from palm.scenario.checks.verdict import CheckResult, Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import Scenario, load
+from tests.support.real_runs import COMMAND, cheap_processes
 
 SERVERS = """
 from palm import RegisteredServer
@@ -62,7 +63,8 @@ def simulated(scenario: Scenario, file: Path) -> tuple[CheckResult, ...]:
 
 
 def on_real_processes(scenario: Scenario, file: Path) -> tuple[CheckResult, ...]:
-    return run_real(scenario, str(file), 7).checks
+    with cheap_processes():
+        return run_real(scenario, str(file), 7, command=COMMAND).checks
 
 
 @pytest.mark.parametrize("checked", [simulated, on_real_processes])

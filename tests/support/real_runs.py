@@ -1,4 +1,4 @@
-"""Runs scenarios on real processes without starting a new interpreter. tests/real/test_real_runs.py starts one."""
+"""Runs scenarios on real processes without starting a new interpreter. tests/cli/test_simulate.py starts one."""
 
 from __future__ import annotations
 
