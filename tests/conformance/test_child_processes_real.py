@@ -239,13 +239,10 @@ def test_instance_fails_to_start_if_its_child_cannot(deployment: Cluster) -> Non
 
 
 @pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
+def served() -> Iterator[Cluster]:
     with forking_cluster() as deployment:
-        deployment.serve("--name", "offloaded", script=f"{child_process_servers.__file__}:Offloaded")
-        for _ in range(2):
-            deployment.serve("--name", "parallel", script=f"{child_process_servers.__file__}:Parallel")
-        with Client(deployment.endpoint, timeout=60) as client:
-            yield client
+        deployment.serve_classes(child_process_servers.__file__, {"Offloaded": 1, "Parallel": 2})
+        yield deployment
 
 
 @pytest.mark.conformance

@@ -16,16 +16,8 @@ from tests.support.cluster import Cluster, cluster
 @pytest.fixture(scope="module")
 def served() -> Iterator[Cluster]:
     with cluster() as deployment:
-        for name, count in (("Front", 1), ("Back", 2), ("Options", 1), ("Hooked", 1)):
-            for _ in range(count):
-                deployment.serve("--name", name.lower(), script=f"{functions.__file__}:{name}")
+        deployment.serve_classes(functions.__file__, {"Front": 1, "Back": 2, "Options": 1, "Hooked": 1})
         yield deployment
-
-
-@pytest.fixture(scope="module")
-def client(served: Cluster) -> Iterator[Client]:
-    with Client(served.endpoint, timeout=30) as client:
-        yield client
 
 
 @pytest.mark.conformance

@@ -9,21 +9,17 @@ import pytest
 from palm import Client
 from tests.conformance.patterns import CHECKS, Check
 from tests.support import patterns
-from tests.support.cluster import cluster
+from tests.support.cluster import Cluster, cluster
 
 TWICE = ("Work", "Split", "Butterfly", "Parts", "Folded")
 ONCE = ("Skipping", "Showing", "Hanging", "Zipped", "Ended", "Ordered", "Tens")
 
 
 @pytest.fixture(scope="module")
-def client() -> Iterator[Client]:
+def served() -> Iterator[Cluster]:
     with cluster() as deployment:
-        for name in TWICE + ONCE:
-            count = 2 if name in TWICE else 1
-            for _ in range(count):
-                deployment.serve("--name", name.lower(), script=f"{patterns.__file__}:{name}")
-        with Client(deployment.endpoint, timeout=30) as client:
-            yield client
+        deployment.serve_classes(patterns.__file__, dict.fromkeys(TWICE, 2) | dict.fromkeys(ONCE, 1))
+        yield deployment
 
 
 @pytest.mark.conformance

@@ -13,7 +13,7 @@ from palm.core.store_data.rows import StoreMember
 from palm.wire.store import decode_store, store_key
 from tests.conformance.stores import CHECKS, PAGE_KEYS, Check
 from tests.support import store_servers
-from tests.support.cluster import cluster, wait_until
+from tests.support.cluster import Cluster, cluster, wait_until
 
 SMALL_PAGES = f"""
 from palm.core.store import key_value
@@ -67,15 +67,12 @@ def test_rolling_restart_keeps_an_in_memory_store() -> None:
 
 
 @pytest.fixture(scope="module")
-def client(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Client]:
+def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
     script = tmp_path_factory.mktemp("stores") / "servers.py"
     script.write_text(Path(store_servers.__file__).read_text() + SMALL_PAGES)
     with cluster() as deployment:
-        for name in ("Plain", "Parallel"):
-            for _ in range(3):
-                deployment.serve("--name", name.lower(), script=f"{script}:{name}")
-        with Client(deployment.endpoint, timeout=30) as client:
-            yield client
+        deployment.serve_classes(script, {"Plain": 3, "Parallel": 3})
+        yield deployment
 
 
 @pytest.mark.conformance

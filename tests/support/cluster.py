@@ -11,7 +11,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Literal
@@ -108,6 +108,12 @@ class Cluster:
         running = self.start("run", script, *options)
         running.wait_for("serves at")
         return running
+
+    def serve_classes(self, script: object, instances: Mapping[str, int]) -> None:
+        """Serve this many instances of each class in a script, under the class's name in lower case."""
+        for name, count in instances.items():
+            for _ in range(count):
+                self.serve("--name", name.lower(), script=f"{script}:{name}")
 
     def palm(self, *arguments: str, stdin: bytes = b"", within_s: float = 60.0) -> subprocess.CompletedProcess[bytes]:
         """Run `palm ARGUMENTS` to completion."""
