@@ -64,11 +64,6 @@ class Timer(Struct, eq=False):
             self.call = None
             self._kernel._on_cancel()
 
-    @property
-    def pending(self) -> bool:
-        """Whether the callback has neither run nor been cancelled."""
-        return self.call is not None
-
 
 class Trace:
     """A rolling hash of everything observable in a run. Two runs with the same seed must have the same hash."""
