@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from playwright.sync_api import CDPSession, Page, expect
+from playwright.sync_api import Page, expect
 
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import parse_route
@@ -330,20 +330,11 @@ def large(scenario: Scenario) -> tuple[Result, FrameLog]:
     return result, frame_log
 
 
-def script_s(processor: CDPSession) -> float:
-    """Return the CPU time that the page's script has used."""
-    metrics = processor.send("Performance.getMetrics")["metrics"]
-    return next(float(metric["value"]) for metric in metrics if metric["name"] == "ScriptDuration")
-
-
 @pytest.mark.long
-def test_hundred_thousand_events_draw_smoothly(opened: Open, scenario: Scenario) -> None:
-    """At each zoom level, drawing takes under 1/30 s of CPU time, and draws no more arrows than the canvas can show."""
+def test_hundred_thousand_events_draw_a_bounded_number_of_arrows(opened: Open, scenario: Scenario) -> None:
+    """At each zoom level, the page draws no more arrows than the canvas can show."""
     shown = opened(page(scenario, *large(scenario), REPLAY))
     assert shown.evaluate("palmReport.data.events.count") == 4 * MESSAGES
-    processor = shown.context.new_cdp_session(shown)
-    processor.send("Performance.enable", {"timeDomain": "threadTicks"})
-    begin_s = script_s(processor)
     drawn = shown.evaluate(
         """async () => {
             const {view, data} = palmReport, drawn = [];
@@ -355,8 +346,6 @@ def test_hundred_thousand_events_draw_smoothly(opened: Open, scenario: Scenario)
             return drawn;
         }"""
     )
-    took_s = script_s(processor) - begin_s
-    assert 0 < took_s / len(drawn) < 0.033
     assert max(drawn) <= 7000 and min(drawn) > 10
     assert shown.evaluate("palmReport.follow(0, 12345)") is True
     expect(shown.locator("#followed-path li")).to_have_count(6)

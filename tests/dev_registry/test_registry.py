@@ -279,12 +279,13 @@ def test_port_in_use_is_one_line_and_exits_with_1() -> None:
     assert done.stderr == expected
 
 
-def test_registry_starts_quickly() -> None:
-    """It needs about 0.3 s of CPU time before its first response, so a demo does not wait."""
+@pytest.mark.skipif(not hasattr(psutil.Process, "memory_maps"), reason="psutil cannot list the loaded libraries")
+def test_registry_loads_no_library_that_it_does_not_need() -> None:
+    """Imports take most of the time before its first response, for which a demo waits."""
     with palm_registry("--port", "0", popen=subprocess.Popen) as (process, endpoint):
         call(endpoint, wire.PUT, wire.PutRequest(key=b"k"))
-        spent = psutil.Process(process.pid).cpu_times()
-        assert spent.user + spent.system < 1.5
+        folders = {part for loaded in psutil.Process(process.pid).memory_maps() for part in loaded.path.split("/")}
+    assert "grpc" in folders and folders.isdisjoint({"aiohttp", "greenlet", "lmdb", "numpy", "yaml", "zmq"})
 
 
 @in_loop

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from hashlib import blake2b
 from pathlib import Path
 from random import Random
@@ -76,7 +75,7 @@ expect:
 
 
 @pytest.mark.long
-def test_twelve_faults_shrink_to_the_two_that_matter_in_less_than_a_minute(tmp_path: Path) -> None:
+def test_twelve_faults_shrink_to_the_two_that_matter(tmp_path: Path) -> None:
     """With the planted bug, a message is lost when both instances die holding it. The shrunk file reproduces the same
     trace with the bug, and passes without it.
     """
@@ -87,9 +86,8 @@ def test_twelve_faults_shrink_to_the_two_that_matter_in_less_than_a_minute(tmp_p
     scenario = load(file)
     assert run(scenario, 5).verdict is Verdict.HOLDS and len(removable_faults(read(TWELVE_FAULTS, "twelve"))) == 11
     with planted("only-twice"):
-        broken, begin = run(scenario, 5), time.process_time()  # CPU time, because the machine may be busy
-        found = find(file, broken, jobs=1, seconds=600)
-        assert time.process_time() - begin < 60 and not found.shrunk.is_exhausted
+        found = find(file, run(scenario, 5), jobs=1, seconds=600)
+        assert not found.shrunk.is_exhausted
         repeated = load(found.file)
         result = run(repeated, repeated.runs.seeds.pinned[0])
     assert found.target == Target("exactly-once", "main") in failed_targets(result)

@@ -321,14 +321,15 @@ async def test_rule_09_renewals_rotate_through_the_endpoints(one: Cluster, proxy
     """A dead endpoint uses only part of the timeout. The next one renews within the same call, and is tried first
     afterwards.
     """
-    settings = one.settings(endpoints=(proxy.endpoint, one.endpoints[0]), timeout_s=30)
-    async with opened(settings) as registry:
-        lease = await registry.grant(16)
-        proxy.stall()
-        for _ in range(2):
-            started_at = time.monotonic()
+    with proxy_to(one.endpoints[0]) as second:
+        async with opened(one.settings(endpoints=(proxy.endpoint, second.endpoint), timeout_s=30)) as registry:
+            lease = await registry.grant(16)
+            proxy.stall()
             assert await registry.keep_alive(lease.id) == 16
-        assert time.monotonic() - started_at < 2, "the dead endpoint was tried first again"
+            proxy.resume()  # it would now answer if it were tried first
+            sent_bytes = second.bytes_to_server
+            assert await registry.keep_alive(lease.id) == 16
+            assert second.bytes_to_server > sent_bytes, "the endpoint that had failed was tried first again"
 
 
 @in_loop
@@ -405,13 +406,12 @@ async def test_rule_13_reconnection_is_attempted_every_two_seconds() -> None:
         async with opened(EtcdSettings(endpoints=(proxy.endpoint,), timeout_s=1.0)) as registry:
             asking = asyncio.create_task(_request_forever(registry))
             pauses: list[float] = []
-            tried, tried_at = 0, time.monotonic()
             while sum(pauses) < 10:
+                tried, polls = proxy.connections, 0
                 while proxy.connections == tried:
-                    await asyncio.sleep(0.02)
-                tried, now = proxy.connections, time.monotonic()
-                pauses.append(now - tried_at)
-                tried_at = now
+                    await asyncio.sleep(0.1)
+                    polls += 1
+                pauses.append(polls * 0.1)  # this leaves out the time during which the machine did not run the test
             asking.cancel()
             await asyncio.wait({asking})
     assert max(pauses) < 4.5, pauses  # with grpc's default, a pause in the first ten seconds exceeds 4.9 s

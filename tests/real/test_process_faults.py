@@ -44,7 +44,8 @@ def test_host_clock_drifts_continuously_and_its_wall_clock_jumps() -> None:
     clock.drift(0)
     assert clock.now() >= begin + passed
     clock.wall_offset -= 3_600_000 * MS
-    assert -3_601 * 10**9 < clock.wall() - time.time_ns() < -3_599 * 10**9
+    before, wall, after = time.time_ns(), clock.wall(), time.time_ns()
+    assert before - 3_601 * 10**9 < wall < after - 3_599 * 10**9
 
 
 @in_loop
