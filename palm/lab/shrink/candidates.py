@@ -11,13 +11,13 @@ A candidate is accepted only if it fails for the same reason as the original sce
 
 from __future__ import annotations
 
-import multiprocessing
 import time
 from collections import Counter, deque
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
 from dataclasses import dataclass, field, replace
 from functools import lru_cache, partial
+from multiprocessing import get_context
 from types import TracebackType
 from typing import Callable, Iterable, Iterator, Mapping, NamedTuple, Self
 
@@ -240,8 +240,7 @@ class Trials:
 
     def __enter__(self) -> Self:
         if self._jobs > 1:
-            context = multiprocessing.get_context("spawn")
-            self._pool = ProcessPoolExecutor(self._jobs, mp_context=context, initializer=exit_with_parent)
+            self._pool = ProcessPoolExecutor(self._jobs, get_context("spawn"), initializer=exit_with_parent)
         return self
 
     def __exit__(
