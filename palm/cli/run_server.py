@@ -4,9 +4,9 @@ called.
 
 from __future__ import annotations
 
-import os
 from typing import Sequence
 
+from palm.net.system.working_directory import working_directory
 from palm.runtime.user_code.loading.script import current_interceptor
 
 
@@ -35,14 +35,7 @@ def run_server(server: type[object], name: str | None = None, functions: Sequenc
     run_script(server, name, functions, _INITIAL_DIRECTORY)
 
 
-def _directory() -> str:
-    try:
-        return os.getcwd()
-    except OSError:  # the directory was deleted
-        return ""
-
-
-_INITIAL_DIRECTORY = _directory()
+_INITIAL_DIRECTORY = working_directory()
 """The initial working directory. Command-line paths are relative to this directory, even if the script changes to
 another.
 """

@@ -13,6 +13,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from fcntl import LOCK_EX, LOCK_NB, flock
 
+from palm.net.system.working_directory import working_directory
+
 PREFIX = "palm-own-"
 
 MIN_AGE_S = 60.0
@@ -36,20 +38,13 @@ def folder_for_sockets(socket_name: str) -> str:
         folder = tempfile.gettempdir()
         # `tempfile` falls back to the working directory. Avoid that, because a server and the `palm health` command
         # must find the same socket from different working directories.
-        is_named = folder in ("/tmp", *map(os.environ.get, ("TMPDIR", "TEMP", "TMP"))) or folder != _working_directory()
+        is_named = folder in ("/tmp", *map(os.environ.get, ("TMPDIR", "TEMP", "TMP"))) or folder != working_directory()
         if is_named and len(os.fsencode(os.path.join(folder, socket_name))) <= MAX_SOCKET_PATH_BYTES:
             return folder
     for folder in ("/tmp", "/dev/shm"):
         if os.access(folder, os.W_OK | os.X_OK):
             return folder
     raise OSError(errno.EROFS, "no writable directory for sockets (mount one at /tmp, or set TMPDIR)")
-
-
-def _working_directory() -> str:
-    try:
-        return os.getcwd()
-    except OSError:  # it was deleted
-        return ""
 
 
 @contextmanager
