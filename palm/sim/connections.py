@@ -84,6 +84,11 @@ class Fabric:
         self._peers = 0
         network.on_change(self, self.changed)
 
+    @property
+    def connections(self) -> int:
+        """The number of outgoing connections that processes have opened and not yet closed."""
+        return len(self._connections)
+
     def peer_id(self, random_bits: int) -> str:
         """Format 128 random bits as the id that identifies a new process on the network."""
         self._peers += 1

@@ -46,7 +46,7 @@ def serve(sim, instances, *, fronts=1, base=RegisteredServer):
 
 
 def connections(sim):
-    return len(sim.cluster.world.fabric._connections)
+    return sim.cluster.world.fabric.connections
 
 
 def timed(sim, action):
