@@ -23,6 +23,7 @@ import pytest
 from hypothesis import Phase, settings
 from hypothesis.internal.conjecture import providers
 
+from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
 from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
@@ -70,6 +71,23 @@ def remove_sandbox() -> Iterator[None]:
         with sandbox.installed():
             pass
     assert inspect.isbuiltin(time.time), "a test in this file left a simulation open"
+
+
+SIMULATED_FOLDERS = {"scenarios", "sim", "streams", "system", "tasks", "testing"}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def rare_collections(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep the simulator's garbage collection thresholds between the simulations of a file.
+
+    Restoring Python's thresholds starts a collection while the finished simulation is still referenced, and each older
+    generation then scans it again.
+    """
+    thresholds = gc.get_threshold()
+    if request.path.parent.name in SIMULATED_FOLDERS:
+        gc.set_threshold(*GC_THRESHOLDS)
+    yield
+    gc.set_threshold(*thresholds)
 
 
 @pytest.hookimpl(wrapper=True)

@@ -7,6 +7,7 @@ replaces the global generator with a proxy, which forwards each call to a genera
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import cache
 from random import Random
 from types import ModuleType
 from typing import Any
@@ -18,7 +19,11 @@ GetRandom = Callable[[], Random | None]
 
 def replacement(numpy_random: ModuleType, get_random: GetRandom) -> Any:
     """Return the replacement for `numpy.random.mtrand._rand`."""
-    real = numpy_random.mtrand._rand
+    return _forwarding_class(numpy_random.mtrand._rand, get_random)(0)
+
+
+@cache
+def _forwarding_class(real: Any, get_random: GetRandom) -> type:
     kind = type(real)
     generators: WeakKeyDictionary[Random, Any] = WeakKeyDictionary()
 
@@ -37,7 +42,7 @@ def replacement(numpy_random: ModuleType, get_random: GetRandom) -> Any:
         return method
 
     methods = [name for name in vars(kind) if not name.startswith("_") and callable(getattr(kind, name))]
-    return type(kind.__name__, (kind,), {name: forwarding(name) for name in methods})(0)
+    return type(kind.__name__, (kind,), {name: forwarding(name) for name in methods})
 
 
 def functions_of(numpy_random: ModuleType) -> dict[str, str]:
