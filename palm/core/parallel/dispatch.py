@@ -62,8 +62,7 @@ class Dispatch:
     @property
     def deadline(self) -> int | None:
         """The time at which `balancer.review()` and `assign()` must next be called, or None if no timer is needed."""
-        deadlines = (self.balancer.deadline, self.table.delayed[0][0] if self.table.delayed else None)
-        return earliest(deadlines)
+        return earliest((self.balancer.deadline, self.table.delayed[0][0] if self.table.delayed else None))
 
     @property
     def has_at_most_once(self) -> bool:

@@ -142,10 +142,10 @@ class Callers:
         """Return the ID of a leader that some still-responsive caller has reported as unreachable, or "" if there is no
         such report.
         """
-        for peer, leader in self._unreachable_leaders.items():
-            if not self.has_missed_heartbeat(peer, now):
-                return leader
-        return ""
+        return next(
+            (leader for peer, leader in self._unreachable_leaders.items() if not self.has_missed_heartbeat(peer, now)),
+            "",
+        )
 
     def has_missed_heartbeat(self, peer: Peer, now: int) -> bool:
         """Whether the peer has missed a heartbeat, which suggests that its connection may have closed."""

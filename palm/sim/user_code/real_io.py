@@ -109,16 +109,19 @@ class RealIO:
         """Check the descriptors when the simulator enters or leaves a server's code."""
         process: Any = environment and environment.process
         is_in_server = process is not None and process.state.is_server
-        if not (is_in_server or self._is_in_server):
+        was_in_server, self._is_in_server = self._is_in_server, False
+        if not (is_in_server or was_in_server):
             return
+        if was_in_server and self._events_left > 0:
+            self._update_profiler()  # or it would follow the checks too
         if self._poller is not None:
-            self._check(sys._getframe() if self._is_in_server else None)
+            self._check(sys._getframe() if was_in_server else None)
         for path in self.versions.find_changed() if self._compares_versions else ():
-            if self._is_in_server and not _IGNORED.search(path):
+            if was_in_server and not _IGNORED.search(path):
                 self.found.setdefault(path, UnseenEffect(f"a library wrote to {path} from C", is_external=False))
         self._is_in_server = is_in_server
-        if self._events_left > 0:
-            self._events_left -= EVENTS_PER_SWITCH * is_in_server
+        if is_in_server and self._events_left > 0:
+            self._events_left -= EVENTS_PER_SWITCH
             self._update_profiler()
 
     def record(self, frame: FrameType, action: str, library: str = "", *, is_external: bool = True) -> None:
@@ -143,7 +146,10 @@ class RealIO:
         if self._events_left <= 0:
             self.stop_following_calls()
         if event == "return":
-            if frame.f_back is not None and is_user_file(frame.f_back.f_code.co_filename):
+            caller = frame.f_back
+            if caller is None or is_palm_file(caller.f_globals.get("__file__") or ""):
+                return  # without reading `f_code`, which calls the audit hook
+            if is_user_file(caller.f_code.co_filename):
                 self._check(frame)
         elif event == "c_return":
             package = (function.__module__ or type(function.__self__).__module__).partition(".")[0]
