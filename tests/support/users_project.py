@@ -41,7 +41,7 @@ def command(folder: Path, line: str, stdin: str = "") -> subprocess.CompletedPro
         "PYTHONPATH": f"{folder}{os.pathsep}{ROOT}",
         "COLUMNS": "200",
         **PYTEST_VARIABLES,  # `palm simulate` may run pytest too
-        # In a new folder, Hypothesis would parse all of PALM again to collect its constants.
+        # In a new folder, Hypothesis would compute its Unicode tables again.
         "HYPOTHESIS_STORAGE_DIRECTORY": str(ROOT / ".hypothesis"),
     }
     return forked.run(

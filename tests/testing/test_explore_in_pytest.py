@@ -81,9 +81,13 @@ def test_late_fault(palm_sim):
 
 WITH_HYPOTHESIS = """
 from hypothesis import given, settings, strategies as st
+from hypothesis.internal.conjecture import providers
 
 from palm.testing import explore
 from test_book import Book, client
+
+# Hypothesis would parse all of PALM to collect its constants, which it does not do for an installed package.
+providers.is_local_module_file = lambda path: False
 
 
 @given(st.text("ab", max_size=3))
