@@ -109,6 +109,8 @@ def serve(kind: str, requests: int) -> None:
     gc.disable()
     for name in PRELOADED[kind]:
         import_module(name)
+    if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
+        thread_locals.separate_thread_locals()  # or each child's first search would undo the freeze
     gc.enable()
     from palm.net.children.fork_server import run_fork_server
     from palm.net.system.forks import flush, flush_and_exit
