@@ -16,7 +16,7 @@ from typing import Any
 import msgspec
 import pyarrow.parquet
 import pytest
-from confluent_kafka import Consumer, ConsumerGroupTopicPartitions, KafkaException, Producer, TopicPartition
+from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from palm import Client, ConnectorError, Files, Kafka
@@ -67,23 +67,27 @@ class Broker:
         return records
 
     def committed(self, group: str, topic: str) -> int:
-        request = ConsumerGroupTopicPartitions(group, [TopicPartition(topic, 0)])
-        [partition] = self.admin.list_consumer_group_offsets([request])[group].result().topic_partitions
+        consumer = Consumer(self._config | {"group.id": group})
+        [partition] = consumer.committed([TopicPartition(topic, 0)], 30)
+        consumer.close()
         return max(partition.offset, 0)
 
     def stores_offsets(self) -> bool:
         """A new broker creates its topic for offsets on first use, and rejects requests until that is loaded."""
+        consumer = Consumer(self._config | {"group.id": "test"})
         try:
-            self.committed("test", "any")
+            consumer.committed([TopicPartition("any", 0)], 30)
         except KafkaException:
             return False
+        finally:
+            consumer.close()
         return True
 
 
 @pytest.fixture(scope="module")
 def broker(kafka_servers: str) -> Broker:
     broker = Broker(kafka_servers)
-    wait_until(broker.stores_offsets, 60, lambda: "the broker has no group coordinator", 0.2)
+    wait_until(broker.stores_offsets, 60, lambda: "the broker has no group coordinator", 0.3)
     return broker
 
 
@@ -110,7 +114,7 @@ def test_a_killed_job_continues_and_repeats_only_under_the_same_ids(
     source, sink = broker.topic([*[b"0"] * 200, b"0.5", b"0"]), broker.topic([])
     files = ["--in", f"kafka://{broker.servers}/{source}", "--out", f"kafka://{broker.servers}/{sink}"]
     job = letters.start("job", "letters.doze", "--name", source, "--journal", f"{tmp_path}/journal.db", *files)
-    wait_until(lambda: broker.committed(f"palm-{source}", source) == 202, 60, lambda: job.output, 0.2)
+    wait_until(lambda: broker.committed(f"palm-{source}", source) == 202, 60, lambda: job.output, 0.3)
     assert client.named_jobs.info(source).ledger.delivered == 202
     broker.append(source, 0, [b"2", *[b"0"] * 97])
     wait_until(lambda: client.named_jobs.info(source).ledger.sent == 300, 60, lambda: job.output)
