@@ -155,7 +155,7 @@ def _start_postgres(folder: Path) -> int:
 def _postgres_command(folder: Path, port: int) -> list[str]:
     settings = ["listen_addresses=127.0.0.1", f"port={port}", "unix_socket_directories=", "max_connections=200"]
     settings += ["fsync=off", "full_page_writes=off", "autovacuum=off", "jit=off", "bgwriter_lru_maxpages=0"]
-    settings += ["shared_buffers=16MB"]
+    settings += ["shared_buffers=16MB", "dynamic_shared_memory_type=mmap"]  # a killed server would litter /dev/shm
     return [*_postgres_program("postgres", folder), "-D", "data", *(f"--{one}" for one in settings)]
 
 
