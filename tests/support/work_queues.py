@@ -83,6 +83,8 @@ def _group_of(nodeid: str) -> str:
     file = nodeid.partition("::")[0]
     if file.endswith("_in_containers.py"):
         return "containers"
+    if file.startswith("tests/browser/"):
+        return "tests/browser/"  # its files share a browser
     return nodeid if file in INDEPENDENT_TESTS else file
 
 
