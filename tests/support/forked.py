@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import socket
 import subprocess
 import sys
 import tempfile
@@ -23,8 +24,25 @@ HostNamespace = tuple[str, str]
 
 _SIMULATES = re.compile(r"-m pytest|import pytest|palm simulate|palm\.(testing|lab|scenario|sim)\b|planted")
 
+_templates: dict[str, ForkServer] = {}
+"""The processes that import PALM, once for all workers, by what they import."""
 fork_servers: dict[str, ForkServer] = {}
-"""This process's fork servers, by what they import. `functools.cache` would lose them: `explore` clears caches."""
+"""This process's copies of the templates. `functools.cache` would lose them: `explore` clears caches."""
+
+
+class _CopyOfTemplate(ForkServer):
+    """A fork server for one worker, so that the CPU time of its programs is charged to that worker's tests."""
+
+    def __init__(self, template: ForkServer) -> None:
+        self._requests, server_end = socket.socketpair()
+        with server_end:
+            self._process = template.start([server_end.fileno()])
+
+
+def start_templates() -> None:
+    """Start the templates unless they exist. They import PALM when they are first used."""
+    for kind in {"cluster", "simulator"} - _templates.keys():
+        _templates[kind] = ForkServer([sys.executable, "-P", "-m", "tests.support.forked_main", kind])
 
 
 def fork(
@@ -39,10 +57,12 @@ def fork(
     assert words[0] == sys.executable, f"{words[0]} is not this Python"
     kind = "simulator" if _SIMULATES.search(" ".join(words)) else "cluster"
     if kind not in fork_servers:
-        fork_servers[kind] = ForkServer([sys.executable, "-P", "-m", "tests.support.forked_main", kind])
+        start_templates()
+        fork_servers[kind] = _CopyOfTemplate(_templates[kind])
     with tempfile.TemporaryFile("w+") as request:
         variables = dict(os.environ if env is None else env)
-        json.dump([words, list(fds), os.path.abspath(str(cwd or ".")), variables, host], request, default=str)
+        folder = os.path.abspath(str(cwd or "."))
+        json.dump([words, list(fds), folder, variables, host, os.getpid()], request, default=str)
         request.seek(0)
         return fork_servers[kind].start([request.fileno(), *fds.values()])
 

@@ -106,6 +106,9 @@ def exit_code_of(words: list[str]) -> int:
 
 
 def serve(kind: str, requests: int) -> None:
+    with socket.socket(fileno=os.dup(requests)) as first_request:
+        if not first_request.recv(1, socket.MSG_PEEK):
+            return
     gc.disable()
     for name in PRELOADED[kind]:
         import_module(name)
@@ -117,11 +120,11 @@ def serve(kind: str, requests: int) -> None:
     from palm.process.parent import PARENT
     from tests.support.unused_grpc import keep_inherited_grpc
 
-    tests_pid = os.getppid()
-    request_fd, *fds = run_fork_server(requests)
+    [requests_of_worker] = run_fork_server(requests)
+    request_fd, *fds = run_fork_server(requests_of_worker)
     keep_inherited_grpc()
     with open(request_fd) as file:
-        words, numbers, folder, variables, host = json.load(file)
+        words, numbers, folder, variables, host, tests_pid = json.load(file)
     renumber(fds, numbers)
     if host:
         move_to(*host)

@@ -19,6 +19,7 @@ import pytest
 
 from palm.net.children.process import describe_exit
 from palm.net.system.forks import flush_and_exit
+from tests.support.forked import start_templates
 from tests.support.unused_grpc import keep_inherited_grpc
 from tests.support.work_queues import WorkQueues
 
@@ -27,6 +28,7 @@ def run_in_workers(session: pytest.Session, count: int) -> None:
     """Run all of the session's tests, and report them in this process. A worker that dies is replaced."""
     queues = WorkQueues(session.items)
     session.config._tmp_path_factory.getbasetemp()  # create it now, so that the workers share it
+    start_templates()
     workers: dict[Connection, Worker] = {}
 
     def assign_tests(worker: Worker) -> None:
