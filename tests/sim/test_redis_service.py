@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import inspect
 import time
+import weakref
 from collections.abc import Callable
 from typing import Any
 
@@ -83,6 +85,19 @@ def test_keys_expire_in_simulated_time_also_for_the_test() -> None:
         results = run(sim, lambda client: (client.set("short", 1, ex=5), time.sleep(6), client.get("short")))
         assert results == [(True, None, None)]
     assert 590 < bus.ttl("long") < 595
+
+
+def test_simulation_is_freed_with_the_last_client_of_the_test() -> None:
+    with Simulation() as sim:
+        client = sim.redis()
+        client.set("key", "value")
+        cluster = weakref.ref(sim.cluster)
+    del sim
+    gc.collect()
+    assert client.get("key") == b"value"
+    del client
+    gc.collect()
+    assert cluster() is None
 
 
 def test_blocking_commands_wait_in_simulated_time(sim) -> None:

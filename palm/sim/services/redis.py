@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import reprlib
+import weakref
 from collections import deque
 from functools import partial
 from typing import Any, cast
@@ -42,7 +43,9 @@ class RedisServer:
 
         This client's commands take no simulated time, and are not affected by injected faults.
         """
-        process = self.process
+        # fakeredis caches the class below forever, so only the client's data may keep the simulation in memory.
+        vars(self.data)["_palm_process"] = self.process
+        process = weakref.proxy(self.process)
 
         class Connection(fakeredis.FakeRedisConnection):
             def send_packed_command(self, *args: Any, **kwargs: Any) -> None:
