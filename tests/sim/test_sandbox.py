@@ -273,9 +273,9 @@ def test_clock_gettime_and_os_times_show_simulated_time() -> None:
 
 def test_local_time_is_utc_whatever_the_machine_time_zone() -> None:
     """This includes naive datetimes, which use the C library. The machine's zone is restored afterwards."""
+    sandbox._uninstall()
     before, os.environ["TZ"] = os.environ.get("TZ"), "Asia/Kathmandu"
     time.tzset()
-    sandbox._uninstall()
     try:
         noon = datetime.datetime(2024, 1, 1, 12)
         assert run_simulated(lambda: (noon.timestamp(), datetime.datetime.fromtimestamp(1704110400), time.mktime(
