@@ -15,11 +15,11 @@ pip=(.venv/bin/pip install --quiet --disable-pip-version-check)
 [ -x .venv/bin/uv ] || "${pip[@]}" uv
 .venv/bin/uv pip install --quiet --python .venv --editable '.[dev]' 2>/dev/null ||
   "${pip[@]}" --editable '.[dev]'
-# By default, run seven workers on two cores, since most tests wait for processes, leases and timeouts. Tests marked
+# By default, run six workers on two cores, since most tests wait for processes, leases and timeouts. Tests marked
 # `long` are left to `nox -s whole`. The two plugins would slow down every test, and none here needs them. Any arguments
 # replace these defaults.
 if [ $# -eq 0 ]; then
-  set -- --workers=7 -m "not long" -p no:anyio -p no:django
+  set -- --workers=6 -m "not long" -p no:anyio -p no:django
   # Collecting the tests occupies only one core, so fill mypy's cache on the other.
   .venv/bin/python -c 'from tests.support.type_check import run_mypy; run_mypy()' &
 fi

@@ -20,14 +20,19 @@ import pytest
 from palm.net.children.process import describe_exit
 from palm.net.system.forks import flush_and_exit
 from tests.support.forked import start_templates
+from tests.support.time_slice import request_time_slice
 from tests.support.unused_grpc import keep_inherited_grpc
-from tests.support.work_queues import WorkQueues
+from tests.support.work_queues import CPU_BOUND_WORKERS, WorkQueues
+
+SLICE_S, CPU_BOUND_SLICE_S = 0.02, 0.1
+"""Linux lets a process with a shorter time slice interrupt the others, so tests on real processes are not held up."""
 
 
 def run_in_workers(session: pytest.Session, count: int) -> None:
     """Run all of the session's tests, and report them in this process. A worker that dies is replaced."""
     queues = WorkQueues(session.items)
     session.config._tmp_path_factory.getbasetemp()  # create it now, so that the workers share it
+    request_time_slice(SLICE_S)
     start_templates()
     workers: dict[Connection, Worker] = {}
 
@@ -72,6 +77,8 @@ class Worker:
         if not self._pid:
             for connection in (self.connection, *others):
                 connection.close()
+            if number < CPU_BOUND_WORKERS:
+                request_time_slice(CPU_BOUND_SLICE_S)
             WorkerMain(session, worker_end).run_and_exit(self._output.fileno())
         worker_end.close()
 
