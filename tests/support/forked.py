@@ -25,7 +25,7 @@ HostNamespace = tuple[str, str]
 _SIMULATES = re.compile(r"-m pytest|import pytest|palm simulate|palm\.(testing|lab|scenario|sim)\b|planted")
 
 _templates: dict[str, ForkServer] = {}
-"""The processes that import PALM, once for all workers, by what they import."""
+"""The fork servers that all workers share, so that PALM is imported only once. The key says what each imports."""
 fork_servers: dict[str, ForkServer] = {}
 """This process's copies of the templates. `functools.cache` would lose them: `explore` clears caches."""
 

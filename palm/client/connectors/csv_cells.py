@@ -50,7 +50,7 @@ _BOOLEANS = dict.fromkeys(["true", "t", "yes", "y", "on", "1"], True) | dict.fro
 _RFC_3339 = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[-+]\d\d:\d\d)?)?")
 _DATE_AND_TIME = re.compile(r"(.+?)(?:(?:T|,?\s+)(\d\d?:\d\d.*)|(?<=^\d{8})T?(\d{6}Z?))?")
 _UNIX_TIME = re.compile(r"(\d{9,10}(?:\.\d{1,6})?)(?:(?<=\.\d{6})\d+)?|1\d{12}")
-"""Matches seconds, whose group omits the digits beyond microseconds, or milliseconds."""
+"""Matches a Unix time in seconds or milliseconds. The group holds the seconds, truncated to microseconds."""
 _YEAR_FIRST = re.compile(r"(\d{4})([-/.])(\d\d?)\2(\d\d?)|((?:1[6-9]|2\d)\d\d)()(\d\d)(\d\d)")
 _YEAR_LAST = re.compile(r"(\d\d?)([-/.]) ?(\d\d?)\2 ?(\d{4})")
 _TIME = re.compile(
