@@ -1,5 +1,6 @@
 # Messages that wait for a long time at a stage, a leader or a worker are not sent again, because nothing is lost. The
-# client asks the instances which messages they have.
+# client asks the instances which messages they have. It asks after 4 s, and no message may be moving between stages
+# just then, so neither service time divides 4 s.
 palm: scenario/1
 name: pressure-long-queue
 about: Messages wait for a slow server and for a parallel one for longer than the resend timeout.
@@ -10,7 +11,7 @@ world:
   hosts: {edge: {zone: a}, one: {zone: a}, two: {zone: b}}
   servers:
     clean: {run: "../../examples/text/clean.py:Clean", hosts: [one], service: 100us}
-    count: {run: "../../examples/text/count.py:Count", hosts: [two], service: 2s}
+    count: {run: "../../examples/text/count.py:Count", hosts: [two], service: 2400ms}
     primes: {run: "../../examples/parallel/primes.py:Primes", host: one, workers: 3, functions: [below], service: 2500ms}
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
