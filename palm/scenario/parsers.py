@@ -106,9 +106,7 @@ def integer(minimum: int, maximum: int) -> Parser[int]:
     expected = f"a whole number from {minimum} to {maximum}"
 
     def value(text: str) -> int:
-        if re.fullmatch(r"0|-?[1-9]\d{0,18}|[1-9]\d{0,2}(_\d{3}){1,6}", text) is None:
-            raise ValueError
-        if not minimum <= int(text) <= maximum:
+        if not (re.fullmatch(r"0|-?[1-9]\d{0,18}|[1-9]\d{0,2}(_\d{3}){1,6}", text) and minimum <= int(text) <= maximum):
             raise ValueError
         return int(text)
 
