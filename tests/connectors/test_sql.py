@@ -9,6 +9,7 @@ import time
 import weakref
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import timedelta
 from decimal import Decimal
 from functools import partial
 from pathlib import Path
@@ -20,6 +21,7 @@ import pytest
 
 import palm
 from palm import Client, ConnectorError, Query, Table
+from palm.client.connectors.column_mapping import for_postgres
 from palm.client.durable.connector import JobContext, Output
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
@@ -299,6 +301,40 @@ def test_a_value_that_its_column_would_change_is_rejected_with_the_name(db: Data
         with pytest.raises(ResultRejected, match=f"column '{column}'"):
             write(Table("t", url=db.url), {"id": 1, column: value})
     write(Table("t", url=db.url), {"id": 1, "price": 0.1 + 0.2, "day": "2024-01-02", "at": "2024-01-02T03:04:05Z"})
+
+
+def test_a_time_column_drops_no_zone_and_an_interval_column_rounds_nothing(postgres_url: str) -> None:
+    accepted = {
+        "timestamp": ["2026-06-01 10:00 UTC", "2026-06-01 9:30 PM", "Mon Jun 1 10:00:00 2026", "0044-03-15 10:00 BC"],
+        "timestamptz": ["2026-06-01 10:00:00 PST", "20260601T100000+0200"],
+        "timestamp(0)": ["2026-06-01 10:00:00.000 +0000"],
+        "time": ["9:30", "10:00:00Z"],
+        "date": ["2026-06-01 0:00", "20260601"],
+        "interval": ["PT0.000001S", "1 mon 00:00:01.5"],
+        "interval(1)": ["PT1.50S", "PT0.25H", "1.5 seconds"],
+        "interval day to minute": ["PT90M", "1 day 00:01:00"],
+    }
+    zones = ["PST", "America/New_York", "GMT+2", "AM +02:00", "AM PST"]
+    rejected = {
+        "timestamp": [f"2026-06-01 10:00:00 {zone}" for zone in zones] + ["20260601T100000+0200"],
+        "timestamp(0)": ["Mon Jun 1 10:00:00 PDT 2026", "2026-06-01 9:30:00.5"],
+        "time": ["9:30+02", "10:00 CET"],
+        "date": ["2026-06-01 9:30", "20260601T093000"],
+        "interval(0)": ["PT1.5S", "00:00:01.5", "1.5 seconds", "1 mon 00:00:01.5"],
+        "interval day to minute": ["PT90S"],
+        "interval day": ["PT25H"],
+        "interval year to month": ["P1D"],
+    }
+    db, table = Database(postgres_url), Table("t", url=postgres_url)
+    columns = ", ".join(f'"{name}" {name}' for name in accepted | rejected)
+    db(f"CREATE TABLE t (id INT PRIMARY KEY, {columns})")
+    write(table, *({"id": 1, name: value} for name, values in accepted.items() for value in values))
+    for name, values in rejected.items():
+        for value in values:
+            with pytest.raises(ResultRejected, match="without changing it"):
+                write(table, {"id": 1, name: value})
+    with pytest.raises(ValueError):
+        for_postgres("PT1.5S", timedelta(seconds=1.5), "interval(0)")
 
 
 def test_comments_do_not_hide_or_add_parameters(db: Database) -> None:

@@ -13,7 +13,7 @@ from uuid import UUID
 
 import msgspec
 
-from palm.client.durable.row_values import NANOSECONDS, as_text, encode_exactly, fits_float
+from palm.client.durable.row_values import as_text, encode_exactly, fits_float, typed_value
 from palm.wire.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of
 
 _POSTGRES_TYPES = {
@@ -40,7 +40,18 @@ _KINDS: dict[type, str] = {
 }  # fmt: skip
 _NUMBERS = ("int64", "double", "decimal")
 _JSON_KINDS = ("bool", "int64", "double", "string", "json")
-_TIME = re.compile(r"(\d\d:\d\d(?::\d\d)?)(?:\.(\d+))? ?([-+][\d:]+)?")
+_TIME = re.compile(
+    r"""(?P<clock> \d\d?:\d\d(?::\d\d)? | (?<=\d{8}[T ])\d{4,6} ) (?: \.(?P<fraction>\d+) )?
+    (?: \s*[AP]M\b )? (?: \s+\d{4}(?!\S) )? \s* (?: (?:Z|ZULU|(?:Etc/)?(?:UTC|GMT)|BC|AD)\b \s* )?
+    (?P<zone> [-+][\d:]+ | [A-Z][\w/+-]* (?=(?:\s\d{4})?\s*$) )?""",
+    re.IGNORECASE | re.VERBOSE,
+)
+"""Matches a time of day in the forms that PostgreSQL reads. `zone` is an offset, or the name of a zone but not UTC."""
+_INTERVAL_STEPS = {
+    "minute": timedelta(minutes=1), "hour": timedelta(hours=1), "day": timedelta(days=1), "month": timedelta.max,
+    "year": timedelta.max,
+}  # fmt: skip
+"""The resolution of a type such as `interval day to minute`, by its last word. No `timedelta` is a whole month."""
 _NUMBER = re.compile(r"[-+]?\d*\.?\d+(?:[eE][-+]?\d{1,3})?")
 _POSTGRES_ONLY_TIME = re.compile(r"-?infinity|\d{4}-.* BC|24:00:00|-?\d+ (?:year|mon)s?(?: [-+\d].*)?")
 """Matches PostgreSQL's text for the times and intervals that Python cannot hold."""
@@ -107,26 +118,30 @@ def for_postgres(raw: Any, value: Any, sql_type: str) -> str | bytes | None:
         return "{" + ",".join(map(_array_item, items, raw)) + "}"
     if isinstance(raw, bytes) or sql_type == "bytea" and isinstance(value, bytes | str):
         return value if isinstance(value, bytes) else value.encode()
-    if isinstance(value, timedelta) and sql_type.startswith("interval"):
-        return f"{value.days} days {value.seconds:+} seconds {value.microseconds:+} microseconds"
     if isinstance(raw, float | Decimal) and sql_type.endswith(("int", "integer")) and raw == int(raw):
         return str(int(raw))
     text = as_text(raw) or ""
     if "\0" in text or sql_type not in ("text", "bigint") and _is_rounded(text, value, sql_type):
         raise ValueError
+    if isinstance(value, timedelta) and sql_type.startswith("interval"):
+        return f"{value.days} days {value.seconds:+} seconds {value.microseconds:+} microseconds"
     return text
 
 
 def _is_rounded(text: str, value: Any, sql_type: str) -> bool:
     """Whether a PostgreSQL column would silently store only a part of the value."""
     size = _SIZE.search(sql_type)
+    decimals = int(size[1]) if size else 6
     if sql_type.startswith(("time", "date")) and (moment := _TIME.search(text)):
         if sql_type == "date":
-            return bool(moment[1].strip("0:") or (moment[2] or "").strip("0"))
-        has_lost_zone = "without" in sql_type and (moment[3] or "").strip("+-0:")
-        return bool(has_lost_zone) or len((moment[2] or "").rstrip("0")) > (int(size[1]) if size else 6)
+            return bool(moment["clock"].strip("0:") or (moment["fraction"] or "").strip("0"))
+        has_lost_zone = "without" in sql_type and (moment["zone"] or "").strip("+-0:")
+        return bool(has_lost_zone) or len((moment["fraction"] or "").rstrip("0")) > decimals
     if sql_type.startswith("interval"):
-        return NANOSECONDS.search(text) is not None
+        if isinstance(duration := typed_value(value, "duration"), timedelta):
+            step = _INTERVAL_STEPS.get(sql_type.split()[-1], timedelta(seconds=10**-decimals))
+            return bool(duration % step)
+        return re.search(rf"(?i)\.\d{{{decimals}}}0*[1-9]\d*(?: ?s|$)", text) is not None
     if sql_type == "double precision":
         return isinstance(value, int | Decimal) and value == value and not _is_double(value)
     if (sql_type == "real" or sql_type.startswith("numeric(")) and _NUMBER.fullmatch(text):
