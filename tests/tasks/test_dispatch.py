@@ -190,6 +190,7 @@ def test_task_that_crashes_its_process_fails_and_the_others_finish(sim: Simulati
             sim.restart("mail[0]")
         assert sim.now < 400
     assert isinstance(poison.info().error, palm.DeadLettered) and ran().count(poison.id) == 5
+    assert "process=True" in str(poison.info().error)
     assert [task.result(timeout=200) for task in innocent] == [b"30.0"] * 3
 
 

@@ -359,4 +359,7 @@ class Claims:
 
 
 def _dead_letter(id: str, crashes: int) -> DeadLettered:
-    return DeadLettered(f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while dispatching it")
+    return DeadLettered(
+        f"task {id!r} was dead-lettered: {crashes} processes died or disconnected while dispatching it. If its "
+        "function can crash, or holds the GIL for seconds and so stops the heartbeats, give it process=True"
+    )
