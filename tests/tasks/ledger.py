@@ -2,6 +2,7 @@
 
 import os
 import time
+from datetime import datetime
 from pathlib import Path
 
 import palm
@@ -28,6 +29,9 @@ class Ledger(palm.RegisteredServer):
 
     def later(self, number: int) -> str:
         return self.enqueue("ledger.square", number).id
+
+    def isoformat(self, at: datetime) -> str:
+        return at.isoformat()
 
     def header(self, name: str) -> str | None:
         return self.message.headers.get(name)

@@ -163,6 +163,17 @@ def test_http_accepts_a_task_and_serves_its_status_as_the_openapi_document_says(
 
 
 @sqlite_only
+def test_nanoseconds_are_truncated_in_http_requests_and_task_payloads(site: Site) -> None:
+    sent, received = b'"2026-12-31T23:59:59.999999999Z"', "2026-12-31T23:59:59.999999+00:00"
+    assert site.http.post("/call/ledger.isoformat", content=sent).text == received
+    assert site.http.post("/job/ledger.isoformat", content=sent).json()["text"] == received
+    url = site.http.post("/enqueue/ledger.isoformat", content=sent).headers["Location"]
+    assert site.http.get(f"{url}/result?wait=30").text == received
+    task = site.client.enqueue("ledger.isoformat", sent)
+    assert (task.result(returns=str), task.payload()) == (received, sent)
+
+
+@sqlite_only
 def test_http_cancels_replays_and_deletes_a_task(site: Site) -> None:
     http = site.http
     url = http.post("/enqueue/ledger.square?at=2100-01-01T01:00:00.000000999+01:00", content="6").headers["Location"]
