@@ -21,7 +21,7 @@ import msgspec
 import msgspec.inspect
 
 from palm.wire import marks
-from palm.wire.json_times import ROUNDS_UP, truncate_times
+from palm.wire.json_times import NEEDS_TRUNCATION, truncate_times
 from palm.wire.numpy_payloads import holds_array
 from palm.wire.pydantic_payloads import is_model, model_encoder, wants_pydantic
 from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
@@ -59,7 +59,7 @@ def json_codec(hint: Any, name: str, role: Role) -> ValueCodec:
 
     def decode(payload: bytes) -> Any:
         try:
-            if has_times and ROUNDS_UP.search(payload):
+            if has_times and NEEDS_TRUNCATION.search(payload):
                 payload = marks.write_marked(truncate_times(marks.parse_marked(payload), info))
             value = read(_with_base64(payload, schema) if has_bytes and marks.UTF8 in payload else payload)
         except _DECODE_ERRORS as error:

@@ -340,6 +340,7 @@ class Stamp(NamedTuple):
     [
         (datetime, LAST_NS, LAST_US),
         (datetime, "9999-12-31T23:59:59.9999999", datetime.max),
+        (list[time], ["23:59:50.0000009", "23:59:50.500"], [time(23, 59, 50), time(23, 59, 50, 500_000)]),
         (time, "23:59:59.9999995+00:00", LAST_US.timetz()),
         (list[timedelta], ["-PT0.9999999S", "P0.9999999D"], [-timedelta(0, 0, 999999), timedelta(0, 86399, 991360)]),
         (dict[datetime, str], {LAST_NS: LAST_NS}, {LAST_US: LAST_NS}),
@@ -363,6 +364,15 @@ def test_nanoseconds_are_truncated_in_times_and_kept_in_strings(hint, sent, rece
     assert codec_of(hint).decode(json.dumps(sent).encode()) == received
 
 
+@pytest.mark.parametrize("fractions", [(".999999998", ".999999999"), (".1234561", ".1234562"), (".500", ".500000001")])
+@pytest.mark.parametrize("zone", ["", "Z", "+02:00"])
+def test_keys_that_differ_only_in_nanoseconds_are_refused(fractions, zone):
+    payload = json.dumps({f"2026-12-31T23:59:59{fraction}{zone}": 1 for fraction in fractions}).encode()
+    with pytest.raises(BadPayload, match="differ only in their nanoseconds"):
+        codec_of(dict[datetime, int]).decode(payload)
+    assert len(codec_of(dict[str, int]).decode(payload)) == 2
+
+
 def test_nanoseconds_are_truncated_in_the_simulator():
     class Clock(palm.RegisteredServer):
         def year(self, at: datetime) -> int:
@@ -376,6 +386,7 @@ def test_nanoseconds_are_truncated_in_the_simulator():
         client = sim.client()
         assert client.call("clock.year", json.dumps(LAST_NS).encode(), returns=int) == 2026
         assert client.call("clock.year_of", {"at": LAST_NS, "note": b"abcd"}, returns=list) == [2026, "abcd"]
+        assert client.enqueue("clock.year_of", {"at": LAST_NS, "note": b""}).result(returns=list) == [2026, ""]
 
 
 def test_decimal_field_keeps_the_digits_of_a_json_number():
