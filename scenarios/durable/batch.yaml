@@ -4,7 +4,7 @@ palm: scenario/1
 name: durable-batch
 about: A batch gives the result of a serial computation under crashes of its client, a server and the journal.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
-clock: {limit: 90s, settle: 40s}
+clock: {limit: 65s, settle: 40s}
 world:
   hosts: {edge: {}, one: {}, two: {}}
   servers:

@@ -5,7 +5,7 @@ palm: scenario/1
 name: durable-stream
 about: A keyed stream with windows gives the result of a serial computation under crashes of its client, servers and journal.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
-clock: {limit: 150s, settle: 90s}
+clock: {limit: 115s, settle: 90s}
 world:
   hosts: {edge: {}, one: {}, two: {}}
   servers:

@@ -4,7 +4,7 @@ palm: scenario/1
 name: durable-tasks
 about: Background tasks give the results of a serial computation under crashes of their client, the servers and the journal.
 runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
-clock: {limit: 120s, settle: 80s}
+clock: {limit: 65s, settle: 40s}
 world:
   hosts: {edge: {}, one: {}, two: {}}
   servers:

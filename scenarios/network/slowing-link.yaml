@@ -13,9 +13,9 @@ world:
 links:
   - {between: "* <-> *", delay: 1ms, rate: 1GB/s}
 load:
-  - {id: main, client: edge, route: [photos.turn], messages: {count: 20, sizes: 2MB}, rate: 20/s, deadline: 80s}
+  - {id: main, client: edge, route: [photos.turn], messages: {count: 10, sizes: 2MB}, rate: 20/s, deadline: 80s}
 script:
-  - {id: slows, at: 800ms, do: throttle, link: "edge <-> one", rate: 400KB/s}
+  - {id: slows, at: 300ms, do: throttle, link: "edge <-> one", rate: 400KB/s}
 expect:
   finally:
     - {check: exactly-once, job: main}

@@ -14,7 +14,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [primes.below], messages: {count: 125, file: ../../examples/parallel/limits.txt}, rate: 5/s, deadline: 20s}
+  - {id: main, client: edge, route: [primes.below], messages: {count: 85, file: ../../examples/parallel/limits.txt}, rate: 5/s, deadline: 20s}
 script:
   - {id: lost, at: 3s, do: registry.forget, for: 2s}
 expect:

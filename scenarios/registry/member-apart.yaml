@@ -4,7 +4,7 @@
 palm: scenario/1
 name: registry-member-apart
 about: The registry's leader is cut off from the other members, and all clients fail over.
-runs: {worlds: [sim], seeds: {pinned: [3, 19], sweep: 200}}
+runs: {worlds: [sim], seeds: {pinned: [19, 3], sweep: 200}}
 clock: {limit: 60s, settle: 20s}
 world:
   registry: {members: 3, lease: {ttl: 5s, renew: 1500ms}}
