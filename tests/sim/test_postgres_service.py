@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import inspect
 import os
+import re
 import select
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -24,6 +25,7 @@ from palm.sim.services.postgres import server, sql
 from palm.sim.timeline.explain import explain
 from palm.sim.user_code.effects import Kill, LoseReply, Refuse
 from palm.testing import Simulation
+from tests.testing.test_explore import failure_of
 
 ADD = "UPDATE accounts SET balance = balance + 1 WHERE id = 1"
 BALANCE = "SELECT balance FROM accounts WHERE id = 1"
@@ -408,3 +410,23 @@ def test_show_is_not_a_write(sim):
     text = "SHOW work_mem; SELECT 1"
     run(sim, lambda url: psycopg.connect(url, autocommit=True).execute(text).connection.close())
     assert [step.writes for step in sim.timeline.steps if step.description == text] == [False]
+
+
+def test_a_race_is_blamed_on_the_shared_row_and_not_on_the_start_of_the_transaction():
+    class Shop(RegisteredServer):
+        def order(self, name: str) -> str:
+            with psycopg.connect(os.environ["DATABASE_URL"]) as database:
+                database.execute("INSERT INTO orders VALUES (%s)", [name])
+                [[left]] = database.execute("SELECT items FROM stock")
+                database.execute("UPDATE stock SET items = %s", [left - 1])
+            return name
+
+    def test(sim):
+        os.environ["DATABASE_URL"] = url = sim.postgres()
+        with psycopg.connect(url, autocommit=True) as database:
+            database.execute("CREATE TABLE orders (name text); CREATE TABLE stock AS SELECT 2 AS items")
+            sim.serve(Shop, name="shop", instances=2)
+            list(sim.client().map(["a", "b"], "shop.order"))
+            assert database.execute("SELECT items FROM stock").fetchone() == (0,)
+
+    assert re.search(r"read at .*SELECT items.* In between, .* did `UPDATE stock", failure_of(test))

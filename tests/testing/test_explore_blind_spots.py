@@ -318,25 +318,3 @@ def test_a_thread_that_repeats_a_write_is_explained():
         assert (sim.folder / "sent").read_text() == "x"
 
     assert re.search(r"The background work at .* ran twice", failure_of(test, faults=["kill"]))
-
-
-def test_a_race_is_blamed_on_the_shared_row_and_not_on_the_start_of_the_transaction():
-    psycopg = pytest.importorskip("psycopg")
-
-    class Shop(RegisteredServer):
-        def order(self, name: str) -> str:
-            with psycopg.connect(os.environ["DATABASE_URL"]) as database:
-                database.execute("INSERT INTO orders VALUES (%s)", [name])
-                [[left]] = database.execute("SELECT items FROM stock")
-                database.execute("UPDATE stock SET items = %s", [left - 1])
-            return name
-
-    def test(sim):
-        os.environ["DATABASE_URL"] = url = sim.postgres()
-        with psycopg.connect(url, autocommit=True) as database:
-            database.execute("CREATE TABLE orders (name text); CREATE TABLE stock AS SELECT 2 AS items")
-            sim.serve(Shop, name="shop", instances=2)
-            list(sim.client().map(["a", "b"], "shop.order"))
-            assert database.execute("SELECT items FROM stock").fetchone() == (0,)
-
-    assert re.search(r"read at .*SELECT items.* In between, .* did `UPDATE stock", failure_of(test))
