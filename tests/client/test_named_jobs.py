@@ -265,7 +265,7 @@ def test_killed_client_loses_its_calls_and_plain_jobs_and_can_be_used_again(sim:
 
 @explore(pairs=False, faults=["kill", "lose-reply"], budget_s=60)
 def test_every_kill_and_lost_reply_around_a_commit_leaves_exact_results(sim: Simulation) -> None:
-    sim.serve(Work, name="work", service_s=0.01)
+    sim.serve(Work, name="work", functions=["square"], service_s=0.01)
     source, sink = Pairs([1, 2, 3, None]), Collect()
     run = sim.client().run("job", source, "work.square", returns=int, into=[Rows(), sink])
     assert results(run) == rows(sim) == sink.results == [1, 4, 9]
@@ -280,7 +280,7 @@ def test_explore_finds_a_sink_that_is_not_idempotent() -> None:
                 written.extend(output.payloads)
 
         written: list[bytes] = []
-        sim.serve(Work, name="work")
+        sim.serve(Work, name="work", functions=["square"])
         sim.client().run("job", [2], "work.square", into=Append())
         assert written == [b"4"]
 

@@ -5,6 +5,7 @@ differs.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
@@ -150,8 +151,11 @@ def test_nondeterministic_coroutine_is_traced_to_its_definition(folder: Path, ch
     assert difference.where == f"{folder / 'words.py'}:{line}"
 
 
-def test_guard_command_exits_with_3_and_gives_the_location(folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_guard_command_exits_with_3_and_gives_the_location(
+    folder: Path, checker: DeterminismChecker, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The output has the replay command, both events, the source location and a fix."""
+    monkeypatch.setattr("palm.cli.simulate_guard.DeterminismChecker", lambda: nullcontext(checker))  # already running
     path = scenario(folder, "address")
     assert main(["simulate", str(path), "--guard"]) == 3
     first, second, *rest = capsys.readouterr().out.splitlines()

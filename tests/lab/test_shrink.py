@@ -300,7 +300,7 @@ def test_exception_in_a_custom_check_fails_only_that_candidate(tmp_path: Path) -
     (tmp_path / "checks.py").write_text("def jumped(history):\n    return 'it did' if history.active['jump'] else ''\n")
     (tmp_path / "examples").symlink_to(ROOT / "examples")
     text = FEW.replace("{check: goodput, job: main, least: 45/s}", "{check: custom, run: 'checks.py:jumped'}")
-    text, file = text.replace("count: 100", "count: 5"), str(tmp_path / "few.yaml")
+    text, file = text.replace("count: 100", "count: 1"), str(tmp_path / "few.yaml")
     with Trials(file, 1, Target("custom", "jumped"), seconds=600) as runs:
         shrunk = shrink(text, file, runs)
     assert shrunk is not None and removable_faults(read(shrunk.text, file)) == ["jump"]

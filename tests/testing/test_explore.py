@@ -61,6 +61,8 @@ class Work(RegisteredServer):
     def hurry(self, text: str) -> str:
         return self.note(text)
 
+
+class WorkWithChild(Work):
     @palm.function(process=True)
     def in_child(self, text: str) -> str:
         return self.note(text)
@@ -73,7 +75,7 @@ def failure_of(test: Callable[..., Any], **options: Any) -> str:
 
 
 def notes_once(sim: Simulation, function: str = "note") -> None:
-    sim.serve(Work, name="work")
+    sim.serve(WorkWithChild, name="work", functions=[function])
     client = sim.client()
     client.call(f"work.{function}", "a")
     assert client.store("work").get("notes") == b"a"
@@ -105,7 +107,7 @@ def test_a_paused_instance_finishes_before_the_assertion() -> None:
 
 def test_two_faults_are_combined() -> None:
     def test(sim: Simulation) -> None:
-        sim.serve(Work, name="work")
+        sim.serve(Work, name="work", functions=["tolerate_one_repeat"])
         assert sim.client().call("work.tolerate_one_repeat", "a", returns=int) < 3
 
     assert "`a` ran 3 times" in failure_of(test, faults=["duplicate"])
@@ -142,25 +144,21 @@ def test_a_function_that_never_ends_is_a_failure() -> None:
     assert re.search(r"wait_for_lock has been running for \d+ simulated seconds with `a`", text)
 
 
-@pytest.mark.parametrize(
-    "load",
-    [
-        lambda client: client.call("work.echo", "a", timeout=0.5),
-        lambda client: client.call("work.echo", "a", deadline=0.5),
-        lambda client: list(client.submit(client.job(["a"], "work.echo", at_most_once=True))),
-        lambda client: client.call("work.hurry", "a"),
-    ],
-    ids=["timeout", "deadline", "at-most-once", "function-timeout"],
-)
-def test_a_fault_that_reaches_the_caller_is_not_a_failure(load: Any, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_fault_that_reaches_the_caller_is_not_a_failure(capsys: pytest.CaptureFixture[str]) -> None:
     @explore(budget_s=60, pairs=False, faults=["pause", "duplicate"])
     def test(sim: Simulation) -> None:
-        sim.serve(Work, name="work")
-        load(sim.client())
+        sim.serve(Work, name="work", functions=["echo", "hurry"])
+        client = sim.client()
+        client.call("work.echo", "a", timeout=0.5)
+        client.call("work.echo", "b", deadline=0.5)
+        list(client.submit(client.job(["c"], "work.echo", at_most_once=True)))
+        client.call("work.hurry", "d")
 
     test()
     summary = capsys.readouterr().out
-    assert re.search(r"covered (\d+) of \1 fault points.* the fault reached the caller as", summary), summary
+    found = re.search(r"covered (\d+) of \1 fault points.* the fault reached the caller as (.*)", summary)
+    assert found, summary
+    assert set(found[2].split(", ")) == {"WaitTimeout", "DeadlineExpired", "FateUnknown", "TimeoutError"}
 
 
 def test_an_error_without_faults_is_a_failure() -> None:

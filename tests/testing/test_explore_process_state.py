@@ -140,7 +140,8 @@ from state import SEEN, engine, sent
 def test_private(sim):
     sim.serve(Shop, name="one")
     sim.serve(Shop, name="two")
-    counts = lambda name: set(sim.client().call(f"{name}.count", "", returns=list[int]))
+    client = sim.client()
+    counts = lambda name: set(client.call(f"{name}.count", "", returns=list[int]))
     assert [counts("one"), counts("two"), counts("one")] == [{1}, {1}, {2}]
     sim.restart("one[0]")
     assert [counts("one"), counts("two")] == [{1}, {2}]

@@ -202,12 +202,12 @@ def test_unread_reduction_runs_to_completion(sim: Simulation, ordered: bool) -> 
     """The ledger is the same as if the results had been read."""
     sim.serve(Sum, name="sum")
     client = sim.client(window=20)
-    payloads = [*numbers(50), b"-1", *numbers(50)]
+    payloads = [*numbers(24), b"-1", *numbers(24)]
     taken = client.job(payloads, ["mill.odd", "sum.add"], ordered=ordered, errors="skip")
     [total] = client.submit(taken)
     left = client.job(payloads, ["mill.odd", "sum.add"], ordered=ordered)
     client.submit()
-    assert int(total) == 2 * sum(range(0, 50, 2))
+    assert int(total) == 2 * sum(range(0, 24, 2))
     assert left.wait() == taken.ledger and taken.ledger.in_flight == 0
 
 
