@@ -22,6 +22,7 @@ from tests.support.unused_grpc import keep_inherited_grpc
 PALM = [sys.executable, "-P", "-m", "palm"]
 CHILD = [sys.executable, "-P", "-m", "palm.cli.child"]
 PR_SET_CHILD_SUBREAPER = 36
+LIBC = ctypes.cdll.LoadLibrary(None)  # tests/support/mac hides `prctl` only from `ctypes.CDLL`, which PALM uses
 
 
 class Popen(subprocess.Popen):
@@ -38,11 +39,11 @@ class Popen(subprocess.Popen):
         fds |= {fd: fd for fd in pass_fds}
         request = json.dumps([args, list(fds), os.path.abspath(cwd or "."), dict(env or os.environ)])
         with self.lock:
-            ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1)
+            LIBC.prctl(PR_SET_CHILD_SUBREAPER, 1)
             socket.send_fds(self.template, [request.encode()], list(fds.values()))
             self.pid, self._child_created = int(self.template.recv(16)), True
             assert self.template.recv(16) == b"adopted"
-            ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 0)
+            LIBC.prctl(PR_SET_CHILD_SUBREAPER, 0)
         self._close_pipe_fds(*pipes)
 
 
@@ -81,7 +82,7 @@ def run_template(requests: socket.socket) -> list[str]:
 def main() -> None:
     del sys.path[0]
     words = [*PALM, *sys.argv[1:]]
-    can_adopt = hasattr(ctypes.CDLL(None), "prctl")  # not on macOS, or in its imitation by tests/support/mac
+    can_adopt = hasattr(LIBC, "prctl")  # not on macOS
     while can_adopt and words[:4] == PALM:  # a worker needs a template of its own
         Popen.template, requests = socket.socketpair(type=socket.SOCK_SEQPACKET)
         if os.fork():
