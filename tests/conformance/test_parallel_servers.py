@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 
 import pytest
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.conformance
 
 
 class World(Protocol):
-    """Two instances of each kind, one of the other servers of `parallel_servers`, and a client."""
+    """Two instances of each given kind, one of the other servers of `parallel_servers`, and a client."""
 
     client: Client
     late_s: float
@@ -97,7 +97,7 @@ class Real:
 
 
 @contextmanager
-def simulated(kinds: Sequence[str] = KINDS) -> Iterator[World]:
+def simulated(kinds: Sequence[str]) -> Iterator[World]:
     with Simulation(seed=3) as simulation:
         simulation.serve(parallel_servers.Front, name="front")
         simulation.serve(parallel_servers.TermRecorder, name="term_recorder")
@@ -109,19 +109,32 @@ def simulated(kinds: Sequence[str] = KINDS) -> Iterator[World]:
 
 
 @contextmanager
-def real() -> Iterator[World]:
+def real(kinds: Sequence[str]) -> Iterator[World]:
     with cluster() as started:
-        names = ["Front", "TermRecorder", *(kind.capitalize() for kind in KINDS for _ in range(2))]
+        names = ["Front", "TermRecorder", *(kind.capitalize() for kind in kinds for _ in range(2))]
         for running in [started.start("run", f"{parallel_servers.__file__}:{name}") for name in names]:
             running.wait_for("serves at")
         with Client(started.endpoint, timeout=60) as client:
             yield Real(started, client)
 
 
+MakeWorld = Callable[[Sequence[str]], AbstractContextManager[World]]
+
+
 @pytest.fixture(scope="module", params=[simulated, real], ids=["sim", "net"])
-def world(request: pytest.FixtureRequest) -> Iterator[World]:
-    made: Callable[[], contextmanager[World]] = request.param
-    with made() as one:
+def make_world(request: pytest.FixtureRequest) -> MakeWorld:
+    return request.param
+
+
+@pytest.fixture(scope="module", params=KINDS)
+def kind(request: pytest.FixtureRequest) -> str:
+    return request.param
+
+
+@pytest.fixture(scope="module")
+def world(make_world: MakeWorld, kind: str) -> Iterator[World]:
+    """A world with one kind, because idle instances of the others would cost as much as the tests."""
+    with make_world([kind]) as one:
         yield one
 
 
@@ -136,7 +149,6 @@ def test_leader_is_notified_of_its_term(world: World) -> None:
     assert term_recorder.term and world.client.call("term_recorder.terms", b"") == b"%d" % term_recorder.term
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_deadlines_reach_the_workers(world: World, kind: str) -> None:
     """A worker sees the time that remains after the previous stage."""
     job = world.client.job(EIGHT, ["front.doze", f"{kind}.time_left"], deadline=30)
@@ -145,7 +157,6 @@ def test_deadlines_reach_the_workers(world: World, kind: str) -> None:
     assert job.ledger.delivered == 8
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_expired_work_is_not_run(world: World, kind: str) -> None:
     """After a minute of work with a two-second deadline, the next job is answered promptly."""
     begin = world.now()
@@ -155,16 +166,15 @@ def test_expired_work_is_not_run(world: World, kind: str) -> None:
     assert 2 <= world.now() - begin < 15 + world.late_s
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_cancelled_work_is_not_run(world: World, kind: str) -> None:
     """After a job with a minute of queued work is cancelled, the next job is answered promptly."""
     assert seconds_after_a_cancel(world, kind) < 10 + world.late_s
 
 
-@pytest.mark.parametrize("kind", ["front", "butterfly", "shards"])
 def test_abandoned_calls_are_not_run(world: World, kind: str) -> None:
     """After callers abandon half a minute of work queued at a later stage, the next call is answered promptly."""
-    assert seconds_after_giving_up(world, kind) < 10 + world.late_s
+    server = "front" if kind == "eights" else kind  # a reducer takes no single calls, so test a plain server instead
+    assert seconds_after_giving_up(world, server) < 10 + world.late_s
 
 
 def seconds_after_giving_up(world: World, kind: str) -> float:
@@ -206,7 +216,6 @@ def seconds_after_a_cancel(world: World, kind: str) -> float:
     return world.now() - begin
 
 
-@pytest.mark.parametrize("kind", KINDS)
 def test_new_instance_gets_work_immediately(world: World, kind: str) -> None:
     """An instance that joins during a long job gets its share from its first result on."""
     before: set[bytes] = set()

@@ -1,7 +1,7 @@
 """The measurements of `test_parallel_servers` detect planted bugs.
 
-These tests cannot be in that module, whose real client stays connected until the module ends. A simulation would
-attribute the heartbeats on that client's sockets to its own servers.
+These tests cannot be in that module, whose real clients stay connected between its tests. A simulation would
+attribute the heartbeats on their sockets to its own servers.
 """
 
 from __future__ import annotations
