@@ -59,7 +59,8 @@ def test_calibration_recovers_the_configured_times(tmp_path: Path) -> None:
     assert 30 * MS <= found.links.measured_quantile(0.5) < 50 * MS
     work = found.servers["work"]
     assert len(work.service.samples) == COUNT
-    assert 4 * MS <= work.service.measured_quantile(0.5) < 8 * MS
+    # Time spent computing or waiting for a CPU is subtracted, and some of it falls within the 4 ms of sleep.
+    assert 3.5 * MS <= work.service.measured_quantile(0.5) < 8 * MS
     assert work.handling is not None
     assert work.handling.measured_quantile(0.5) == pytest.approx(3 * MS, rel=0.2)
     assert found.clients is not None and found.clients.frame + found.clients.message > 0
