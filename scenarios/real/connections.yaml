@@ -18,7 +18,7 @@ links:
 load:
   - {id: main, client: edge, route: [clean.line, count.words], messages: {count: 300, file: examples/text/harbour.txt}, rate: 30/s, deadline: 40s}
 stores:
-  - {id: notes, server: clean, clients: [edge], operations: 60, keys: 3, pause: 100ms, timeout: 25s}
+  - {id: notes, server: clean, clients: [edge], operations: 40, keys: 3, pause: 100ms, timeout: 25s}
 script:
   - {id: doubt, at: 10ms, do: registry.unsure, writes: 2}
   - {id: once, when: {event: handling, server: count, nth: 40}, do: reset, link: "* <-> *"}

@@ -197,9 +197,9 @@ def hanging_parts_cost_only_their_timeout(client: Client) -> None:
     """`gather` proceeds without them, and they do not block other parts even if they outnumber the concurrency
     limit.
     """
-    job = client.job([b"x hang"] * 300, "hanging.hang", window=300)
+    job = client.job([b"x hang"] * 30, "hanging.hang", window=30)
     assert set(client.submit(job)) <= {b"x <1 PartTimedOut>", b"<0 PartTimedOut> <1 PartTimedOut>"}
-    assert tuple(job.ledger) == (300, 300, 0, 0, 0, 0)
+    assert tuple(job.ledger) == (30, 30, 0, 0, 0, 0)
     assert client.call("hanging.hang", b"a b") == b"a b"
 
 

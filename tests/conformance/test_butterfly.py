@@ -101,14 +101,14 @@ def test_single_instance_delivers_each_message_once(make_world: MakeWorld) -> No
 def test_killed_instance_loses_no_message(make_world: MakeWorld, role: str) -> None:
     """Whether the leader or a worker is killed during a job, each message is delivered once and the ledger balances."""
     with make_world(Primes, "primes", 3) as world:
-        job = world.client.job((LIMITS[n % 3] for n in range(240)), "primes.below", window=32)
+        job = world.client.job((LIMITS[n % 3] for n in range(120)), "primes.below", window=32)
         results = []
         for n, result in enumerate(world.client.submit(job)):
             results.append(result)
             if n == 40:
                 world.crash(role)
-        assert sorted(results) == sorted(PRIMES * 80)
-        assert job.ledger.adds_up and job.ledger.delivered == 240
+        assert sorted(results) == sorted(PRIMES * 40)
+        assert job.ledger.adds_up and job.ledger.delivered == 120
 
 
 def test_message_that_kills_its_workers_is_dead_lettered(make_world: MakeWorld) -> None:

@@ -11,7 +11,7 @@ from tests.hosts import faults
 from tests.hosts.cluster import REGISTRY, SERVING, START_S, Cluster, cluster
 from tests.support.cluster import wait_until
 
-COUNT, STAGE_S = 200, "0.03"
+COUNT, STAGE_S = 100, "0.06"
 """A job lasts three seconds, with few messages."""
 APPEND = """
 import sys

@@ -10,6 +10,7 @@ from palm import (
     ScatterGatherServer,
     SinkServer,
     SourceServer,
+    function,
 )
 
 
@@ -160,6 +161,7 @@ class Hanging(Parts):
     partial = "show"
     part_deadline = 1.0
 
+    @function(concurrency=8)
     async def hang(self, part):
         if part == b"hang":
             await asyncio.sleep(3600)
