@@ -90,7 +90,7 @@ def test_holding_the_gil_without_a_child_makes_the_instance_stuck(deployment: Cl
         assert sorted(results) == sorted(payloads)
         # The message may be resent just before the instance's record disappears.
         wait_until(
-            lambda: states_of(client, "gil_in_parent") == ["idle"],
+            lambda: len(client.instances()) == 1 and states_of(client, "gil_in_parent") == ["idle"],
             60,
             lambda: str(states_of(client, "gil_in_parent")),
             POLL_S,

@@ -57,6 +57,12 @@ class Network:
             patch.delenv("PALM_ETCD_PASSWORD")
             return self.hosts[host].palm(*words, "--etcd", "127.0.0.1:2379")
 
+    def start_as_outsider(self, *words: str) -> Process:
+        """Start `palm` as the outsider, without waiting for it."""
+        with pytest.MonkeyPatch.context() as patch, open(self.folder / "outsider.log", "ab") as log:
+            patch.delenv("PALM_ETCD_PASSWORD")
+            return self.hosts["outsider"].start_palm(*words, "--etcd", "127.0.0.1:2379", log=log)
+
     def etcdctl(self, *words: str) -> str:
         user = f"--user=root:{ROOT_PASSWORD}"
         done = self.run("member", wheel_program("etcdctl"), f"--endpoints={self.etcd}", user, *words)
@@ -136,11 +142,11 @@ def test_outsider_has_no_access_to_a_secure_cluster(net: Network) -> None:
     net.copy_records_to_outsider()
     assert json.loads(net.palm("member", "secure", "status", "--json", "--user", "root").stdout)["state"] == "on"
     assert net.palm("member", "call", "letters.echo", words[1], "--user", "web").stdout == words[1]
-    for asked in (
-        ("call", "letters.echo", "hello", "--timeout", "4"),
-        ("store", "letters", "get", "key", "--timeout", "4"),
-        ("drain", "letters", "--wait", "4"),
-    ):
-        assert net.palm("outsider", *asked).returncode == 1, asked
+    attempts = [
+        net.start_as_outsider("call", "letters.echo", "hello", "--timeout", "4"),
+        net.start_as_outsider("store", "letters", "get", "key", "--timeout", "4"),
+        net.start_as_outsider("drain", "letters", "--wait", "4"),
+    ]
+    assert [attempt.wait(60) for attempt in attempts] == [1, 1, 1]
     assert net.palm("member", "call", "letters.echo", "still here", "--user", "web").stdout == "still here"
     assert server.poll() is None and words[1].encode() not in seen.read_bytes()

@@ -15,6 +15,7 @@ from tests.support.cluster import cluster, palm
 pytestmark = pytest.mark.skipif(not all(map(find_spec, ("gevent", "eventlet"))), reason="needs gevent and eventlet")
 
 NO_GC = "import atexit, gc; gc.disable(); atexit.register(gc.freeze)\n"  # saves a fifth of a program's CPU time
+NO_DNS = "import os; os.environ['EVENTLET_NO_GREENDNS'] = 'yes'\n"  # halves the time that eventlet takes to load
 CLIENT = "import palm\nwith palm.Client({!r}) as client: print(client.instances())\n"
 SERVER = "import palm\nclass Green(palm.RegisteredServer):\n    def echo(self, message): return message\n"
 PATCHES = {
@@ -33,7 +34,8 @@ def test_client_under_green_threads_fails_with_a_working_fix() -> None:
     with cluster() as deployment:
         client = CLIENT.format(deployment.endpoint)
         for library, patch in PATCHES.items():
-            assert f"PALM needs real threads, and {library} has replaced them" in last_line(patch.format("") + client)
+            error = last_line(NO_DNS + patch.format("") + client)
+            assert f"PALM needs real threads, and {library} has replaced them" in error
             assert last_line(patch.format("thread=False, select=False") + client) == "[]"
 
 

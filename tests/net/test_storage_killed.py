@@ -56,8 +56,8 @@ async def main():
     storage.commit([(b"7", None)], lambda error: None)
     await storage.aclose()
     storage = LmdbStorage(sys.argv[1], "kv")
-    there = {key: value async for piece in storage.load() for key, value in piece}
-    assert there == {b"%d" % number: value + b"%d" % number for number in range(160) if number != 7}
+    is_intact = {key: stored == value + key async for piece in storage.load() for key, stored in piece}
+    assert is_intact == {b"%d" % number: True for number in range(160) if number != 7}
     await storage.aclose()
 
 asyncio.run(main())

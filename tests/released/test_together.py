@@ -22,13 +22,13 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.fixture
 def released(release: str, tmp_path: Path) -> str:
-    """A script that runs that release's `palm` command."""
+    """A script that runs that release's `palm` command. Rare garbage collections make it start faster."""
     archive = subprocess.run(["git", "-C", ROOT, "archive", release, "palm"], capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)
     script = tmp_path / "released.py"
-    script.write_text("import runpy\nrunpy.run_module('palm', run_name='__main__')\n")
+    script.write_text("import gc, runpy\ngc.set_threshold(200_000)\nrunpy.run_module('palm', run_name='__main__')\n")
     return str(script)
 
 

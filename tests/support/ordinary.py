@@ -71,6 +71,7 @@ class Ordinary(RegisteredServer):
 
     def ends(self, message):
         """Return the exit codes of children that exit by themselves and of children that are terminated."""
+        multiprocessing.set_forkserver_preload(["palm.public"])  # or each child would import it again
         context = multiprocessing.get_context(message.decode())
         codes = []
         for code in (0, 3):
