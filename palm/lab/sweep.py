@@ -7,8 +7,6 @@ receive only paths and seeds; each worker loads the scenarios itself.
 from __future__ import annotations
 
 import multiprocessing
-import os
-import threading
 from collections import deque
 from concurrent.futures import Future, ProcessPoolExecutor
 from concurrent.futures.process import BrokenProcessPool
@@ -18,6 +16,7 @@ from hashlib import blake2b
 from typing import Callable, Generator, Iterable, TypeVar
 
 from palm.errors import HarnessError, PalmError
+from palm.lab.pool_worker import exit_with_parent
 from palm.scenario.checks.coverage import Combination, combinations_of
 from palm.scenario.run.chaos import with_chaos
 from palm.scenario.run.simulation import Result, run
@@ -77,23 +76,14 @@ def run_task(task: SweepTask) -> SweepOutcome:
         return SweepOutcome(task=task, result=None, error=f"{type(error).__name__}: {error}")
     steps = with_chaos(scenario, task.seed)[0].script
     combinations = combinations_of(result.history, {step.id: step.action_name for step in steps})
-    slim = History(entries=(), end_ns=result.history.end_ns)
-    return SweepOutcome(task=task, result=replace(result, history=slim), combinations=combinations)
+    return SweepOutcome(
+        task=task,
+        result=replace(result, history=History(entries=(), end_ns=result.history.end_ns)),
+        combinations=combinations,
+    )
 
 
 _load_cached = lru_cache(maxsize=64)(load)
-
-
-def exit_with_parent() -> None:
-    """Make this pool worker exit when its parent process exits, regardless of why the parent exited."""
-    parent = multiprocessing.parent_process()
-    assert parent is not None, "called only in pool workers"
-
-    def watch() -> None:
-        parent.join()
-        os._exit(1)
-
-    threading.Thread(target=watch, daemon=True).start()
 
 
 def sweep(tasks: Iterable[SweepTask], jobs: int) -> Generator[SweepOutcome, None, None]:

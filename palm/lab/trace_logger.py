@@ -242,12 +242,11 @@ def main() -> None:
     run_before: set[str] = set()
     for line in sys.stdin:
         path, seed, out_path, event, *calls = json.loads(line)
-        inspection = Inspection(event, frozenset(calls))
         if "--used" in sys.argv and path not in run_before:
             run_before.add(path)
             warm_up(path, seed)
         with open(out_path, "w", encoding="utf-8") as out:
-            summary = run_logged(path, seed, out, inspection)
+            summary = run_logged(path, seed, out, Inspection(event, frozenset(calls)))
         replies.write(json.dumps(summary) + "\n")
         replies.flush()
 

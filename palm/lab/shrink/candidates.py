@@ -22,7 +22,7 @@ from types import TracebackType
 from typing import Callable, Iterable, Iterator, Mapping, NamedTuple, Self
 
 from palm.errors import HarnessError, ScenarioError
-from palm.lab.sweep import exit_with_parent
+from palm.lab.pool_worker import exit_with_parent
 from palm.scenario.checks.verdict import Verdict
 from palm.scenario.run.simulation import Result, RunFailed, try_run
 from palm.scenario.scenario import parse
