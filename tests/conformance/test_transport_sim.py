@@ -14,7 +14,7 @@ from tests.conformance.ports.transport import CHECKS, Check, Inbox, Member
 from tests.conformance.ports.transport_guards import CHECKS as GUARD_CHECKS
 from tests.conformance.ports.transport_guards import GuardCheck
 
-POLL_INTERVAL_NS = 200_000
+MIN_POLL_INTERVAL_NS, MAX_POLL_INTERVAL_NS = 200_000, 2_000_000
 
 
 class SimWorld:
@@ -64,11 +64,12 @@ class SimWorld:
                 host.crash()
 
     async def run_until(self, reached: Callable[[], bool], timeout_s: float) -> bool:
-        deadline = self.now() + round(timeout_s * NANOSECONDS)
+        start = self.now()
         while not reached():
-            if self.now() >= deadline:
+            if (waited_ns := self.now() - start) >= timeout_s * NANOSECONDS:
                 return False
-            await self.world.kernel.sleep(POLL_INTERVAL_NS)
+            # Long waits poll less often.
+            await self.world.kernel.sleep(max(MIN_POLL_INTERVAL_NS, min(waited_ns // 100, MAX_POLL_INTERVAL_NS)))
         return True
 
     async def sleep(self, duration_s: float) -> None:
