@@ -11,7 +11,7 @@ import pytest
 import yaml
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from jsonschema import Draft202012Validator
+from jsonschema_rs import Draft202012Validator, meta
 
 from palm.cli.main import main
 from palm.errors import ScenarioError
@@ -109,4 +109,4 @@ def test_schema_descriptions_contain_no_python_reprs() -> None:
 
 def test_schema_is_printed_as_valid_json_schema(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["scenario", "schema"]) == 0
-    Draft202012Validator.check_schema(json.loads(capsys.readouterr().out))
+    meta.validate(json.loads(capsys.readouterr().out))

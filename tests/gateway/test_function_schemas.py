@@ -6,7 +6,7 @@ import dataclasses
 import json
 from collections.abc import Iterator
 
-import jsonschema
+import jsonschema_rs
 import pydantic
 
 import palm
@@ -39,7 +39,7 @@ def test_document_has_the_schemas_of_the_type_hints() -> None:
     document = openapi([], {f"shop.{name}": one for name, one in described.items()})
     place = document["paths"]["/call/shop.place"]["post"]
     body, result = (
-        jsonschema.Draft202012Validator(
+        jsonschema_rs.Draft202012Validator(
             one["content"]["application/json"]["schema"] | {"components": document["components"]}
         )
         for one in (place["requestBody"], place["responses"]["200"])

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import httpx
-import jsonschema
+import jsonschema_rs
 import psycopg
 import pytest
 import sqlalchemy
@@ -158,7 +158,7 @@ def test_http_accepts_a_task_and_serves_its_status_as_the_openapi_document_says(
     assert http.get(f"{status['url']}/result").content == b"acme"
     document = http.get("/openapi.json").json()
     for name, value in ("Accepted", accepted.json()), ("Task", status):
-        jsonschema.validate(value, document | {"$ref": f"#/components/schemas/{name}"})
+        jsonschema_rs.validate(document | {"$ref": f"#/components/schemas/{name}"}, value)
     assert "202" in document["paths"]["/enqueue/{route}"]["post"]["responses"]
 
 
