@@ -14,6 +14,7 @@ HERE = Path(__file__).parent
 JAVA = HERE.parents[1] / "java"
 JVM_OPTIONS = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-XX:-UsePerfData", "-Xms64m", "-Xmn16m"]
 """A JVM that runs briefly uses less CPU time if it compiles little and reuses a small heap."""
+JVM_OPTIONS += ["-XX:+UnlockDiagnosticVMOptions", "-XX:-BytecodeVerificationRemote"]  # all classes come from javac
 JAVA_COMMAND = ["java", *JVM_OPTIONS, "-XX:CompileThresholdScaling=10"]
 
 JUNIT = [

@@ -316,11 +316,19 @@ def test_work_on_a_killed_gateway_is_retried_or_has_unknown_fate(
 
 
 def test_calls_run_concurrently(callers: CallerProcess, one: Served) -> None:
-    """A thousand calls run at once, and a timeout affects only its own call."""
     numbers = [str(number) for number in range(1000)]
     assert callers.run(one.url, "calls", "letters.echo", lines=numbers) == [f"{n} {n}" for n in numbers]
-    slow, quick = callers.run(one.url, "calls", "letters.doze", "timeout=6000", lines=["7", "0"])
-    assert slow.startswith("0 WaitTimeout") and quick == "1 0"
+
+
+def test_timeout_affects_only_its_own_call(java: CallerProcess, node: CallerProcess, one: Served) -> None:
+    """Both languages wait for the timeout at the same time."""
+
+    def call(callers: CallerProcess) -> list[str]:
+        return callers.run(one.url, "calls", "letters.doze", "timeout=6000", lines=["7", "0"])
+
+    with ThreadPoolExecutor() as threads:
+        for slow, quick in threads.map(call, (java, node)):
+            assert slow.startswith("0 WaitTimeout") and quick == "1 0"
 
 
 def test_missing_gateway_is_reported_promptly(callers: CallerProcess) -> None:

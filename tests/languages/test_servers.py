@@ -8,7 +8,6 @@ import os
 import select
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -16,6 +15,7 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import NamedTuple
+from zipfile import ZipFile
 
 import psutil
 import pytest
@@ -333,7 +333,10 @@ def test_frozen_ordered_sink_does_not_roll_the_store_back(language: Language) ->
 def test_examples_answer_a_python_client(classes: str, tmp_path: Path) -> None:
     """`palm run` is given a jar, as Maven packages it, and a JavaScript file."""
     jar = tmp_path / "words.jar"
-    subprocess.run(["jar", "--create", "--file", jar, "--main-class", "Words", "-C", classes, "."], check=True)
+    with ZipFile(jar, "w") as archive:
+        archive.writestr("META-INF/MANIFEST.MF", "Manifest-Version: 1.0\nMain-Class: Words\n")
+        for file in Path(classes).rglob("*.class"):
+            archive.write(file, file.relative_to(classes))
     with cluster() as made:
         made.serve("--name", "java", script=str(jar))
         made.serve("--name", "node", script=str(ROOT / "javascript/examples/words.js"))

@@ -40,6 +40,10 @@ def program(request: pytest.FixtureRequest) -> list[str]:
     """The command for Typed.java or typed.mjs, without the argument that selects a server."""
     if request.param == "java":
         return [*JAVA_COMMAND, "-cp", request.getfixturevalue("classes"), "Typed"]
+    return node_program()
+
+
+def node_program() -> list[str]:
     if shutil.which("node") is None and not os.environ.get("CI"):
         pytest.skip("no Node on this machine (`node`)")
     return ["node", str(HERE / "typed.mjs")]
@@ -63,23 +67,6 @@ def check_batch_with_a_bad_payload(client: Client) -> None:
     results = list(client.map([b"5", b"x", b"7", b"8"], "shop.numbered", ordered=True, errors="yield"))
     assert type(results.pop(1)) is MessageFailed
     assert results == [b"[5,0]", b"[7,2]", b"[8,3]"]
-
-
-def test_values_have_the_same_bytes_as_in_python(program: list[str]) -> None:
-    with simulated_client(program) as client:
-        assert client.call("shop.upper", "añil") == "AÑIL".encode()
-        nested = {**ORDER, "next": ORDER}
-        assert client.call("shop.order", nested) == encode_value(nested)
-        assert client.call("shop.split", "two boats") == b'["two","boats"]'
-        assert list(client.map([3], "shop.count", ordered=True)) == [b"0", b"1", b"2"]
-        assert client.call("shop.add", {"a": 2, "b": 3}) == b"5"
-        assert client.call("shop.add", {"a": 2}) == b"12"
-        with pytest.raises(HandlerFailed, match="JSON cannot represent Infinity"):
-            client.call("shop.inverse", 0)
-        assert_rejected(client, "shop.upper", b"\xff", "not ")
-        for malformed in (b"", b"{", b"[1,]", b"01", b"1 2", b"1.", b'"\\x"', b'"\n"', b"NaN", b"[" * 100_000):
-            assert_rejected(client, "shop.order", malformed, "JSON")
-        check_batch_with_a_bad_payload(client)
 
 
 def test_reducers_and_scatter_gather_take_typed_values(program: list[str]) -> None:
@@ -120,14 +107,47 @@ def test_typed_client_calls_a_typed_server_on_real_processes(program: list[str],
         shop.wait()
 
 
-@pytest.fixture(scope="class")
-def client(classes: str) -> Iterator[Client]:
-    with simulated_client([*JAVA_COMMAND, "-cp", classes, "Typed"]) as client:
-        yield client
+class ShopTests:
+    """The tests of `shop` in every language. Those of a subclass share one process."""
+
+    def test_values_have_the_same_bytes_as_in_python(self, client: Client) -> None:
+        assert client.call("shop.upper", "añil") == "AÑIL".encode()
+        nested = {**ORDER, "next": ORDER}
+        assert client.call("shop.order", nested) == encode_value(nested)
+        assert client.call("shop.split", "two boats") == b'["two","boats"]'
+        assert list(client.map([3], "shop.count", ordered=True)) == [b"0", b"1", b"2"]
+        assert client.call("shop.add", {"a": 2, "b": 3}) == b"5"
+        assert client.call("shop.add", {"a": 2}) == b"12"
+        with pytest.raises(HandlerFailed, match="JSON cannot represent Infinity"):
+            client.call("shop.inverse", 0)
+        assert_rejected(client, "shop.upper", b"\xff", "not ")
+        for malformed in (b"", b"{", b"[1,]", b"01", b"1 2", b"1.", b'"\\x"', b'"\n"', b"NaN", b"[" * 100_000):
+            assert_rejected(client, "shop.order", malformed, "JSON")
+        check_batch_with_a_bad_payload(client)
 
 
-class TestJavaServer:
-    """Tests that share one JVM."""
+class TestNodeServer(ShopTests):
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def client() -> Iterator[Client]:
+        with simulated_client(node_program()) as client:
+            yield client
+
+    def test_refuses_values_that_json_would_change(self, client: Client) -> None:
+        for kind, name in {"map": "Map", "bytes": "Buffer", "hole": "undefined", "date": "Date"}.items():
+            with pytest.raises(HandlerFailed, match=f"JSON cannot represent {name}"):
+                client.call("shop.lossy", f'"{kind}"')
+        assert_rejected(client, "shop.order", {"id": 2**53 + 1}, "16 digits does not fit")
+        exact = [f'"{2**53 + 1}', 0.30000000000000004, 2**53]
+        assert client.call("shop.order", exact) == encode_value(exact)
+
+
+class TestJavaServer(ShopTests):
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def client(classes: str) -> Iterator[Client]:
+        with simulated_client([*JAVA_COMMAND, "-cp", classes, "Typed"]) as client:
+            yield client
 
     def test_writes_floats_and_other_scalars_as_python_does(self, client: Client) -> None:
         generated = struct.unpack("2000d", random.Random(1).randbytes(16_000))
@@ -185,17 +205,6 @@ def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str
         "both: it has threads = 2 and concurrency = 2",
     ):
         assert f"cannot serve Unservable.{problem}" in str(caught.value)
-
-
-@NODE
-def test_node_refuses_values_that_json_would_change(program: list[str]) -> None:
-    with simulated_client(program) as client:
-        for kind, name in {"map": "Map", "bytes": "Buffer", "hole": "undefined", "date": "Date"}.items():
-            with pytest.raises(HandlerFailed, match=f"JSON cannot represent {name}"):
-                client.call("shop.lossy", f'"{kind}"')
-        assert_rejected(client, "shop.order", {"id": 2**53 + 1}, "16 digits does not fit")
-        exact = [f'"{2**53 + 1}', 0.30000000000000004, 2**53]
-        assert client.call("shop.order", exact) == encode_value(exact)
 
 
 @NODE
