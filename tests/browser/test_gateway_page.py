@@ -30,7 +30,7 @@ from palm.wire.client_record import ClientRecord, JobRecord
 from tests.browser.conftest import listening
 from tests.gateway.conftest import Served, gateway
 from tests.gateway.nginx import free_port, nginx, plain_server
-from tests.support.cluster import cluster
+from tests.support.cluster import Cluster, cluster
 
 EVIL = "<img src=x onerror='window.pwned=1'>"
 MARKUP = f"{EVIL}/#?"
@@ -50,6 +50,14 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Served]:
         DeadLetterStore(os.environ["PALM_DLQ"], "palm").save("client", 1, [letter])
         made.serve()
         yield gateway(made)
+
+
+@pytest.fixture
+def own(served: Served, tmp_path: Path) -> Iterator[Cluster]:
+    """Starts processes with the shared registry, and stops them after the test."""
+    made = Cluster(tmp_path, served.cluster.endpoint)
+    yield made
+    made.end()
 
 
 @pytest.fixture
@@ -89,14 +97,14 @@ def test_page_shows_a_busy_instance_live(opened: Open, served: Served) -> None:
 
 
 def test_last_hour_includes_the_previous_gateway(
-    opened: Open, served: Served, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+    opened: Open, own: Cluster, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """There is a chart for all functions and one for each, even if it is idle now. Errors have their own line."""
     monkeypatch.setenv("PALM_DLQ", str(tmp_path))
     minute = int(time.time() // 60) - 5
     hour = {minute + number: Minute(60.0, {"letters.odd": (600, 300 * number)}) for number in range(2)}
     (tmp_path / "hour-palm.json").write_bytes(msgspec.json.encode(hour))
-    shown = opened(gateway(served.cluster).url)
+    shown = opened(gateway(own).url)
     expect(shown.locator("#hour")).to_contain_text("1,200 messages, 300 errors; peak 10 messages/s", timeout=20_000)
     expect(shown.locator("#functions")).to_contain_text("letters.odd")
     for lines in ("#hour", "#functions tr:has-text('letters.odd')"):
@@ -147,10 +155,10 @@ def test_last_error_has_its_location_and_traceback(opened: Open, served: Served)
     assert shown.evaluate("window.pwned") is None
 
 
-def test_page_asks_for_a_token(opened: Open, served: Served, tmp_path: Path) -> None:
+def test_page_asks_for_a_token(opened: Open, own: Cluster, tmp_path: Path) -> None:
     """A wrong token is reported, and a read token shows no buttons."""
     (tmp_path / "token").write_text(TOKEN)
-    shown = opened(gateway(served.cluster, "--read-token-file", str(tmp_path / "token")).url)
+    shown = opened(gateway(own, "--read-token-file", str(tmp_path / "token")).url)
     for given, said in (("wrong", "the token is wrong"), (TOKEN, "live")):
         shown.get_by_label("token").fill(given, timeout=20_000)
         shown.get_by_role("button", name="Open").click()

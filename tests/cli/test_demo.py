@@ -25,9 +25,9 @@ def demo() -> subprocess.Popen[bytes]:
 
 IN_A_SMALL_LIBRARY = """
 import sysconfig
+from tests.support import forking_palm
 sysconfig.get_path = lambda name: {!r}
-from palm.cli.main import main
-raise SystemExit(main())
+forking_palm.main()
 """
 
 

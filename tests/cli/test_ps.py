@@ -101,12 +101,12 @@ def test_ps_shows_a_busy_and_an_unresponsive_instance() -> None:
         assert "busy" in table
 
 
-def test_ps_shows_a_stopped_instance_as_unreachable() -> None:
+def test_ps_shows_a_stopped_instance_as_unreachable(capsys: pytest.CaptureFixture[str]) -> None:
     """It still holds its lease, but does not answer."""
     with cluster() as real_cluster:
         stopped = real_cluster.serve()
         os.kill(stopped.pid, signal.SIGSTOP)
-        [entry] = json.loads(real_cluster.palm("ps", "--json").stdout)
+        [entry] = _entries_at_once(real_cluster, capsys)
         assert (entry["state"], entry["in_flight"], entry["rate_per_s"]) == ("unreachable", None, None)
         assert "cannot be reached at" in entry["detail"] and entry["silent_s"] >= 1.5
 
@@ -132,13 +132,11 @@ def test_ps_distinguishes_stuck_from_unreachable(tmp_path: Path, capsys: pytest.
         server = real_cluster.serve(script=str(script))
         real_cluster.start("call", "stuck.search", "x")
         server.wait_for("searching")
-        # Survey in this process: the lease lasts only a few seconds, which a new process may need just to start.
-        assert main(["ps", "--json", "--etcd", real_cluster.endpoint]) == 0
-        [entry] = json.loads(capsys.readouterr().out)
+        [entry] = _entries_at_once(real_cluster, capsys)
         assert entry["state"] == "stuck" and "holds the GIL" in entry["detail"]
 
 
-def test_ps_shows_the_leader() -> None:
+def test_ps_shows_the_leader(capsys: pytest.CaptureFixture[str]) -> None:
     """The output gives the role and term of each instance of a parallel server."""
     with cluster() as real_cluster:
         for _ in range(2):
@@ -146,7 +144,7 @@ def test_ps_shows_the_leader() -> None:
         roles: list[dict[str, Any]] = []
 
         def settled() -> bool:
-            roles[:] = json.loads(real_cluster.palm("ps", "--json").stdout)
+            roles[:] = _entries_at_once(real_cluster, capsys)
             return sorted(entry["role"] for entry in roles) == ["leader", "worker"]
 
         wait_until(settled, 20, lambda: f"roles are {roles}")
@@ -198,6 +196,12 @@ def test_ages_use_the_largest_unit_that_fits() -> None:
         "5h02m",
         "2d04h",
     ]
+
+
+def _entries_at_once(real_cluster: Cluster, capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
+    """Run `palm ps --json` in this process. A lease lasts a few seconds, which a new process may need just to start."""
+    assert main(["ps", "--json", "--etcd", real_cluster.endpoint]) == 0
+    return json.loads(capsys.readouterr().out)
 
 
 def _is_busy(client: Client) -> bool:
