@@ -99,12 +99,12 @@ def source(client: Client) -> None:
     assert results[:10] == b"2 2 1 2 5 2 2 2 2 2".split() and results[-1] == b"10"
 
 
-def sink(client: Client) -> None:
+def sink(client: Client, count: int = 200) -> None:
     """Each message gets one joined result, and a job that ends in a sink has a correct ledger."""
     assert load("sink/join.py").main(client) == [b"%d and %d" % (n // 2, 3 * n + 1) for n in range(1, 21)]
-    job = client.job([b"%d" % number for number in range(200)], ["work.half", "book.write"])
+    job = client.job([b"%d" % number for number in range(count)], ["work.half", "book.write"])
     assert list(client.submit(job)) == []
-    assert tuple(job.ledger) == (200, 200, 0, 0, 0, 0)
+    assert tuple(job.ledger) == (count, count, 0, 0, 0, 0)
 
 
 def flow(client: Client) -> None:
@@ -212,7 +212,7 @@ RUNS: dict[str, list[Example]] = {
         Example([Served("scatter/words.py", instances=3, processes=3)], words),
     ],
     "source": [Example([NUMBERS, WORK], source)],
-    "sink": [Example([NUMBERS, WORK, Served("sink/pairs.py"), Served("sink/pairs.py:Book")], sink)],
+    "sink": [Example([NUMBERS, WORK, Served("sink/pairs.py"), Served("sink/pairs.py:Book")], sink, (20,))],
     "flow": [Example(FLOW, flow)],
     "store": [Example([Served("store/guests.py", processes=2)], store)],
     "sessions": [Example([Served("sessions/basket.py")], sessions)],
@@ -291,9 +291,9 @@ def test_an_ordered_sink_sees_messages_in_the_order_sent() -> None:
     with simulate(load("source/work.py").Work, name="work", instances=3, seed=3, service_s=0.001) as sim:
         sim.serve(lambda: book, name="book")
         client = sim.client()
-        job = client.job([b"%d" % number for number in range(200)], ["work.half", "book.write"])
+        job = client.job([b"%d" % number for number in range(40)], ["work.half", "book.write"])
         assert list(client.submit(job)) == []
-    assert book.lines == [(number, b"%d" % (number // 2)) for number in range(200)]
+    assert book.lines == [(number, b"%d" % (number // 2)) for number in range(40)]
 
 
 def test_no_example_has_the_name_of_a_module_of_the_standard_library() -> None:

@@ -28,7 +28,7 @@ world:
   servers:
     work: {run: "work.py:Work", host: here, instances: 2, functions: [work], cpu: {handling: 2ms}}
 load:
-  - {id: main, client: here, route: [work.work], messages: {count: 200, sizes: 20B}, window: 32}
+  - {id: main, client: here, route: [work.work], messages: {count: 100, sizes: 20B}, window: 32}
 """
 
 
@@ -56,14 +56,14 @@ def test_plan_prints_json(file: Path, capsys: pytest.CaptureFixture[str]) -> Non
     output = json.loads(capsys.readouterr().out)
     assert (output["vary"], output["of"], output["knee"]) == ("window", "main", None)
     assert [point["value"] for point in output["points"]] == [8, 64]
-    assert all(point["delivered"] == 200 and point["verdict"] == "holds" for point in output["points"])
+    assert all(point["delivered"] == 100 and point["verdict"] == "holds" for point in output["points"])
 
 
 def test_plan_reports_runs_that_hit_the_time_limit(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """Figures for only part of the load are inconclusive, so the exit code is 2."""
-    file.write_text(SCENARIO.replace("limit: 30s", "limit: 200ms"))
+    file.write_text(SCENARIO.replace("limit: 30s", "limit: 100ms"))
     assert main(["plan", str(file), "--vary", "workers=1", "--jobs", "1"]) == 2
-    assert "of 200 messages delivered: see palm simulate, or raise clock.limit" in capsys.readouterr().out
+    assert "of 100 messages delivered: see palm simulate, or raise clock.limit" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(

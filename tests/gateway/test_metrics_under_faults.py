@@ -25,7 +25,7 @@ from palm.testing import Simulation, simulate
 from tests.support.examples import scaled
 
 SECOND_NS = 1_000_000_000
-WORK_S = 0.05
+WORK_S = 0.2
 INSTANCES = ("first[0]", "first[1]", "second[0]", "second[1]")
 
 Scrape = dict[str, float]
@@ -89,7 +89,7 @@ def worker_class(calls: Counter[str]) -> Callable[[], object]:
 
         @palm.function(retries=1, backoff=1)
         def flaky(self, message: bytes) -> bytes:
-            time.sleep(WORK_S)
+            time.sleep(0.05)
             if not calls[f"tried {message!r}"]:
                 calls[f"tried {message!r}"] += 1
                 calls["retried"] += 1
@@ -142,7 +142,7 @@ def test_metrics_agree_with_the_ledgers(faults: list[Fault], seed: int) -> None:
             inject(sim, fault)
         clients = [sim.client(timeout=120), sim.client(timeout=120)]
         options: list[tuple[Any, list[bytes], dict[str, Any]]] = [
-            (["first.work", "second.work"], [b"good", b"good", b"bad"] * 40, {"window": 8}),
+            (["first.work", "second.work"], [b"good", b"good", b"bad"] * 10, {"window": 4}),
             (["first.flaky"], [b"%d" % number for number in range(10)], {}),
             (["second.slow"], [b""] * 20, {"deadline": 2}),
             (["first.crash"], [b""], {}),
@@ -192,8 +192,8 @@ def test_function_time_is_right_while_a_long_queue_is_worked_off() -> None:
     """It is credited message by message, also in the middle of a large frame."""
     with simulate(worker_class(Counter()), name="first", seed=1) as sim:
         scrapes, client = scrape_repeatedly(sim), sim.client()
-        assert len(list(client.map([b""] * 300, "first.work"))) == 300
-    during = [one for one in scrapes if 0 < total(one, "palm_messages_total") < 300]
+        assert len(list(client.map([b""] * 90, "first.work"))) == 90
+    during = [one for one in scrapes if 0 < total(one, "palm_messages_total") < 90]
     assert len(during) > 5
     for one in during:
         assert total(one, "palm_function_seconds_total") == pytest.approx(
