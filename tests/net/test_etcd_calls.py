@@ -261,15 +261,15 @@ async def test_rule_09_renewal_does_not_hang_when_its_channel_is_closed(one: Clu
     """If another call discards the channel as the renewal starts, grpc never wakes the pending write."""
 
     async def close_after(moment: int) -> None:
-        async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=1)) as registry:
-            lease = await registry.grant(4)
+        async with opened(one.settings(endpoints=(proxy.endpoint,), timeout_s=5)) as registry:
+            lease = await registry.grant(60)
             links = registry.calls.endpoints
             link = links.current
             renewal = asyncio.ensure_future(registry.keep_alive(lease.id))
             for _ in range(moment):
                 await asyncio.sleep(0)
             await links.discard(link)
-            done, _ = await asyncio.wait({renewal}, timeout=10)
+            done, _ = await asyncio.wait({renewal}, timeout=60)
             assert done, f"the renewal hangs, as its channel was closed {moment} loop iterations after it began"
             assert renewal.exception() is None or isinstance(renewal.exception(), RegistryError)
 

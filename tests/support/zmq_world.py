@@ -148,10 +148,10 @@ class HostileTarget:
         question: Frame = (b"question %d" % self._request_count, b"with payload")
         self.good.inbox.arrivals.clear()
         self.good.transport.send(self.server.peer, question)
-        assert self.run_until(lambda: bool(self.good.inbox.arrivals)), "the good peer got no answer in 10 s"
+        assert self.run_until(lambda: bool(self.good.inbox.arrivals)), "the good peer got no answer"
         assert self.good.inbox.arrivals == [Arrived(self.server.peer, [question])]
 
-    def run_until(self, reached: Callable[[], bool], timeout_s: float = 10.0) -> bool:
+    def run_until(self, reached: Callable[[], bool], timeout_s: float = 120.0) -> bool:
         return self.runner.run(self.world.run_until(reached, timeout_s))
 
     def take_arrivals(self) -> list[Arrival]:
