@@ -73,33 +73,33 @@ def remove_sandbox() -> Iterator[None]:
     assert inspect.isbuiltin(time.time), "a test in this file left a simulation open"
 
 
-SIMULATED_FOLDERS = {"scenarios", "sim", "streams", "system", "tasks", "testing"}
+def freeze_heap() -> None:
+    """Keep the objects that exist now out of later garbage collections, and out of the heap searches of `explore`."""
+    if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
+        thread_locals.separate_thread_locals()  # its later searches will not find these objects
+    gc.freeze()
 
 
 @pytest.fixture(scope="module", autouse=True)
-def rare_collections(request: pytest.FixtureRequest) -> Iterator[None]:
-    """Keep the simulator's garbage collection thresholds between the simulations of a file.
-
-    Restoring Python's thresholds starts a collection while the finished simulation is still referenced, and each older
-    generation then scans it again.
-    """
-    thresholds = gc.get_threshold()
-    if request.path.parent.name in SIMULATED_FOLDERS:
-        gc.set_threshold(*GC_THRESHOLDS)
+def small_heap() -> Iterator[None]:
     yield
-    gc.set_threshold(*thresholds)
+    gc.collect()
+    freeze_heap()
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
-    """Keep the collected tests out of garbage collection. Scanning five thousand of them takes a second each time."""
+    """Collect no garbage until the tests are frozen, because each scan of them takes a second.
+
+    The tests then run with the simulator's thresholds. Restoring Python's after a simulation would start a collection
+    while the simulation is still referenced, and each older generation would scan it again.
+    """
     gc.disable()
     try:
         return (yield)
     finally:
-        if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
-            thread_locals.separate_thread_locals()  # or its first search would undo the freeze
-        gc.freeze()
+        freeze_heap()
+        gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
 
 
