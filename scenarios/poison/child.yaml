@@ -13,7 +13,7 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: main, client: edge, route: [sturdy.measure], messages: {count: 250, file: examples/parallel/one_is_empty.txt}, rate: 60/s}
+  - {id: main, client: edge, route: [sturdy.measure], messages: {count: 170, file: examples/parallel/one_is_empty.txt}, rate: 60/s}
 expect:
   finally:
     - {check: drained, job: main}

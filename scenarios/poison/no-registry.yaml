@@ -16,7 +16,7 @@ links:
 load:
   - {id: main, client: edge, route: [fragile.measure], messages: {count: 250, file: ../../examples/parallel/one_is_empty.txt}, rate: 10/s, deadline: 25s}
 script:
-  - {id: dark, at: 3s, do: registry.down, for: 60s}
+  - {id: dark, at: 3s, do: registry.down, for: 40s}
   - {id: first, when: {event: mark, name: overload, server: fragile, nth: 1}, do: crash, who: that, memory: kept}
   - {id: second, when: {event: mark, name: overload, server: fragile, nth: 2}, do: crash, who: that, memory: kept}
   - {id: third, when: {event: mark, name: overload, server: fragile, nth: 3}, do: crash, who: that, memory: kept}
@@ -24,7 +24,7 @@ expect:
   finally:
     - {check: drained, job: main}
     - {check: no-orphans}
-    - {check: goodput, job: main, least: 3.4/s, during: dark}
+    - {check: goodput, job: main, least: 5.1/s, during: dark}
   sometimes:
     - {seen: dead-lettered, job: main, during: dark}
     - {seen: suspended, server: fragile, during: dark}
