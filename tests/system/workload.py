@@ -19,7 +19,7 @@ import palm
 from palm.testing import Simulation
 
 STORM_S = 3.0
-BUSY_S = 100
+BUSY_S = 70
 """How long another client keeps the server busy. This is longer than any wait that the storm should cause."""
 REST_S = 100
 LONG_S = 3.0
