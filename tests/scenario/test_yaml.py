@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm.errors import ScenarioError
+from palm.scenario import yaml_strict
 from palm.scenario.yaml_strict import MAX_BYTES, Node, Text, YamlList, YamlMapping, node_at, parse, read_file
 from tests.support.examples import scaled
 
@@ -134,9 +135,12 @@ def test_fifty_levels_of_nesting_are_accepted():
     assert plain(parse("[" * 49 + "x" + "]" * 49, "x.yaml"))
 
 
-def test_too_many_nodes_are_rejected():
-    """Empty nodes count too."""
-    assert "limit of 100000 keys and values" in error_of("-\n" * 100_001)
+def test_too_many_nodes_are_rejected(monkeypatch):
+    """Empty nodes count too, and so does the list itself."""
+    assert yaml_strict.MAX_NODES == 100_000
+    monkeypatch.setattr(yaml_strict, "MAX_NODES", 100)
+    assert len(plain(parse("- x\n" * 99, "x.yaml"))) == 99
+    assert "limit of 100 keys and values" in error_of("-\n" * 100)
 
 
 def test_oversized_file_is_not_read_to_the_end(tmp_path: Path):

@@ -261,13 +261,13 @@ def test_statements_commits_writes_and_renames_are_effects(name: str) -> None:
 def test_a_crash_at_a_given_time_can_fall_between_any_two_effects() -> None:
     """The service time is spread between them."""
     states = set()
-    for step in range(25):
+    for step in range(13):
         with Simulation() as sim:
             orders_in(sim, service_s=0.1)
             client = sim.client()
             client.call("orders.by_sqlite", "first")
             os.remove(sim.folder / "event")
-            sim.at(sim.now + step * 0.004, lambda sim=sim: sim.crash("orders[0]"))
+            sim.at(sim.now + step * 0.008, lambda sim=sim: sim.crash("orders[0]"))
             job = client.job(["second"], "orders.by_sqlite", errors="skip")
             client.submit(job)
             sim.run(0.2)

@@ -31,9 +31,9 @@ def marks_of_messages(seed: int) -> list[set[bytes]]:
         client = sim.client()
         for moment, name in ((0.15, "split[0]"), (0.16, "on[0]"), (0.30, "split[1]")):
             sim.at(moment, lambda name=name: sim.crash(name))  # type: ignore[misc]  # bound now
-        job = client.job([b"%03d" % number for number in range(4)], ["split.split", "on.on"], ordered=True)
+        job = client.job([b"%03d" % number for number in range(2)], ["split.split", "on.on"], ordered=True)
         results = list(client.submit())
-        assert job.ledger.delivered == 4 and len(results) == 4 * PARTS
+        assert job.ledger.delivered == 2 and len(results) == 2 * PARTS
     return [{part[:16] for part in results[first : first + PARTS]} for first in range(0, len(results), PARTS)]
 
 

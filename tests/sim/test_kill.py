@@ -18,7 +18,7 @@ from palm.errors import PalmError
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Delay, Kill, Pause
-from palm.testing import simulate
+from palm.testing import Simulation, simulate
 
 ran: list[str] = []
 
@@ -81,17 +81,19 @@ class Cleans(RegisteredServer):
             time.sleep(5)
 
 
-@pytest.mark.parametrize("name", ["plain", "threaded", "in_thread", "coroutine", "stream"])
-def test_no_clean_up_code_runs_after_a_kill(name: str) -> None:
+def test_no_clean_up_code_runs_after_a_kill() -> None:
     """It does not run during the simulation, when the simulation closes, or in the garbage collector."""
     tracer = sys.gettrace()
-    with simulate(Cleans, name="cleans") as sim:
+    with Simulation() as sim:
         client = sim.client()
-        job = client.job([b"x"], f"cleans.{name}", errors="skip")
-        client.submit(job)
-        sim.run(2)
-        sim.crash("cleans[0]")
-        job.cancel()
+        for name in ("plain", "threaded", "in_thread", "coroutine", "stream"):
+            sim.serve(Cleans, name=name)
+            job = client.job([b"x"], f"{name}.{name}", errors="skip")
+            client.submit(job)
+            sim.run(2)
+            sim.crash(f"{name}[0]")
+            job.cancel()
+            assert ran == [], name
         gc.collect()
     kernel = weakref.ref(sim.cluster.world.kernel)
     assert ran == [] and sys.gettrace() is tracer

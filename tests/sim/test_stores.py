@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
-from palm.core.store import primary as primary
 from palm.scenario.checks.checkers import Verdict
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
+from palm.scenario.world import ClockBlock
+from palm.sim.kernel import NANOSECONDS
 from tests.support.planted import planted
 
 FOLDER = Path(__file__).parents[2] / "scenarios" / "store"
@@ -18,6 +20,7 @@ def test_store_with_two_leaders_breaks_one_holder() -> None:
     scenario = load(FOLDER / "partition.yaml")
     sound = run(scenario, 5)
     assert sound.verdict is Verdict.HOLDS and sound.ledger.adds_up and sound.ledger.in_flight == 0, sound.checks
+    first_partition = replace(scenario, clock=ClockBlock(limit_ns=12 * NANOSECONDS))
     with planted("lease-kept-after-expiry"):
-        [judged] = [check for check in run(scenario, 5).checks if check.check == "one-holder"]
+        [judged] = [check for check in run(first_partition, 5).checks if check.check == "one-holder"]
     assert judged.verdict is Verdict.BROKEN
