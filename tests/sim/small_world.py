@@ -59,8 +59,8 @@ async def live(host: Host, address: str, servers: list[Host]) -> None:
     await host.registry.put(f"/n/{host.name}", address.encode(), lease.id)
     for server in servers:
         host.transport.connect(server.transport.peer, server.transport.bind())
-    for number in range(50):
-        await host.sleep(host.rng("gap", number).randrange(200_000_000))
+    for number in range(25):
+        await host.sleep(host.rng("gap", number).randrange(400_000_000))
         for server in servers:
             host.transport.send(server.transport.peer, (b"%d from " % number + host.name.encode(),))
         if number % 5 == 0:

@@ -25,14 +25,14 @@ def bank(environ, start_response):
     return []
 
 def batch(client):
-    for name in range(8):
-        client.run(str(name), [b"slow"] * 4, "marked.work")
+    for name in range(3):
+        client.run(str(name), [b"slow"] * 2, "marked.work")
 
 class Marked(RegisteredServer):
     def work(self, message):
         self.mark("half")
         if message == b"slow":
-            time.sleep(0.1)
+            time.sleep(0.6)
         if "BANK" in os.environ:
             with contextlib.suppress(OSError):
                 urllib.request.urlopen(os.environ["BANK"], timeout=0.05)

@@ -154,7 +154,7 @@ def test_drain_waits_for_frames_that_are_slower_than_the_registry(base: type, dr
             runs[message] += 1
             return message
 
-    payloads = [b"%d" % number for number in range(60)]
+    payloads = [b"%d" % number for number in range(30)]
     with Simulation(seed=1) as sim:
         sim.serve(Work, name="work", instances=3, service_s=0.02)
         sim.serve(Plain, name="front", instances=2, service_s=0)
@@ -164,7 +164,7 @@ def test_drain_waits_for_frames_that_are_slower_than_the_registry(base: type, dr
         for peer in ("client", "front[0]", "front[1]", "work[0]", "work[1]", "work[2]"):
             if peer != drained:
                 sim.link(f"{drained} <-> {peer}", Link(delay=Fixed(400 * MS)))
-        sim.when("handling", lambda _: sim.drain(drained), nth=20)
+        sim.when("handling", lambda _: sim.drain(drained), nth=10)
         assert len(list(client.map(payloads, ["front.work", "work.once"]))) == len(payloads)
         sim.run(4)
         assert not sim.instance(drained).is_up

@@ -6,6 +6,7 @@ import asyncio
 import random
 import time
 from collections import Counter
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ from palm.core.server.forwarder import Forwarder
 from palm.runtime.fast_path import IdleFastPath
 from palm.scenario.run.simulation import run
 from palm.scenario.scenario import load
+from palm.scenario.world import ClockBlock
+from palm.sim.kernel import NANOSECONDS
 from palm.testing import simulate
 
 SCENARIOS = Path(__file__).parents[2] / "scenarios"
@@ -148,7 +151,7 @@ def test_scenario_has_the_same_trace_and_uses_every_part_of_the_fast_path(monkey
 
 def test_tasks_go_to_the_same_instances_with_and_without_the_fast_path(monkeypatch: pytest.MonkeyPatch) -> None:
     """A worker prefers its own instance for the tasks that it has claimed."""
-    scenario = load(SCENARIOS / "durable/tasks.yaml")
+    scenario = replace(load(SCENARIOS / "durable/tasks.yaml"), clock=ClockBlock(limit_ns=8 * NANOSECONDS))
     assert compare(monkeypatch, lambda: run(scenario, 1).trace_hash)["ClientFastPath.handle"]
 
 

@@ -200,13 +200,13 @@ def test_crash_of_a_later_stage_outside_the_clients_subset_is_noticed_at_once():
     with Simulation(seed=1) as sim:
         serve(sim, 8, fronts=8)
         client = sim.client()
-        job = client.job([b"20"] * 4, ["front.on", "work.nap"])
+        job = client.job([b"13"] * 4, ["front.on", "work.nap"])
         results, begin = client.submit(job), sim.now
-        sim.run(15)
+        sim.run(12)  # idle connections close after 10 s
         for number in range(4):
             sim.crash(f"work[{number}]")
         assert len(list(results)) == 4
-        assert sim.now - begin < 35.5
+        assert sim.now - begin < 12 + 13 + 0.5
 
 
 def renewal_intervals(sim, registrations, action=lambda: None):

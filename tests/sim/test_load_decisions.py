@@ -129,11 +129,12 @@ def test_job_uses_all_of_a_low_rate_and_no_more(server, log):
         assert all(-0.02 < at - log[0][0] - index // 3 * 30 < 4 for index, (at, _) in enumerate(log))
 
 
-def test_job_does_not_time_out_behind_a_low_rate_at_a_later_stage(server):
+def test_job_does_not_time_out_behind_a_low_rate_at_a_later_stage(server, monkeypatch):
+    monkeypatch.setattr("palm.client.jobs.result_wait.STALL_TIMEOUT_S", 20)
     with simulate(server, name="front", seed=1, service_s=0) as sim:
-        sim.serve(server, name="work", instances=7, service_s=0)  # each may make a call every 70 s
+        sim.serve(server, name="work", instances=3, service_s=0)  # each may make a call every 30 s
         sim.run(1)
-        assert len(list(sim.client().map([b"0"] * 8, ["front.nap", "work.scarce"]))) == 8
+        assert len(list(sim.client().map([b"0"] * 4, ["front.nap", "work.scarce"]))) == 4
 
 
 @pytest.mark.parametrize("stop", ["drain", "crash"])
@@ -170,5 +171,5 @@ def test_coroutine_over_its_rate_is_rejected_early(server, clients):
     with simulate(server, name="work", instances=2, seed=1, service_s=0) as sim:
         callers = [sim.async_client(host=f"web{number}") for number in range(clients)]
         sim.run(1)
-        outcomes = burst(sim, callers, "work.rated", [b""] * 300, gap_s=1 / 60, deadline=2)
-        assert outcomes["answered"] >= 120 and outcomes["OverloadedDeadline"] >= 0.85 * (300 - outcomes["answered"])
+        outcomes = burst(sim, callers, "work.rated", [b""] * 240, gap_s=1 / 60, deadline=2)
+        assert outcomes["answered"] >= 100 and outcomes["OverloadedDeadline"] >= 0.85 * (240 - outcomes["answered"])

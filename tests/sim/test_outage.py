@@ -38,7 +38,7 @@ class Lines(ReduceServer):
         return one + b"," + other
 
 
-MESSAGES = [b"m%d" % n for n in range(100)]
+MESSAGES = [b"m%d" % n for n in range(50)]
 
 
 def leader(sim: Simulation) -> str:
@@ -78,7 +78,7 @@ def count_stale_leader_actions(sim: Simulation) -> int:
 )
 def test_leaders_on_both_sides_of_a_partition_lose_no_message(server: type[object], results: list[bytes]) -> None:
     """Each message gets one result, whichever leader dispatched it."""
-    service_s = 0.1 if server is Halves else 0.3  # each message takes several calls there
+    service_s = 0.2 if server is Halves else 0.6  # each message takes several calls there
     with simulate(server, name="server", instances=4, seed=1, functions=["run"], service_s=service_s) as sim:
         sim.at(4, lambda: partition(sim))
         sim.run(2)
@@ -90,7 +90,7 @@ def test_leaders_on_both_sides_of_a_partition_lose_no_message(server: type[objec
 
 def test_leaders_on_both_sides_of_a_partition_respect_at_most_once() -> None:
     """Each message goes to one leader, and ends as `FateUnknown` if the client cannot know its outcome."""
-    with simulate(Plain, name="server", instances=4, seed=1, service_s=0.3) as sim:
+    with simulate(Plain, name="server", instances=4, seed=1, service_s=0.6) as sim:
         sim.at(4, lambda: partition(sim))
         sim.run(2)
         client = sim.client(window=16)

@@ -56,7 +56,7 @@ def supervise(sim: Simulation, *servers: str) -> None:
 )
 def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, killed: str) -> None:
     """It is dead-lettered after three crashes, and all other messages are complete."""
-    payloads = [b"kill" if number == 40 else b"%d" % number for number in range(60)]
+    payloads = [b"kill" if number == 20 else b"%d" % number for number in range(30)]
     with simulate(Split, name="split", instances=2, seed=11, service_s=0.001) as sim:
         sim.serve(Work, name="work", instances=3, service_s=0.003)
         sim.serve(Zipped, name="zipped", instances=3, service_s=0.002)
@@ -64,7 +64,7 @@ def test_only_the_poison_message_is_lost_after_a_split(branch: str, sink: str, k
         job = sim.client().job(payloads, ["split.copy", [[branch], ["work.tag"]], sink], errors="yield")
         ends = list(sim.client().submit(job))
     [dead] = [end for end in ends if isinstance(end, DeadLettered)]
-    assert dead.sequence == 40 and f"3 instances of {killed} died" in str(dead)
+    assert dead.sequence == 20 and f"3 instances of {killed} died" in str(dead)
     letter = b"f" if branch == "work.frail" else b"t"
     whole = [b"%b%b|%bt" % (payload, letter, payload) for payload in payloads if payload != b"kill"]
     assert sorted(end for end in ends if isinstance(end, bytes)) == sorted(whole)

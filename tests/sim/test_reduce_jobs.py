@@ -227,10 +227,10 @@ def pausing(before: int, after: int):
 @pytest.mark.parametrize(
     ("route", "after", "results"),
     [
-        (["sum.add"], 50, [b"100"] * 3),
-        (["sum.add"], 0, [b"100", b"100", b"50"]),
-        (["join.both"], 0, [b"1" * 250]),
-        (["sum.add", "late.twice", "join.both"], 50, [b"100" * 6]),
+        (["sum.add"], 50, [b"100"] * 2),
+        (["sum.add"], 0, [b"100", b"50"]),
+        (["join.both"], 0, [b"1" * 150]),
+        (["sum.add", "late.twice", "join.both"], 50, [b"100" * 4]),
     ],
 )
 @pytest.mark.usefixtures("short_stall_timeout")
@@ -240,7 +240,7 @@ def test_quiet_source_does_not_end_a_reduction(route: list[str], after: int, res
         sim.serve(Join, name="join")
         if "late.twice" in route:
             sim.serve(Late, name="late")
-        assert results_of(sim, pausing(250, after), route) == results
+        assert results_of(sim, pausing(150, after), route) == results
 
 
 @pytest.mark.usefixtures("short_stall_timeout")

@@ -21,6 +21,8 @@ MESSAGES = 20
 # A server that dies during a nested call is a silent caller. These are checked once per period, so forgetting one takes
 # up to two periods.
 FORGOTTEN_AFTER_S = 2 * FORGET_SILENT_CALLER_NS / 1e9
+SETTLED_AFTER_S = 20
+"""By then every fault has ended and idle connections have closed, so no new state can appear."""
 
 
 class Work(RegisteredServer):
@@ -103,5 +105,7 @@ def test_any_route_matches_its_composed_functions(
         job = client.job(messages, [f"work.{function}" for function in route], ordered=True)
         assert list(client.submit(job)) == [composed(route, message) for message in messages]
         assert tuple(job.ledger) == (MESSAGES, MESSAGES, 0, 0, 0, 0)
-        sim.run(FORGOTTEN_AFTER_S)
+        sim.run(SETTLED_AFTER_S)
+        if sim.left_open():
+            sim.run(FORGOTTEN_AFTER_S - SETTLED_AFTER_S)
         assert sim.left_open() == []

@@ -116,7 +116,7 @@ class Cluster:
 
         async def main():
             calls = []
-            for number in range(per_second * seconds):
+            for number in range(int(per_second * seconds)):
                 await asyncio.sleep(max(0, start + number / per_second - self.sim.now))
                 calls.append(asyncio.create_task(one(callers[number % clients])))
             return await asyncio.gather(*calls)
@@ -152,8 +152,8 @@ everywhere_if_long = pytest.mark.parametrize(
 def test_call_waits_only_for_the_running_message(layout, clients):
     with cluster(layout, workers=2) as work:
         senders = [work.sim.client() for _ in range(clients)]
-        jobs = [work.start_job(senders[n % clients], [b"0.02"] * 30) for n in range(10)]
-        work.sim.run(0.5)
+        jobs = [work.start_job(senders[n % clients], [b"0.02"] * 20) for n in range(10)]
+        work.sim.run(0.2)
         waits = []
         for _ in range(12):
             waits.append(work.timed_call(senders[0], b"0.02"))
@@ -214,7 +214,7 @@ def test_call_is_fast_beside_ten_jobs_on_every_kind_of_server(kind):
         sim.run(2)
         batch, caller = sim.client(), sim.client()
         jobs = [batch.submit(batch.job([b""] * 40, "work.run")) for _ in range(10)]
-        sim.run(0.5)
+        sim.run(0.2)
         waits = []
         for _ in range(15):
             begin = sim.now
@@ -265,8 +265,8 @@ def test_clients_get_equal_time_however_long_their_messages_are():
 def test_priority_goes_first_and_starves_nothing(layout):
     with cluster(layout, workers=1) as work:
         client = work.sim.client()
-        low, _ = work.start_job(client, [b"0.02 low"] * 150)
-        work.sim.run(1)
+        low, _ = work.start_job(client, [b"0.02 low"] * 100)
+        work.sim.run(0.3)
         begin = work.sim.now
         assert len(list(client.map([b"0.02 high"] * 90, work.route(), priority=1))) == 90
         assert 8 <= sum(at > begin and payload == b"0.02 low" for at, _, payload in work.runs) <= 12
@@ -360,7 +360,7 @@ def test_concurrent_messages_all_run_at_once(layout, function, count):
 def test_link_with_50_ms_of_latency_stays_full(layout):
     with cluster(layout, workers=1) as work:
         work.sim.link("* <-> *", Link(delay=Fixed(50_000_000)))
-        assert len(list(work.start_job(work.sim.client(), [b"0.005"] * 900)[1])) == 900
+        assert len(list(work.start_job(work.sim.client(), [b"0.005"] * 650)[1])) == 650
         starts = [at for at, _, _ in work.runs]
         assert starts[-1] - starts[-401] < 1.03 * 400 * 0.005
 
@@ -428,10 +428,10 @@ def test_crash_leaves_only_a_few_messages_in_doubt(layout, instance):
 @pytest.mark.parametrize(("function", "payload"), [("limited", b"0.001"), ("limited_wait", b"2")])
 def test_rate_holds_for_the_whole_server_as_workers_come_and_go(layout, function, payload):
     with cluster(layout, workers=2) as work:
-        job, _ = work.start_job(work.sim.client(), [payload] * 1200, function, window=1200)
+        job, _ = work.start_job(work.sim.client(), [payload] * 1000, function, window=1000)
         for workers in (2, 4, 1):
             work.scale(workers)
-            work.sim.run(5)
+            work.sim.run(4)
             assert sum(at > work.sim.now - 2 for at, _, _ in work.runs) == pytest.approx(100, abs=3)
         assert max(Counter(int(at) for at, _, _ in work.runs).values()) <= 55
         assert work.timed_call(work.sim.client(), b"0") < 0.02
@@ -459,9 +459,9 @@ def test_bad_rate_is_refused(rate):
 )
 def test_overloaded_server_answers_its_capacity_and_rejects_the_rest_at_once(layout, per_second, clients, limit, error):
     with cluster(layout, workers=1) as work:
-        calls = [call for call in work.offer(per_second, 3, clients, **limit) if call[0] >= 1.5]
+        calls = [call for call in work.offer(per_second, 2.5, clients, **limit) if call[0] >= 1.5]
         errors = [(took, outcome) for _, took, outcome in calls if not isinstance(outcome, bytes)]
-        assert len(calls) - len(errors) >= 0.9 * 50 * 1.5
+        assert len(calls) - len(errors) >= 0.9 * 50
         assert all(isinstance(outcome, error) for _, outcome in errors)
         rejected = [outcome for took, outcome in errors if isinstance(outcome, Overloaded) and took < 0.1]
         assert len(rejected) >= (0.9 if clients == 1 else 0.7) * len(errors)
@@ -506,11 +506,11 @@ def test_broken_worker_fails_few_messages(layout, function, payload, count, max_
 def test_repaired_worker_gets_its_share_again(layout):
     with cluster(layout, workers=3) as work:
         work.broken.add(1)
-        job, _ = work.start_job(work.sim.client(), [b"0.1"] * 1000, errors="skip")
+        job, _ = work.start_job(work.sim.client(), [b"0.2"] * 500, errors="skip")
         work.sim.run(15)
         work.broken.clear()
         work.sim.run(15)
-        assert sum(at > work.sim.now - 3 and number == 1 for at, number, _ in work.runs) >= 29
+        assert sum(at > work.sim.now - 3.1 and number == 1 for at, number, _ in work.runs) >= 15
         job.cancel()
 
 

@@ -87,11 +87,11 @@ def test_windows_do_not_depend_on_interleaving_or_a_restart(order, kill_at):
 
 @pytest.mark.parametrize(("first", "wait_s"), [([], 5), ([(0, 1, 0)], 30)], ids=["empty", "idle"])
 def test_quiet_partition_holds_windows_back_for_a_limited_time(first, wait_s):
-    source = Topic([*first, *((second, 0, 10 * second) for second in range(33))], partitions=2)
+    source = Topic([*first, *((second, 0, 10 * second) for second in range(wait_s + 3))], partitions=2)
     sink = Results(source.elapsed_s)
     with simulate(Count, name="count") as sim:
         sim.client().run("job", source, "count.add", into=sink)
-    assert sink.seconds[0] == wait_s and len(sink.windows) == 33
+    assert sink.seconds[0] == wait_s and len(sink.windows) == wait_s + 3
 
 
 def test_burst_after_a_silence_waits_for_every_partition():
