@@ -67,12 +67,12 @@ BUGS = {
     waits_are_bounded: (
         "core.client.resending:Resender._is_lost",
         replace_result("{} and not self._busy_links(job)"),
-        72,
+        2,
     ),
     orderly_stops_fail_nothing: (
         "core.server.rejections:Rejections.return_to_sender",
         prepend("if self._state.draining: return []"),
-        21,
+        1,
     ),
     old_evidence_is_forgotten: (
         "core.scheduling.balancer:_is_ejected",
