@@ -17,8 +17,8 @@ world:
 links:
   - {between: "* <-> *", delay: {lognormal: {p50: 400us, p99: 3ms}}}
 load:
-  - {id: text, client: edge, route: [clean.line, count.words], messages: {count: 100, file: examples/text/harbour.txt}, rate: 5/s}
-  - {id: sums, client: edge, route: [primes.below], messages: {count: 100, file: examples/parallel/limits.txt}, rate: 5/s}
+  - {id: text, client: edge, route: [clean.line, count.words], messages: {count: 125, file: examples/text/harbour.txt}, rate: 5/s}
+  - {id: sums, client: edge, route: [primes.below], messages: {count: 125, file: examples/parallel/limits.txt}, rate: 5/s}
 script:
   - {id: clean-0, at: 3s, do: drain, who: "clean[0]"}
   - {id: clean-0-back, after: {step: clean-0, plus: 2s}, do: restart, who: "clean[0]"}
@@ -34,7 +34,7 @@ script:
   - {id: second-leader-back, after: {step: second-leader, plus: 2s}, do: restart, who: "step:second-leader"}
   - {id: third-leader, after: {step: second-leader-back, plus: 1s}, do: drain, who: leader(primes)}
   - {id: third-leader-back, after: {step: third-leader, plus: 2s}, do: restart, who: "step:third-leader"}
-  - {id: worker, after: {step: third-leader-back, plus: 1s}, do: drain, who: "one(primes)"}
+  - {id: worker, at: 20s, do: drain, who: "one(primes)"}
   - {id: worker-back, after: {step: worker, plus: 2s}, do: restart, who: "step:worker"}
 expect:
   always:
