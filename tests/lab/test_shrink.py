@@ -87,7 +87,7 @@ def test_twelve_faults_shrink_to_the_two_that_matter(tmp_path: Path) -> None:
     assert run(scenario, 5).verdict is Verdict.HOLDS and len(removable_faults(read(TWELVE_FAULTS, "twelve"))) == 11
     with planted("only-twice"):
         found = find(file, run(scenario, 5), jobs=1, seconds=600)
-        assert not found.shrunk.is_exhausted
+        assert not found.shrunk.is_exhausted and found.shrunk.runs < 150  # about a minute's work
         repeated = load(found.file)
         result = run(repeated, repeated.runs.seeds.pinned[0])
     assert found.target == Target("exactly-once", "main") in failed_targets(result)
