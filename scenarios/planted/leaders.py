@@ -109,7 +109,7 @@ BUGS = (
     Planted(
         "leads-without-siblings",
         "core.store.node:StoreNode._advance_primary",
-        remove_statements("_watch_siblings"),
+        replace_name("_watch_siblings", "[]"),
         "the primary of an unused store does not track its siblings, so it misses reports that it is unreachable",
         {"store/unheard-at-first-use": "custom"},
     ),
