@@ -20,7 +20,7 @@ from tests.support.cluster import cluster, wait_until
 from tests.support.signals import no_signal_handlers  # noqa: F401  # a fixture
 
 SERVER = """
-import asyncio, signal, sys, threading, traceback, types, palm
+import asyncio, signal, sys, threading, traceback, palm
 
 class TimeLimit(Exception):
     pass
@@ -44,10 +44,11 @@ class Echo(palm.RegisteredServer):
         return b"armed"
 
     def interrupt_between(self, payload):
-        # From now on, send a signal at every call that the main thread makes outside a function.
+        # From now on, send a signal at every call and return that the main thread makes outside a function.
         def on_event(frame, event, argument):
             names = {caller.f_code.co_name for caller, _ in traceback.walk_stack(frame)}
-            if event == "call" and ("_error_outcome" == frame.f_code.co_name or not names & {"run_one", "_call_batch"}):
+            is_edge = (event, frame.f_code.co_name) in {("call", "_error_outcome"), ("return", "run_one")}
+            if is_edge or event in ("call", "return") and not names & {"run_one", "_call_batch"}:
                 signal.raise_signal(signal.SIGUSR1)
 
         def on_signal(*_):
@@ -57,7 +58,7 @@ class Echo(palm.RegisteredServer):
         self.signals = 0
         signal.signal(signal.SIGUSR1, on_signal)
         assert signal.getsignal(signal.SIGUSR1) is signal.signal(signal.SIGUSR1, on_signal) is on_signal
-        sys.setprofile(types.FunctionType(on_event.__code__, globals() | {"__name__": "palm.probe"}))
+        sys.setprofile(on_event)
         return b""
 
     def stop_interrupting(self, payload):
@@ -336,3 +337,35 @@ def test_handler_that_raises_between_functions_fails_no_message(client) -> None:
     with pytest.raises(HandlerFailed, match="TimeLimit"):
         client.call("front.limited_batch", b"one")
     assert int(client.call("front.stop_interrupting", b"")) > 10
+
+
+REDUCER = """
+import signal, palm
+
+def is_interrupted():
+    signal.signal(signal.SIGUSR1, lambda *_: 1 / 0)
+    try:
+        signal.raise_signal(signal.SIGUSR1)
+    except ZeroDivisionError:
+        return b"yes"
+    return b"no"
+
+class Reducer(palm.ReduceServer):
+    def on_start(self):
+        self.in_hook = is_interrupted()
+
+    def key(self, payload):
+        self.in_key = is_interrupted()
+        return b""
+
+    def join(self, one, other):
+        return b" ".join([self.in_hook, self.in_key, is_interrupted()])
+"""
+
+
+def test_handler_interrupts_hooks_keys_and_reduce_functions(tmp_path) -> None:
+    script = tmp_path / "reducer.py"
+    script.write_text(REDUCER)
+    with cluster() as made, Client(made.endpoint, timeout=20) as client:
+        made.serve("--name", "reducer", script=str(script))
+        assert list(client.map([b"one", b"two"], "reducer.join")) == [b"yes yes yes"]

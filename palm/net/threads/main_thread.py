@@ -51,6 +51,7 @@ class MainThread:
 
         def call() -> None:
             try:
+                is_interruptible = True  # noqa: F841  # see `signal_guard`
                 future.set_result(function())
             except Exception as error:  # passed to the awaiting coroutine
                 future.set_exception(error)
@@ -84,6 +85,7 @@ class MainThread:
                     exit_thread.join(SHUTDOWN_WAIT_S)
                     self._exit_now(code)
 
+        is_interruptible = False  # noqa: F841  # see `signal_guard`
         guard_signal_handlers()
         threading.Thread(target=run_loop, name="palm", daemon=True).start()
         while (work := self._queue.get()) is not None:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import _signal  # type: ignore[import-not-found]  # typeshed does not have it
 import _thread
 import logging
-import sys
 from _signal import getsignal, signal
 from collections.abc import Callable
 from contextvars import copy_context
@@ -56,14 +55,12 @@ def _unwrap(handler: Any) -> Any:
 def _is_interruptible(frame: FrameType | None) -> bool:
     """Return whether a handler's exception may be raised in `frame`.
 
-    The nearest frame of PALM that has a local variable `is_interruptible` decides. Without one, as in a hook such as
-    `on_start`, the exception is raised if the stack has any code other than PALM's and the standard library's.
+    The nearest frame of PALM that has a local variable `is_interruptible` decides. It is false at the bottom of a
+    server's main thread, and true wherever PALM calls a user's function and catches its exceptions. Other code on the
+    stack proves nothing, because a profiler or a library's wrapper can run at any point of PALM's own code.
     """
-    has_user_code = False
-    while frame and (module := frame.f_globals.get("__name__", "")) != MAIN_THREAD_MODULE:
-        package = module.partition(".")[0]
-        if package == "palm" and "is_interruptible" in frame.f_locals:
+    while frame:
+        if frame.f_globals.get("__name__", "").startswith("palm.") and "is_interruptible" in frame.f_locals:
             return bool(frame.f_locals["is_interruptible"])
-        has_user_code |= package != "palm" and package not in sys.stdlib_module_names
         frame = frame.f_back
-    return has_user_code or frame is None  # the latter if the server is not running
+    return True  # the server is not running

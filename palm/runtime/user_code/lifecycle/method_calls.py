@@ -39,10 +39,14 @@ def call_method(
         RING.set(ring)
         on_begin()
 
+    def call() -> object:
+        is_interruptible = True  # noqa: F841  # see `signal_guard`
+        return method(*arguments)
+
     def run(_: None) -> str:
         begin()
         try:
-            result = method(*arguments)
+            result = call()
         except (Exception, SystemExit) as error:  # reported through `done`
             return describe(None, error)
         restore_logging()

@@ -285,6 +285,7 @@ class FoldCall(RunningFold):
         return self._encode_table(fold_tables(decode_tables(payload), self._combine, failed), attempt)
 
     def _combine(self, left: bytes, right: bytes) -> bytes:
+        is_interruptible = True  # noqa: F841  # see `signal_guard`
         result = copy_context().run(self._function, left, right)
         if type(result) is not bytes:
             hint = ": encode it, e.g. result.encode()" if isinstance(result, str) else ""
@@ -298,6 +299,7 @@ class FoldCall(RunningFold):
 
     def _key_of(self, payload: bytes) -> Key:
         assert self._key is not None, "only called for a reducer with a key"
+        is_interruptible = True  # noqa: F841  # see `signal_guard`
         key = self._key(payload)
         if type(key) is bytes or type(key) is EncodedKey:
             return key
