@@ -39,16 +39,15 @@ def call_method(
         RING.set(ring)
         on_begin()
 
-    def call() -> object:
-        is_interruptible = True  # noqa: F841  # see `signal_guard`
-        return method(*arguments)
-
     def run(_: None) -> str:
         begin()
         try:
-            result = call()
+            is_interruptible = True  # see `signal_guard`
+            result = method(*arguments)
         except (Exception, SystemExit) as error:  # reported through `done`
+            is_interruptible = False
             return describe(None, error)
+        is_interruptible = False  # noqa: F841  # read from the stack
         restore_logging()
         return describe(result, None)
 
