@@ -121,11 +121,11 @@ class Worker:
             self._report([pytest.TestReport(item.nodeid, item.location, {}, "failed", reason, when)])
 
     def _report(self, reports: list[pytest.TestReport]) -> None:
-        item, hook = self._session.items[self._latest], self._session.config.hook
-        hook.pytest_runtest_logstart(nodeid=item.nodeid, location=item.location)
+        first, hook = reports[0], self._session.config.hook
+        hook.pytest_runtest_logstart(nodeid=first.nodeid, location=first.location)
         for report in reports:
             hook.pytest_runtest_logreport(report=report)
-        hook.pytest_runtest_logfinish(nodeid=item.nodeid, location=item.location)
+        hook.pytest_runtest_logfinish(nodeid=first.nodeid, location=first.location)
 
 
 class WorkerMain:
