@@ -9,6 +9,8 @@ from __future__ import annotations
 import atexit
 import os
 import tempfile
+import threading
+import time
 import traceback
 import warnings
 from collections import deque
@@ -16,6 +18,7 @@ from multiprocessing.connection import Connection, Pipe, wait
 from typing import NoReturn
 
 import pytest
+import pytest_timeout
 
 from palm.net.children.process import describe_exit
 from palm.net.system.forks import flush_and_exit
@@ -129,13 +132,18 @@ class Worker:
 
 
 class WorkerMain:
-    """The loop of a worker process, and the pytest plugin that gathers each test's reports and warnings."""
+    """The loop of a worker process, and the pytest plugin that gathers each test's reports and warnings.
+
+    It also enforces the timeouts with a single thread, because pytest-timeout's thread for each test takes as much time
+    as a small test.
+    """
 
     def __init__(self, session: pytest.Session, connection: Connection) -> None:
         self._session = session
         self._connection = connection
         self._reports: list[object] = []
         self._warnings: list[object] = []
+        self._timer: tuple[float, pytest.Item, pytest_timeout.Settings] | None = None
 
     def run_and_exit(self, output_fd: int) -> NoReturn:
         code = 1
@@ -143,6 +151,7 @@ class WorkerMain:
             keep_inherited_grpc()
             self._redirect_output(output_fd)
             self._session.config.pluginmanager.register(self)
+            threading.Thread(target=self._enforce_timeouts, name="pytest_timeout", daemon=True).start()
             try:
                 while tests := self._connection.recv():
                     self._run([self._session.items[index] for index in tests])
@@ -170,6 +179,22 @@ class WorkerMain:
             item.ihook.pytest_runtest_protocol(item=item, nextitem=successor)
             self._connection.send((self._reports, self._warnings))
             self._reports, self._warnings = [], []
+
+    def _enforce_timeouts(self) -> None:
+        while True:
+            time.sleep(1)
+            if (timer := self._timer) and time.monotonic() > timer[0]:
+                pytest_timeout.timeout_timer(*timer[1:])  # prints the stacks and exits
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_timeout_set_timer(self, item: pytest.Item, settings: pytest_timeout.Settings) -> bool:
+        self._timer = (time.monotonic() + settings.timeout, item, settings)
+        return True
+
+    @pytest.hookimpl(optionalhook=True)
+    def pytest_timeout_cancel_timer(self) -> bool:
+        self._timer = None
+        return True
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         config = self._session.config
