@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 [ -x .venv/bin/pip ] || {
   python3 -m compileall -q palm tests/support & # on the core that the installation leaves idle
-  bash tools/make_venv.sh
+  bash tools/make_venv.sh uv
 }
 # The tests start hundreds of processes, so let them share compiled bytecode.
 unset PYTHONDONTWRITEBYTECODE
