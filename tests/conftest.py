@@ -12,13 +12,14 @@ from __future__ import annotations
 import gc
 import inspect
 import os
+import re
 import signal
 import sys
 import time
 from collections import Counter
 from collections.abc import Generator, Iterator
+from types import FunctionType, ModuleType
 
-import psutil
 import pytest
 from hypothesis import Phase, settings
 from hypothesis.internal.conjecture import providers
@@ -73,6 +74,32 @@ def remove_sandbox() -> Iterator[None]:
     assert inspect.isbuiltin(time.time), "a test in this file left a simulation open"
 
 
+_hidden_modules: dict[str, ModuleType] = {}
+
+
+def hide_test_modules() -> None:
+    """Take the test modules out of `sys.modules` until their tests run, unless others use their functions or classes.
+
+    Every simulation patches all of the user's modules that are loaded, and these hundreds would count as the user's.
+    """
+    modules = {name: module for name, module in sys.modules.items() if re.fullmatch(r"tests\.(.+\.)?test_\w+", name)}
+    shared = {
+        value.__module__
+        for name, module in modules.items()
+        for value in vars(module).values()
+        if isinstance(value, type | FunctionType) and value.__module__ != name
+    }
+    _hidden_modules.update({name: sys.modules.pop(name) for name in modules if name not in shared})
+
+
+@pytest.fixture(scope="module", autouse=True)
+def visible_module(request: pytest.FixtureRequest) -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if (name := request.module.__name__) in _hidden_modules:
+            patch.setitem(sys.modules, name, _hidden_modules[name])
+        yield
+
+
 def freeze_heap() -> None:
     """Keep the objects that exist now out of later garbage collections, and out of the heap searches of `explore`."""
     if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
@@ -98,6 +125,7 @@ def pytest_collection() -> Generator[None, object, object]:
     try:
         return (yield)
     finally:
+        hide_test_modules()
         freeze_heap()
         gc.set_threshold(*GC_THRESHOLDS)
         gc.enable()
@@ -112,6 +140,8 @@ def pytest_runtestloop(session: pytest.Session) -> bool | None:
     if count == 1 or session.testsfailed or session.config.option.collectonly:
         return None
     session.config.pluginmanager.getplugin("terminalreporter").showfspath = False  # the files are interleaved
+    with sandbox.installed():  # the first installation searches all libraries, which each worker would repeat
+        pass
     run_in_workers(session, count)
     return True
 
@@ -122,8 +152,7 @@ REPORT_THRESHOLD_S = 60.0
 
 def cpu_s() -> float:
     """Return the CPU time of this process, its finished children, and its fork server's children."""
-    others = [seconds for server in fork_servers.values() for seconds in psutil.Process(server.pid).cpu_times()[:4]]
-    return sum([*os.times()[:4], *others])
+    return sum([*os.times()[:4], *(sum(server.process.cpu_times()[:4]) for server in fork_servers.values())])
 
 
 _CPU_S_AT_SETUP = pytest.StashKey[float]()

@@ -17,6 +17,8 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
+import psutil
+
 from palm.net.children.fork_server import ForkedProcess, ForkServer
 
 HostNamespace = tuple[str, str]
@@ -26,7 +28,7 @@ _SIMULATES = re.compile(r"-m pytest|import pytest|palm simulate|palm\.(testing|l
 
 _templates: dict[str, ForkServer] = {}
 """The fork servers that all workers share, so that PALM is imported only once. The key says what each imports."""
-fork_servers: dict[str, ForkServer] = {}
+fork_servers: dict[str, _CopyOfTemplate] = {}
 """This process's copies of the templates. `functools.cache` would lose them: `explore` clears caches."""
 
 
@@ -37,6 +39,7 @@ class _CopyOfTemplate(ForkServer):
         self._requests, server_end = socket.socketpair()
         with server_end:
             self._process = template.start([server_end.fileno()])
+        self.process = psutil.Process(self.pid)
 
 
 def start_templates() -> None:

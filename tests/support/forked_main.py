@@ -33,7 +33,14 @@ PRELOADED = {
         "encodings.idna",
         *(["palm.gateway.serve"] if find_spec("aiohttp") else []),
     ),
-    "simulator": ("pytest", "palm.cli.main", "palm.cli.simulate", "palm.public", "palm.testing.simulate"),
+    "simulator": (
+        "pytest",
+        "palm.cli.main",
+        "palm.cli.simulate",
+        "palm.public",
+        "palm.real.process",
+        "palm.testing.simulate",
+    ),
 }
 
 CLONE_NEWNET, CLONE_NEWUTS = 0x40000000, 0x04000000
@@ -112,8 +119,9 @@ def serve(kind: str, requests: int) -> None:
     gc.disable()
     for name in PRELOADED[kind]:
         import_module(name)
-    if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
-        thread_locals.separate_thread_locals()  # or each child's first search would undo the freeze
+    if sandbox := sys.modules.get("palm.sim.user_code.sandbox"):
+        with sandbox.installed():  # or each child would search the libraries and the heap, and undo the freeze
+            pass
     gc.enable()
     from palm.net.children.fork_server import run_fork_server
     from palm.net.system.forks import flush, flush_and_exit
