@@ -19,6 +19,7 @@ from typing import Annotated, Any, get_origin
 import msgspec
 
 from palm.wire import marks
+from palm.wire.json_times import MERGED_KEYS
 from palm.wire.pydantic_fields import (
     Position,
     add_marks,
@@ -39,6 +40,7 @@ MAX_PROBLEMS = 10
 _TIMES = {"datetime", "timedelta"}
 _NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
+_NANOSECOND_KEY = re.compile(rb'\.[0-9]{7}[^",]{0,30}"\s*:')
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
 """Matches in a payload that has a number whose digits a float may not keep."""
 
@@ -249,13 +251,13 @@ class _Codec:
 
     # -- decoding ------------------------------------------------------------------------------------------------------
 
-    @cached_property
-    def _has_decimals(self) -> bool:
-        return "decimal" in self._traits.kinds
-
     def decode(self, payload: bytes) -> Any:
         try:
-            if marks.TAB in payload or self._has_decimals and _LONG_NUMBER.search(payload):
+            if (
+                marks.TAB in payload
+                or (self._traits.has_decimals and _LONG_NUMBER.search(payload))
+                or (self._traits.may_have_time_keys and _NANOSECOND_KEY.search(payload))
+            ):
                 return self._decode_marked(payload)
             return self._adapter.validator.validate_json(payload)
         except (ValueError, RecursionError) as error:
@@ -268,7 +270,7 @@ class _Codec:
                 f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
                 "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
             )
-        if self._flat is not None and is_flat(payload) and not (self._has_decimals and _LONG_NUMBER.search(payload)):
+        if self._flat is not None and is_flat(payload) and not (traits.has_decimals and _LONG_NUMBER.search(payload)):
             rest = self._flat.omit_defaults(payload)
             value = self._adapter.validator.validate_json(rest)
             if marks.TAB in rest and (marks.UNSET in rest or self._to_json(value) != marks.remove_marks(payload)):
@@ -287,6 +289,8 @@ class _Codec:
 
     def _apply_marks(self, value: Any, root: list[Any], payload: bytes) -> None:
         found = positions(value, root, self._root_field)
+        if self._traits.may_have_time_keys and _NANOSECOND_KEY.search(payload) and any(map(_has_lost_times, found)):
+            raise BadPayload(MERGED_KEYS)
         restore_unset(found)
         if not (found := list(filter(is_validated_again, found))):
             return
@@ -388,6 +392,17 @@ def _is_default(data: Any, members: list[marks.Json]) -> bool:
     defaults = [member["default"] for member in members if "default" in member]
     is_literal = any("const" in member or "enum" in member for member in members)
     return not is_literal and type(data) is not dict and defaults == [data]
+
+
+def _has_lost_times(position: Position) -> bool:
+    """Whether this is a dict with times as keys, and has fewer items than its JSON."""
+    value, data = position.value, position.container[position.key]
+    return (
+        isinstance(value, dict)
+        and type(data) is dict
+        and len(value) < len(data)
+        and any(time_class(key.__class__) for key in value)
+    )
 
 
 def _masked_secret(position: Position) -> str:

@@ -4,9 +4,10 @@ import dataclasses
 import enum
 import json
 import uuid
+from collections import OrderedDict
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Annotated, NamedTuple, TypedDict
+from typing import Annotated, Any, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -368,9 +369,36 @@ def test_nanoseconds_are_truncated_in_times_and_kept_in_strings(hint, sent, rece
 @pytest.mark.parametrize("zone", ["", "Z", "+02:00"])
 def test_keys_that_differ_only_in_nanoseconds_are_refused(fractions, zone):
     payload = json.dumps({f"2026-12-31T23:59:59{fraction}{zone}": 1 for fraction in fractions}).encode()
+    for constraint in (msgspec.Meta(), Field()):
+        with pytest.raises(BadPayload, match="differ only in their nanoseconds"):
+            codec_of(Annotated[dict[datetime, int], constraint]).decode(payload)
+        assert len(codec_of(Annotated[dict[str, int], constraint]).decode(payload)) == 2
+
+
+@pytest.mark.parametrize(
+    ("kind", "first", "merged", "distinct"),
+    [
+        (datetime, "2026-12-31T23:59:59.5Z", "2026-12-31T23:59:59.500000001Z", "2026-12-31T23:59:59.500001001Z"),
+        (time, "23:59:59", "23:59:59.0000009", "23:59:59.0000019"),
+        (timedelta, "PT1S", "PT0.9999999S", "PT0.9999989S"),
+    ],
+)
+@pytest.mark.parametrize("mapping", [dict, OrderedDict])
+def test_model_refuses_only_the_keys_that_it_would_merge(mapping, kind, first, merged, distinct):
+    model = pydantic.create_model("Readings", series=(list[mapping[kind, Any] | None], ...))
+
+    def decode(key):
+        return codec_of(model).decode(json.dumps({"series": [None, {first: 1, key: 2}]}).encode())
+
+    assert list(decode(distinct).series[1].values()) == [1, 2]
     with pytest.raises(BadPayload, match="differ only in their nanoseconds"):
-        codec_of(dict[datetime, int]).decode(payload)
-    assert len(codec_of(dict[str, int]).decode(payload)) == 2
+        decode(merged)
+
+
+def test_validator_may_drop_items_of_a_dict_with_times_as_keys():
+    latest = AfterValidator(lambda items: dict([max(items.items())]))
+    payload = json.dumps({"2026-01-01T00:00:00Z": LAST_NS, "2026-01-02T00:00:00Z": LAST_NS}, indent="\t").encode()
+    assert [key.day for key in codec_of(Annotated[dict[datetime, str], latest]).decode(payload)] == [2]
 
 
 def test_nanoseconds_are_truncated_in_the_simulator():
