@@ -153,6 +153,7 @@ class Cluster:
         can_be_secure: bool = False,
         start_dispatcher: Callable[[ServerInstance, Mapping[str, Function], ProcessContext], None] | None = None,
         trace: Callable[[str], None] | None = None,
+        wrap: Callable[[str, Function], Function] | None = None,
     ) -> None:
         etcd = ObservedEtcd(
             instances_prefix(namespace),
@@ -183,7 +184,7 @@ class Cluster:
         self.namespace = namespace
         self.registered: dict[str, dict[Peer, None]] = {}
         """The instances of each server that have a record in the registry."""
-        self.wrap: Callable[[str, Function], Function] = lambda instance, function: function
+        self.wrap: Callable[[str, Function], Function] = wrap or (lambda instance, function: function)
         """A decorator that is applied to each of the user's server functions, so that tests can observe their calls.
         The decorator receives the name of the server instance and the function to wrap.
         """
