@@ -112,7 +112,9 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
                     found.append(Position(item, data, index, f"{path}[{index}]", field, owner, False, has_moved))
         elif type(data) is dict and isinstance(value, dict):
             has_moved = has_moved or bool(field.validated_mark)
-            for item, name in zip(value.values(), data, strict=True) if len(value) == len(data) else ():
+            # A TypedDict reorders its keys and drops unknown ones. Keys that JSON has converted keep their order.
+            names = value if all(type(name) is str and name in data for name in value) else data
+            for item, name in zip(value.values(), names, strict=True) if len(value) == len(names) else ():
                 found.append(Position(item, data, name, f"{path}.{name}", field, owner, False, has_moved))
         elif type(data) is dict and (declared := fields_of(kind)):
             keys = {name: name for name in data}  # the keys of `data` carry the marks

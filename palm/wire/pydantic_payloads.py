@@ -255,7 +255,7 @@ class _Codec:
         try:
             if (
                 marks.TAB in payload
-                or (self._traits.has_decimals and _LONG_NUMBER.search(payload))
+                or ("decimal" in self._traits.kinds and _LONG_NUMBER.search(payload))
                 or (self._traits.may_have_time_keys and _NANOSECOND_KEY.search(payload))
             ):
                 return self._decode_marked(payload)
@@ -270,7 +270,11 @@ class _Codec:
                 f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
                 "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
             )
-        if self._flat is not None and is_flat(payload) and not (traits.has_decimals and _LONG_NUMBER.search(payload)):
+        if (
+            self._flat is not None
+            and is_flat(payload)
+            and not ("decimal" in traits.kinds and _LONG_NUMBER.search(payload))
+        ):
             rest = self._flat.omit_defaults(payload)
             value = self._adapter.validator.validate_json(rest)
             if marks.TAB in rest and (marks.UNSET in rest or self._to_json(value) != marks.remove_marks(payload)):

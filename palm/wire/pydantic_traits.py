@@ -25,7 +25,6 @@ class Traits:
         has_validators: Whether validation runs functions of the user, which may change a value each time.
         has_aliases: Whether a field is written under another name than it is read.
         has_bytes_option: Whether a model chooses how bytes are written or read.
-        has_decimals: Whether it has a `Decimal`, which pydantic would read from a JSON number through a float.
         may_have_time_keys: Whether it has both a mapping and a time or duration.
         may_be_unreadable: Whether the type may reject its own JSON, because of a `Json` field or a computed field.
     """
@@ -36,7 +35,6 @@ class Traits:
     has_validators: bool
     has_aliases: bool
     has_bytes_option: bool
-    has_decimals: bool
     may_have_time_keys: bool
     may_be_unreadable: bool
 
@@ -53,7 +51,6 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
         has_validators=any(_is_user_validator(part) for part, _ in parts),
         has_aliases=any(part.get("validation_alias") != part.get("serialization_alias") for part, _ in parts),
         has_bytes_option=any(key.endswith("_json_bytes") and value != "utf8" for key, value in options),
-        has_decimals="decimal" in kinds,
         may_have_time_keys=any("keys_schema" in part for part, _ in parts)
         and not kinds.isdisjoint(("datetime", "time", "timedelta")),
         may_be_unreadable="json" in kinds

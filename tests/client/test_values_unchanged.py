@@ -14,6 +14,7 @@ import msgspec
 import pandas
 import pydantic
 import pytest
+import typing_extensions
 from hypothesis import Phase, example, given, settings
 from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, Field
@@ -441,3 +442,30 @@ def test_nan_in_an_untyped_field_of_a_model_is_refused(fields):
     for hint, value in (model, model(**fields)), (list[model], [model(**fields)]):
         with pytest.raises((TypeError, ValueError), match="JSON cannot represent"):
             codec_of(hint).encode(value)
+
+
+class Labels(BaseModel):
+    owner: str | None = None
+    tags: list[str] = Field(default_factory=list)
+
+
+class Changes(typing_extensions.TypedDict):
+    draft: Labels
+    final: Labels
+
+
+class MoreChanges(Changes):
+    archived: Labels
+
+
+@pytest.mark.parametrize("sent_as", [Changes, MoreChanges])
+def test_models_in_a_typed_dict_keep_their_set_fields(sent_as):
+    """The keys are in another order than in the class, and the sender may have one more."""
+    changes = {"final": Labels(tags=["urgent"]), "draft": Labels(owner="Ann")}
+    sender = pydantic.create_model("Patch", changes=(sent_as, ...))
+    patch = sender.model_construct(changes=changes | ({"archived": Labels()} if sent_as is MoreChanges else {}))
+    received = codec_of(pydantic.create_model("Patch", changes=(Changes, ...))).decode(codec_of(sender).encode(patch))
+    assert received.model_dump(exclude_unset=True)["changes"] == {
+        "draft": {"owner": "Ann"},
+        "final": {"tags": ["urgent"]},
+    }
