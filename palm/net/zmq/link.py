@@ -78,7 +78,8 @@ class ZmqLink:
         self._on_empty = on_empty
         self._loop = asyncio.get_running_loop()
         self._timer: asyncio.TimerHandle | None = None
-        self._up = False
+        self.is_up = False
+        """Whether the handshake has completed and the connection has not been lost since."""
         self._on_gone = on_gone
         self._was_up = False
         self._is_gone = False
@@ -102,8 +103,9 @@ class ZmqLink:
         except zmq.ZMQError:
             socket.close(0)  # otherwise the context, and so the process, could never terminate
             raise
-        self._monitor_fd = self._monitor.fileno()
-        self._loop.add_reader(self._monitor_fd, self._read_monitor)
+        self.descriptor = self._monitor.fileno()
+        """The link's most recently opened file descriptor."""
+        self._loop.add_reader(self.descriptor, self._read_monitor)
         self._channel = ZmqChannel(
             socket, FrameReader(socket, counters, settings.max_frame_bytes, dialed=peer), settings.drain, sink
         )
@@ -114,16 +116,6 @@ class ZmqLink:
             with suppress(zmq.ZMQError):  # invalid address: treat it as unreachable, and let frames time out
                 socket.connect(endpoint)
         self._read_monitor()
-
-    @property
-    def descriptor(self) -> int:
-        """The link's most recently opened file descriptor."""
-        return self._monitor_fd
-
-    @property
-    def is_up(self) -> bool:
-        """Whether the handshake has completed and the connection has not been lost since."""
-        return self._up
 
     def try_send_small(self, peer: Peer, envelope: bytes, size: int) -> bool:
         """Try to send a small frame that consists of one ZeroMQ message part, and return whether it was sent. The frame
@@ -178,7 +170,7 @@ class ZmqLink:
             self._timer.cancel()
         if self._probe_task is not None:
             self._probe_task.cancel()
-        self._loop.remove_reader(self._monitor_fd)
+        self._loop.remove_reader(self.descriptor)
         if not self._channel.closed:
             self._channel.socket.disable_monitor()
             self._monitor.close(0)
@@ -216,7 +208,7 @@ class ZmqLink:
             expired.append(self.queue.popleft()[1])
         if expired:
             self._queued_bytes -= sum(map(_size, expired))
-            self._on_undeliverable(self.peer, expired, "full" if self._up else "unreachable")
+            self._on_undeliverable(self.peer, expired, "full" if self.is_up else "unreachable")
         self._timer = None
         if self.queue:
             self._start_timer()
@@ -229,8 +221,8 @@ class ZmqLink:
         """
         while int(self._monitor.get(zmq.EVENTS)) & zmq.POLLIN:
             event = parse_monitor_message(self._monitor.recv_multipart(zmq.NOBLOCK))["event"]
-            self._up = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
-            if self._up:
+            self.is_up = event == zmq.EVENT_HANDSHAKE_SUCCEEDED
+            if self.is_up:
                 self._was_up, self._is_gone = True, False
                 self.on_up()
             elif self._probe_task is None and not self._is_gone:
@@ -239,7 +231,7 @@ class ZmqLink:
     async def _probe_port(self) -> None:
         is_gone = await is_refused(without_key(self.address)[0])
         self._probe_task = None
-        if is_gone and not self._up:
+        if is_gone and not self.is_up:
             self._is_gone = True
             if self.queue and not self._settings.hold_when_refused:
                 queued, self.queue = self.queue, deque()
