@@ -357,8 +357,6 @@ class Kernel:
         finally advanced to `until`, even if the last event occurred before that time.
         """
         self._advance(until, None)
-        if until < FOREVER and self.now < until:
-            self.now = self.environment._now = until
 
     def run_until(self, predicate: Callable[[], bool], limit_ns: int = FOREVER) -> bool:
         """Run the simulation until `predicate()` is true, checking the predicate after each event.
@@ -367,13 +365,7 @@ class Kernel:
         When the method returns, the simulated clock shows the time at which the predicate became true. If the predicate
         never became true and a limit was given, the clock shows `limit_ns`.
         """
-        if predicate():
-            return True
-        if self._advance(limit_ns, predicate):
-            return True
-        if limit_ns < FOREVER and self.now < limit_ns:
-            self.now = self.environment._now = limit_ns
-        return False
+        return bool(predicate()) or self._advance(limit_ns, predicate)
 
     def complete(self, coroutine: Coroutine[Any, Any, T], limit_ns: int = FOREVER) -> T:
         """Run the simulation until `coroutine` finishes, and return its result or raise its exception.
@@ -444,6 +436,8 @@ class Kernel:
                     environment.step()
                 if predicate is not None and predicate():
                     return True
+            if self.now < until < FOREVER:
+                self.now = environment._now = until
             return False
         except HarnessError as error:
             self._broken = error

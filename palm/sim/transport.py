@@ -180,10 +180,9 @@ class SimTransport:
         elif connection.is_refused:
             self.return_undeliverable(peer, [frame], "unreachable")
             return
-        elif connection.hold(frame, size):
-            return
         else:
-            self.return_undeliverable(peer, [frame], "full")
+            if not connection.hold(frame, size):
+                self.return_undeliverable(peer, [frame], "full")
             return
         assert pipe is not None, "an up connection has two pipes"
         settings, queued_bytes = self.settings, pipe.in_flight_bytes
