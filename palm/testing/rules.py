@@ -10,11 +10,6 @@ from palm.client.jobs.job import Job
 from palm.sim.network import Rule
 from palm.testing.simulate import Simulation
 
-PATIENCE_S = 600.0
-"""The simulated seconds within which every message must finish once all faults have ended. The time limit is long
-enough for leases to expire, retries to complete and frozen processes to resume.
-"""
-
 
 @dataclass(frozen=True, slots=True)
 class Sent:
