@@ -136,6 +136,9 @@ def _prepare(value: Any, role: Role) -> Any:
     if isinstance(value, dict):
         if len(set(map(type, value))) > 1 and len(_read_plain(_ENCODER.encode(dict.fromkeys(value)))) < len(value):
             raise ValueError("two keys of a dict would become the same string: use keys of one type")
+        if role == "argument" and type(next(iter(value), None)) is bytes and set(map(type, value)) == {bytes}:
+            pairs = (b":".join(_encode_with_checks(part, role) for part in pair) for pair in value.items())
+            return msgspec.Raw(b"{%b}" % b",".join(pairs))  # msgspec cannot write a key with a mark
         return {key: item if type(item) in _SCALARS else _prepare(item, role) for key, item in value.items()}
     if role == "key" and isinstance(value, set | frozenset):  # each process orders a set of strings differently
         items = [_prepare(item, role) for item in value]

@@ -17,7 +17,6 @@ NEEDS_TRUNCATION = re.compile(rb'\.[0-9]{6}(?:[5-9][0-9]*+[-+ZzSs"\\]|[0-9]++(?:
 """Matches in every payload that has a time which msgspec would round up, or a key with nanoseconds, which it could
 merge with another key. It never matches a JSON number.
 """
-MERGED_KEYS = "two keys of a dict differ only in their nanoseconds: declare the keys as str"
 
 _SECONDS_FRACTION = re.compile(r"\.\d++(?=[-+ZzSs]|$)")
 _TIMES = (inspect.DateTimeType, inspect.TimeType, inspect.TimeDeltaType, inspect.CustomType)
@@ -36,7 +35,7 @@ def truncate_times(data: Any, info: Any) -> Any:
     if isinstance(info, inspect.DictType) and type(data) is dict:
         keys = [truncate_times(key, info.key_type) for key in data]
         if len(set(keys)) < len(keys):
-            raise ValidationError(MERGED_KEYS)
+            raise ValidationError("two keys of a dict differ only in their nanoseconds: declare the keys as str")
         return {key: truncate_times(item, info.value_type) for key, item in zip(keys, data.values(), strict=True)}
     if isinstance(info, inspect.CollectionType) and type(data) is list:
         return [truncate_times(item, info.item_type) for item in data]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 import zlib
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import msgspec
@@ -22,7 +22,9 @@ UNSET = b"\t \t \t "
 VALIDATED = b"\t \t \t\t"
 """Follows the key of a field that has already been through its validators. See `validated_by`."""
 LOSSY = b"\t \t\t  "
-"""Follows a result from which its pydantic type cannot be restored, such as one with a masked secret."""
+"""Follows the opening bracket, or else the end, of a value from which its pydantic type cannot be restored, such as one
+with a masked secret.
+"""
 
 TAB = ord("\t")
 """The byte that every mark has. Searching bytes for an integer is ten times as fast as searching for other bytes."""
@@ -93,33 +95,32 @@ def parse_marked(payload: bytes, *, keep_digits: bool = True) -> Any:
     if TAB not in payload:
         return decoder.decode(payload)
     quoted = _STRING_MARK.sub(lambda match: f'{_SEPARATOR}{match[1].hex()}"'.encode(), payload)
-    return _split_marks(decoder.decode(quoted))
+    return _map_strings(_split_mark, decoder.decode(quoted))
 
 
 def write_marked(data: Any) -> bytes:
     """Return the JSON for a result of `parse_marked`."""
     return _QUOTED_MARK.sub(
-        lambda match: b'"' + bytes.fromhex(match[1].decode()), msgspec.json.encode(_join_marks(data))
+        lambda match: b'"' + bytes.fromhex(match[1].decode()), msgspec.json.encode(_map_strings(_join_mark, data))
     )
 
 
-def _join_marks(data: Any) -> Any:
+def _map_strings(convert: Callable[[str], str], data: Any) -> Any:
+    """Return a copy of parsed JSON in which all strings and keys are converted."""
     if type(data) is dict:
-        return {_join_marks(key): _join_marks(item) for key, item in data.items()}
+        return {_map_strings(convert, key): _map_strings(convert, item) for key, item in data.items()}
     if type(data) is list and not has_only_numbers(data):
-        return list(map(_join_marks, data))
-    return f"{data}{_SEPARATOR}{data.mark.hex()}" if type(data) is Marked else data
+        return [_map_strings(convert, item) for item in data]
+    return convert(data) if isinstance(data, str) else data
 
 
-def _split_marks(data: Any) -> Any:
-    if type(data) is dict:
-        return {_split_marks(key): _split_marks(item) for key, item in data.items()}
-    if type(data) is list and not has_only_numbers(data):
-        return list(map(_split_marks, data))
-    if type(data) is str and _SEPARATOR in data:
-        text, _, mark = data.rpartition(_SEPARATOR)
-        return marked(text, bytes.fromhex(mark))
-    return data
+def _join_mark(text: str) -> str:
+    return f"{text}{_SEPARATOR}{text.mark.hex()}" if type(text) is Marked else text
+
+
+def _split_mark(text: str) -> str:
+    content, separator, mark = text.rpartition(_SEPARATOR)
+    return marked(content, bytes.fromhex(mark)) if separator else text
 
 
 def has_only_numbers(items: list[Any]) -> bool:

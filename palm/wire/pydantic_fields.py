@@ -116,13 +116,20 @@ def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
             names = value if all(type(name) is str and name in data for name in value) else data
             for item, name in zip(value.values(), names, strict=True) if len(value) == len(names) else ():
                 found.append(Position(item, data, name, f"{path}.{name}", field, owner, False, has_moved))
-        elif type(data) is dict and (declared := fields_of(kind)):
+        elif type(data) is dict:
             keys = {name: name for name in data}  # the keys of `data` carry the marks
-            for field in declared:
+            for field in fields_of(kind):
                 name = next((keys[name] for name in (field.written_as, *field.read_as) if name in keys), None)
                 if name is not None:
                     item = getattr(value, field.name, None)
                     found.append(Position(item, data, name, f"{path}.{field.name}", field, value, True, has_moved))
+            found += [
+                Position(
+                    item, data, name, f"{path}.{name}", Field(name, name, [], is_custom=True), value, False, has_moved
+                )
+                for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items()
+                if name in data
+            ]
     return found
 
 

@@ -12,14 +12,13 @@ from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache
-from itertools import pairwise
+from itertools import pairwise, starmap
 from math import isfinite
 from typing import Annotated, Any, get_origin
 
 import msgspec
 
 from palm.wire import marks
-from palm.wire.json_times import MERGED_KEYS
 from palm.wire.pydantic_fields import (
     Position,
     add_marks,
@@ -115,7 +114,7 @@ class _Codec:
     @cached_property
     def _needs_comparison(self) -> bool:
         """Whether the only way to find out how a value would arrive is to decode it."""
-        return bool(self._traits.unions or self._traits.has_bytes_option)
+        return bool(self._traits.ambiguous or self._traits.has_bytes_option)
 
     @cached_property
     def _needs_marks(self) -> bool:
@@ -230,11 +229,15 @@ class _Codec:
         problem = next(filter(None, map(_masked_secret, found)), "")
         add_marks(found, marks_validated=self._marks_validated)
         payload = marks.write_marked(root[0])
-        if self._needs_comparison and not problem:
-            problem = _changed_member(found, self._read_back(payload))
-        if problem and self._role != "result":
-            raise ValueError(problem)
-        return payload.rstrip() + marks.LOSSY if problem else payload
+        pairs = self._read_back(payload, found) if self._needs_comparison and not problem else []
+        problem = problem or next(filter(None, starmap(_changed_member, pairs)), "")
+        # An argument's receiver may have another type that can read these keys, so the decision is left to it.
+        lost = next(filter(None, starmap(_lost_key, pairs)), "")
+        if (problem and self._role != "result") or (lost and self._role not in ("argument", "result")):
+            raise ValueError(problem or lost)
+        # Inside the brackets, the mark stays with a value that is one of several arguments.
+        end = 1 if payload[:1] in b"{[" else len(payload.rstrip())
+        return payload[:end] + marks.LOSSY + payload[end:].rstrip() if problem or lost else payload
 
     @cached_property
     def _root_field(self) -> Any:
@@ -244,10 +247,17 @@ class _Codec:
         with suppress(BadPayload):
             return self.decode(payload.replace(marks.VALIDATED, b" "))
 
-    def _read_back(self, payload: bytes) -> dict[str, Any]:
-        """Return the parts of the value that a receiver with this hint would get, by path."""
-        found = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
-        return {position.path: position.value for position in found}
+    def _read_back(self, payload: bytes, found: list[Position]) -> list[tuple[Position, Position]]:
+        """Pair the parts of a value that should not change with what a receiver with this hint would get."""
+        parts = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
+        received = {part.path: part for part in parts}
+        return [
+            (sent, received[sent.path])
+            for sent in found
+            if sent.path in received
+            and is_set(sent)
+            and not (sent.may_have_moved or sent.field.validated_mark or sent.field.has_serializer)
+        ]
 
     # -- decoding ------------------------------------------------------------------------------------------------------
 
@@ -265,10 +275,11 @@ class _Codec:
 
     def _decode_marked(self, payload: bytes) -> Any:
         traits = self._traits
-        if (names := traits.secrets + traits.unions) and marks.is_lossy(payload):
+        if (names := traits.secrets + traits.ambiguous) and marks.is_lossy(payload):
             raise BadPayload(
-                f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
-                "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
+                f"JSON has masked a secret, or lost a key or the member of a union, in {list(names)}: add a "
+                "field_serializer that returns get_secret_value(), use a discriminated union, give keys one type and "
+                "fields one alias, or receive the value as a dict"
             )
         if (
             self._flat is not None
@@ -294,7 +305,7 @@ class _Codec:
     def _apply_marks(self, value: Any, root: list[Any], payload: bytes) -> None:
         found = positions(value, root, self._root_field)
         if self._traits.may_have_time_keys and _NANOSECOND_KEY.search(payload) and any(map(_has_lost_times, found)):
-            raise BadPayload(MERGED_KEYS)
+            raise BadPayload("a dict has lost items, and pydantic drops the nanoseconds of keys: declare them as str")
         restore_unset(found)
         if not (found := list(filter(is_validated_again, found))):
             return
@@ -336,13 +347,21 @@ class _Codec:
             for container, key, members in marks.typed_positions(root, schema):
                 data, formats = container[key], {member.get("format") for member in members}
                 mark = marks.mark_of(data)
-                if marks.mark_of(key) == marks.UNSET and not traits.unions and _is_default(data, members):
+                if marks.mark_of(key) == marks.UNSET and not traits.ambiguous and _is_default(data, members):
                     del container[key]  # so that validators see what they would see in the sender's process
                 elif mark in (marks.BASE64, marks.UTF8) and formats & raw_formats:
                     has_bytes = True
                     container[key] = urlsafe_b64decode(data) if mark == marks.BASE64 else data.encode()
                 elif mark == marks.UTF8 and formats & {"base64", "base64url"}:
                     container[key] = b64encode(data.encode()).decode()
+                elif (
+                    type(data) is dict
+                    and marks.BASE64 in map(marks.mark_of, data)
+                    and any(member.get("propertyNames", {}).get("format") in raw_formats for member in members)
+                ):
+                    has_bytes = True
+                    for name in list(data):
+                        data[urlsafe_b64decode(name)] = data.pop(name)
                 elif type(data) is msgspec.Raw and "decimal" in formats:
                     container[key] = bytes(data).decode()  # pydantic would read the number as a float first
         return has_bytes
@@ -418,16 +437,35 @@ def _masked_secret(position: Position) -> str:
     )
 
 
-def _changed_member(found: list[Position], received: dict[str, Any]) -> str:
-    """Describe the first part of a value that would arrive as another member of its union, or as other bytes."""
-    for position in found:
-        sent, other = position.value, received.get(position.path)
-        if other is None or position.field.is_custom or position.may_have_moved or not is_set(position):
-            continue
-        is_same_kind = isinstance(sent, type(other)) or isinstance(sent, list | tuple) and type(other) in (list, tuple)
-        if (isinstance(sent, bytes) or position.field.has_union and not is_same_kind) and sent != other:
-            return f"the {type(sent).__name__} at {position.path} would arrive as a different {type(other).__name__}"
+def _changed_member(position: Position, received: Position) -> str:
+    """Describe a part of a value if it would arrive as another member of its union, as other bytes, or with merged
+    keys.
+    """
+    sent, other, field = position.value, received.value, position.field
+    if isinstance(sent, dict) and isinstance(other, dict) and len(other) < len(sent) and len(set(map(type, sent))) > 1:
+        return f"two keys of the dict at {position.path} would become the same string: use keys of one type"
+    is_same_kind = isinstance(sent, type(other)) or isinstance(sent, list | tuple) and type(other) in (list, tuple)
+    if (
+        other is not None
+        and not field.is_custom
+        and (isinstance(sent, bytes) or field.has_union and not is_same_kind)
+        and sent != other
+    ):
+        return f"the {type(sent).__name__} at {position.path} would arrive as a different {type(other).__name__}"
     return ""
+
+
+def _lost_key(position: Position, received: Position) -> str:
+    """Describe a field that would not be found under its alias, or a dict whose key would change its type. Integer
+    keys may become strings, and so may all keys under `Any`.
+    """
+    sent, other, field = position.value, received.value, position.field
+    if isinstance(sent, dict) and isinstance(other, dict):
+        changed = set() if field.is_custom else set(map(type, sent.keys() - other)) - {int, str}
+        is_lost = bool(changed) or len(other) < len(received.container[received.key])
+    else:
+        is_lost = position.is_field and is_model(position.owner) and not field.read_as and sent != other
+    return f"{position.path} would be read back without a key: use keys of one type, and one alias" if is_lost else ""
 
 
 def _path_of_binary(data: Any, path: str) -> str:

@@ -20,7 +20,7 @@ class Traits:
 
     Attributes:
         kinds: The types of all parts of the core schema, such as "bytes", "datetime" and "default".
-        unions: The paths of the unions whose members JSON may not tell apart, such as `str | date`.
+        ambiguous: The paths of the parts that may be read back as another value, such as the union `str | date`.
         secrets: The paths of the fields that pydantic masks.
         has_validators: Whether validation runs functions of the user, which may change a value each time.
         has_aliases: Whether a field is written under another name than it is read.
@@ -30,7 +30,7 @@ class Traits:
     """
 
     kinds: frozenset[str]
-    unions: tuple[str, ...]
+    ambiguous: tuple[str, ...]
     secrets: tuple[str, ...]
     has_validators: bool
     has_aliases: bool
@@ -46,7 +46,7 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
     options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
     return Traits(
         kinds=kinds | {"any"} if ("extra_fields_behavior", "allow") in options else kinds,
-        unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
+        ambiguous=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
         secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
         has_validators=any(_is_user_validator(part) for part, _ in parts),
         has_aliases=any(part.get("validation_alias") != part.get("serialization_alias") for part, _ in parts),
@@ -75,8 +75,12 @@ def _parts(schema: Any, name: str) -> Iterator[tuple[Mapping[str, Any], str]]:
 
 
 def _is_ambiguous(part: Mapping[str, Any]) -> bool:
-    if part["type"] != "union":
-        return False
+    if isinstance(alias := part.get("validation_alias"), list):  # an `AliasPath` cannot be written
+        return not any(isinstance(choice, list) and len(choice) == 1 for choice in alias)
+    if part["type"] != "union":  # every key becomes a string, and a TypedDict is written under only one alias
+        return part.get("keys_schema", {}).get("type") in ("union", "nullable") or (
+            part["type"] == "typed-dict-field" and alias != part.get("serialization_alias")
+        )
     choices = [choice[0] if isinstance(choice, tuple) else choice for choice in part["choices"]]
     return part.get("mode") == "left_to_right" or not _JSON_SCALARS.issuperset(choice["type"] for choice in choices)
 

@@ -371,7 +371,7 @@ def test_nanoseconds_are_truncated_in_times_and_kept_in_strings(hint, sent, rece
 def test_keys_that_differ_only_in_nanoseconds_are_refused(fractions, zone):
     payload = json.dumps({f"2026-12-31T23:59:59{fraction}{zone}": 1 for fraction in fractions}).encode()
     for constraint in (msgspec.Meta(), Field()):
-        with pytest.raises(BadPayload, match="differ only in their nanoseconds"):
+        with pytest.raises(BadPayload, match="nanoseconds.*declare .* as str"):
             codec_of(Annotated[dict[datetime, int], constraint]).decode(payload)
         assert len(codec_of(Annotated[dict[str, int], constraint]).decode(payload)) == 2
 
@@ -392,7 +392,7 @@ def test_model_refuses_only_the_keys_that_it_would_merge(mapping, kind, first, m
         return codec_of(model).decode(json.dumps({"series": [None, {first: 1, key: 2}]}).encode())
 
     assert list(decode(distinct).series[1].values()) == [1, 2]
-    with pytest.raises(BadPayload, match="differ only in their nanoseconds"):
+    with pytest.raises(BadPayload, match="drops the nanoseconds of keys"):
         decode(merged)
 
 
@@ -469,3 +469,95 @@ def test_models_in_a_typed_dict_keep_their_set_fields(sent_as):
         "draft": {"owner": "Ann"},
         "final": {"tags": ["urgent"]},
     }
+
+
+def test_models_in_typed_extras_keep_their_set_fields():
+    class ByName(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, Labels]
+
+    received = codec_of(ByName).decode(encode_value(ByName(draft=Labels(owner="Ann"))))
+    assert received.model_dump(exclude_unset=True) == {"draft": {"owner": "Ann"}}
+
+
+@pytest.mark.parametrize(("hint", "item"), [(Labels, Labels(owner="Ann")), (list[int], [1]), (bytes, b"\xfe")])
+@pytest.mark.parametrize("constraint", [msgspec.Meta(), Field()])
+def test_bytes_as_keys_arrive_unchanged(hint, item, constraint):
+    sent = dict.fromkeys([b"a", b"", b"YQ==", b"\xff\xfb\x00"], item)
+    assert codec_of(Annotated[dict[bytes, hint], constraint]).decode(encode_value(sent)) == sent
+
+
+class Renamed(typing_extensions.TypedDict, total=False):
+    order_id: Annotated[int, Field(serialization_alias="orderId")]
+
+
+@pytest.mark.parametrize(
+    ("hint", "field", "given", "readable"),
+    [
+        (dict[str | None, int], ..., {"x": {None: 1}}, {"x": {"None": 1}}),
+        (dict[str | date, int], ..., {"x": {date(2026, 1, 1): 1}}, {"x": {"2026-01-01": 1}}),
+        (Renamed, ..., {"x": {"order_id": 5}}, {"x": {}}),
+        (int, Field(0, validation_alias=pydantic.AliasPath("outer", "x")), {"outer": {"x": 3}}, {}),
+    ],
+)
+def test_model_that_would_be_read_back_differently_is_refused(hint, field, given, readable):
+    """Only a receiver with the same type refuses it, because another type may be able to read it."""
+    model = pydantic.create_model("Report", x=(hint, field))
+
+    class Reports(palm.RegisteredServer):
+        def alone(self, report: model) -> bool:
+            return report == model(**readable)
+
+        @palm.rpc
+        def named(self, report: model, note: bytes) -> bool:
+            return report == model(**readable)
+
+        def plain(self, report: dict) -> int:
+            return len(report)
+
+        def returned(self, _) -> model:
+            return model(**given)
+
+    with simulate(Reports, name="reports") as sim:
+        client = sim.client()
+        for send in (
+            lambda value: client.call("reports.alone", value, returns=bool),
+            lambda value: client.call("reports.named", {"report": value, "note": b"a"}, returns=bool),
+        ):
+            assert send(model(**readable))
+            with pytest.raises(palm.MessageFailed, match="lost a key"):
+                send(model(**given))
+        assert client.call("reports.plain", model(**given), returns=int) == 1
+        with pytest.raises(palm.MessageFailed, match="lost a key"):
+            client.call("reports.returned", b"", returns=model)
+    with pytest.raises((TypeError, ValueError), match=r"\$.x would be read back without a key"):
+        codec_of(model, role="value").encode(model(**given))
+
+
+def test_model_whose_keys_would_merge_is_not_sent():
+    model = pydantic.create_model("Report", x=(dict[int | str, int], ...))
+    with pytest.raises((TypeError, ValueError), match=r"two keys of the dict at \$.x"):
+        encode_value(model(x={1: 10, "1": 20}))
+
+
+def test_models_that_can_be_read_back_are_not_refused():
+    class Login(typing_extensions.TypedDict):
+        user: str
+        password: typing_extensions.NotRequired[Annotated[str, Field(exclude=True)]]
+
+    class Report(BaseModel, populate_by_name=True, extra="forbid"):
+        login: Login = Field(validation_alias="in", serialization_alias="out")
+        total: int = Field(0, validation_alias=pydantic.AliasPath("outer", "total"))
+        name: str = Field("", validation_alias=pydantic.AliasChoices(pydantic.AliasPath("user", "name"), "name"))
+        counts: dict[int | str, int]
+        notes: dict[str, Any]
+
+    sent = Report(
+        total=3,
+        name="Ann",
+        login={"user": "ann", "password": "x"},
+        counts={1: 2},
+        notes={"days": {date(2026, 1, 1): 1}},
+    )
+    received = codec_of(Report).decode(encode_value(sent))
+    assert (received.total, received.name, received.counts) == (3, "Ann", {"1": 2})
+    assert received.login == {"user": "ann"}
