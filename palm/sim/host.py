@@ -284,10 +284,8 @@ class Host:
         """
         if self.kernel.has_more_now:
             self.call_soon(callback)
-        elif self.frozen:
-            self._deferred.append(callback)
-        elif self.alive:
-            callback()
+        else:
+            self.perform(callback)
 
     def call_at(self, when: int, callback: Callable[[], None]) -> _HostTimer:
         timer = _HostTimer(self, when, callback)
