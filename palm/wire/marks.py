@@ -20,10 +20,10 @@ UTF8 = b"\t \t  \t"
 UNSET = b"\t \t \t "
 """Follows the key of a pydantic field that was not set."""
 VALIDATED = b"\t \t \t\t"
-"""Follows the key of a field that has already been through its validators. See `validated_by`."""
+"""Follows the key of a field that has already been through its validators, with a checksum of their names."""
 LOSSY = b"\t \t\t  "
-"""Follows the opening bracket, or else the end, of a value from which its pydantic type cannot be restored, such as one
-with a masked secret.
+"""Follows a result from which its pydantic type cannot be restored, such as one with a masked secret. With a checksum,
+it follows the opening bracket of a value whose own type cannot read one of its keys.
 """
 
 TAB = ord("\t")
@@ -52,10 +52,10 @@ def marked(text: str, mark: bytes) -> Marked:
     return result
 
 
-def validated_by(names: list[str]) -> bytes:
-    """Return the `VALIDATED` mark with a checksum of the validators' names, since a receiver may have other ones."""
+def with_checksum(mark: bytes, names: list[str]) -> bytes:
+    """Return a mark that concerns only a receiver whose type has the same names."""
     bits = f"{zlib.crc32(repr(sorted(names)).encode()) & 0xFFFF:016b}"
-    return VALIDATED + bits.replace("0", " ").replace("1", "\t").encode()
+    return mark + bits.replace("0", " ").replace("1", "\t").encode()
 
 
 def mark_of(item: object) -> bytes:

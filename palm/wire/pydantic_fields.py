@@ -64,7 +64,11 @@ def root_field(hint: Any, validators: Iterable[Any] = (), *, has_serializer: boo
     parts = list(nested_hints(hint, into_classes=False))
     validators = [*validators, *(part for part in parts if type(part).__name__.endswith("Validator"))]
     functions = [getattr(item, "func", None) for item in validators]
-    mark = marks.validated_by([getattr(item, "__qualname__", "") for item in functions]) if functions else b""
+    mark = (
+        marks.with_checksum(marks.VALIDATED, [getattr(item, "__qualname__", "") for item in functions])
+        if functions
+        else b""
+    )
     has_serializer = has_serializer or any(type(part).__name__.endswith("Serializer") for part in parts)
     is_untyped = any(part is kind for part in parts for kind in (Any, object, dict, list, tuple, set))
     has_union = any("Union" in type(part).__name__ and len({*get_args(part)} - {type(None)}) > 1 for part in parts)

@@ -114,7 +114,7 @@ class _Codec:
     @cached_property
     def _needs_comparison(self) -> bool:
         """Whether the only way to find out how a value would arrive is to decode it."""
-        return bool(self._traits.ambiguous or self._traits.has_bytes_option)
+        return bool(self._traits.unions or self._traits.has_bytes_option or self._traits.lost_key_mark)
 
     @cached_property
     def _needs_marks(self) -> bool:
@@ -231,13 +231,13 @@ class _Codec:
         payload = marks.write_marked(root[0])
         pairs = self._read_back(payload, found) if self._needs_comparison and not problem else []
         problem = problem or next(filter(None, starmap(_changed_member, pairs)), "")
-        # An argument's receiver may have another type that can read these keys, so the decision is left to it.
-        lost = next(filter(None, starmap(_lost_key, pairs)), "")
-        if (problem and self._role != "result") or (lost and self._role not in ("argument", "result")):
-            raise ValueError(problem or lost)
-        # Inside the brackets, the mark stays with a value that is one of several arguments.
-        end = 1 if payload[:1] in b"{[" else len(payload.rstrip())
-        return payload[:end] + marks.LOSSY + payload[end:].rstrip() if problem or lost else payload
+        if problem and self._role != "result":
+            raise ValueError(problem)
+        if self._role in ("argument", "result") and any(starmap(_loses_a_key, pairs)):
+            # A receiver with another type may be able to read the key, so the decision is left to it. Inside the
+            # brackets, the mark stays with a value that is one of several arguments.
+            payload = payload[:1] + self._traits.lost_key_mark + payload[1:]
+        return payload.rstrip() + marks.LOSSY if problem else payload
 
     @cached_property
     def _root_field(self) -> Any:
@@ -275,11 +275,15 @@ class _Codec:
 
     def _decode_marked(self, payload: bytes) -> Any:
         traits = self._traits
-        if (names := traits.secrets + traits.ambiguous) and marks.is_lossy(payload):
+        if (names := traits.secrets + traits.unions) and marks.is_lossy(payload):
             raise BadPayload(
-                f"JSON has masked a secret, or lost a key or the member of a union, in {list(names)}: add a "
-                "field_serializer that returns get_secret_value(), use a discriminated union, give keys one type and "
-                "fields one alias, or receive the value as a dict"
+                f"JSON has masked a secret or lost the member of a union in {list(names)}: add a field_serializer "
+                "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
+            )
+        if traits.lost_key_mark and traits.lost_key_mark in payload:
+            raise BadPayload(
+                "pydantic cannot read a key back from its own JSON: give the keys of a dict one type, and let a field "
+                "with an AliasPath or two aliases be read as it is written, for example with populate_by_name=True"
             )
         if (
             self._flat is not None
@@ -347,7 +351,7 @@ class _Codec:
             for container, key, members in marks.typed_positions(root, schema):
                 data, formats = container[key], {member.get("format") for member in members}
                 mark = marks.mark_of(data)
-                if marks.mark_of(key) == marks.UNSET and not traits.ambiguous and _is_default(data, members):
+                if marks.mark_of(key) == marks.UNSET and not traits.unions and _is_default(data, members):
                     del container[key]  # so that validators see what they would see in the sender's process
                 elif mark in (marks.BASE64, marks.UTF8) and formats & raw_formats:
                     has_bytes = True
@@ -438,12 +442,12 @@ def _masked_secret(position: Position) -> str:
 
 
 def _changed_member(position: Position, received: Position) -> str:
-    """Describe a part of a value if it would arrive as another member of its union, as other bytes, or with merged
-    keys.
+    """Describe a part of a value if it would arrive as another member of its union, or as other bytes. Raises
+    ValueError if two keys would merge, because no receiver could read them.
     """
     sent, other, field = position.value, received.value, position.field
     if isinstance(sent, dict) and isinstance(other, dict) and len(other) < len(sent) and len(set(map(type, sent))) > 1:
-        return f"two keys of the dict at {position.path} would become the same string: use keys of one type"
+        raise ValueError(f"two keys of the dict at {position.path} would become the same string: use keys of one type")
     is_same_kind = isinstance(sent, type(other)) or isinstance(sent, list | tuple) and type(other) in (list, tuple)
     if (
         other is not None
@@ -455,17 +459,16 @@ def _changed_member(position: Position, received: Position) -> str:
     return ""
 
 
-def _lost_key(position: Position, received: Position) -> str:
-    """Describe a field that would not be found under its alias, or a dict whose key would change its type. Integer
-    keys may become strings, and so may all keys under `Any`.
+def _loses_a_key(position: Position, received: Position) -> bool:
+    """Whether a field would not be found under its alias, or a key of a dict would change its type. Integer keys may
+    become strings, and so may all keys under `Any`.
     """
     sent, other, field = position.value, received.value, position.field
     if isinstance(sent, dict) and isinstance(other, dict):
-        changed = set() if field.is_custom else set(map(type, sent.keys() - other)) - {int, str}
-        is_lost = bool(changed) or len(other) < len(received.container[received.key])
-    else:
-        is_lost = position.is_field and is_model(position.owner) and not field.read_as and sent != other
-    return f"{position.path} would be read back without a key: use keys of one type, and one alias" if is_lost else ""
+        return len(other) < len(received.container[received.key]) or not (
+            field.is_custom or {int, str}.issuperset(map(type, sent.keys() - other))
+        )
+    return position.is_field and is_model(position.owner) and not field.read_as and bool(sent != other)
 
 
 def _path_of_binary(data: Any, path: str) -> str:

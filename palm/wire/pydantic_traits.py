@@ -10,6 +10,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from palm.wire import marks
+
 _JSON_SCALARS = {"str", "int", "float", "bool", "none"}
 _NOT_SCHEMAS = {"metadata", "default", "serialization", "function", "config", "python_schema", "expected", "members"}
 
@@ -20,22 +22,25 @@ class Traits:
 
     Attributes:
         kinds: The types of all parts of the core schema, such as "bytes", "datetime" and "default".
-        ambiguous: The paths of the parts that may be read back as another value, such as the union `str | date`.
+        unions: The paths of the unions whose members JSON may not tell apart, such as `str | date`.
         secrets: The paths of the fields that pydantic masks.
         has_validators: Whether validation runs functions of the user, which may change a value each time.
         has_aliases: Whether a field is written under another name than it is read.
         has_bytes_option: Whether a model chooses how bytes are written or read.
         may_have_time_keys: Whether it has both a mapping and a time or duration.
+        lost_key_mark: The mark for a value with a key that the type cannot read back, or empty if there can be none.
+            It differs between types that would read such a key differently.
         may_be_unreadable: Whether the type may reject its own JSON, because of a `Json` field or a computed field.
     """
 
     kinds: frozenset[str]
-    ambiguous: tuple[str, ...]
+    unions: tuple[str, ...]
     secrets: tuple[str, ...]
     has_validators: bool
     has_aliases: bool
     has_bytes_option: bool
     may_have_time_keys: bool
+    lost_key_mark: bytes
     may_be_unreadable: bool
 
 
@@ -44,15 +49,25 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
     parts = list(_parts(schema, ""))
     kinds = frozenset(part["type"] for part, _ in parts)
     options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
+    key_readers = [
+        f"{name} {part['type']}"
+        for part, name in parts
+        if _may_lose_a_key(part)
+        or _is_user_validator(part)
+        or any(map(part.get("config", {}).get, ("populate_by_name", "validate_by_name")))
+    ]
     return Traits(
         kinds=kinds | {"any"} if ("extra_fields_behavior", "allow") in options else kinds,
-        ambiguous=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
+        unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
         secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
         has_validators=any(_is_user_validator(part) for part, _ in parts),
         has_aliases=any(part.get("validation_alias") != part.get("serialization_alias") for part, _ in parts),
         has_bytes_option=any(key.endswith("_json_bytes") and value != "utf8" for key, value in options),
         may_have_time_keys=any("keys_schema" in part for part, _ in parts)
         and not kinds.isdisjoint(("datetime", "time", "timedelta")),
+        lost_key_mark=marks.with_checksum(marks.LOSSY, key_readers)
+        if any(_may_lose_a_key(part) for part, _ in parts)
+        else b"",
         may_be_unreadable="json" in kinds
         or ("computed-field" in kinds and ("extra_fields_behavior", "forbid") in options),
     )
@@ -75,14 +90,21 @@ def _parts(schema: Any, name: str) -> Iterator[tuple[Mapping[str, Any], str]]:
 
 
 def _is_ambiguous(part: Mapping[str, Any]) -> bool:
-    if isinstance(alias := part.get("validation_alias"), list):  # an `AliasPath` cannot be written
-        return not any(isinstance(choice, list) and len(choice) == 1 for choice in alias)
-    if part["type"] != "union":  # every key becomes a string, and a TypedDict is written under only one alias
-        return part.get("keys_schema", {}).get("type") in ("union", "nullable") or (
-            part["type"] == "typed-dict-field" and alias != part.get("serialization_alias")
-        )
+    if part["type"] != "union":
+        return False
     choices = [choice[0] if isinstance(choice, tuple) else choice for choice in part["choices"]]
     return part.get("mode") == "left_to_right" or not _JSON_SCALARS.issuperset(choice["type"] for choice in choices)
+
+
+def _may_lose_a_key(part: Mapping[str, Any]) -> bool:
+    """Whether this is a field with only an `AliasPath`, a TypedDict's field with two aliases, or a dict with keys of
+    several types.
+    """
+    if isinstance(alias := part.get("validation_alias"), list):
+        return not any(isinstance(choice, list) and len(choice) == 1 for choice in alias)
+    return part.get("keys_schema", {}).get("type") in ("union", "nullable") or (
+        part["type"] == "typed-dict-field" and alias != part.get("serialization_alias")
+    )
 
 
 def _serializer_name(part: Mapping[str, Any]) -> str:

@@ -524,19 +524,35 @@ def test_model_that_would_be_read_back_differently_is_refused(hint, field, given
             lambda value: client.call("reports.named", {"report": value, "note": b"a"}, returns=bool),
         ):
             assert send(model(**readable))
-            with pytest.raises(palm.MessageFailed, match="lost a key"):
+            with pytest.raises(palm.MessageFailed, match="cannot read a key back"):
                 send(model(**given))
         assert client.call("reports.plain", model(**given), returns=int) == 1
-        with pytest.raises(palm.MessageFailed, match="lost a key"):
+        with pytest.raises(palm.MessageFailed, match="cannot read a key back"):
             client.call("reports.returned", b"", returns=model)
-    with pytest.raises((TypeError, ValueError), match=r"\$.x would be read back without a key"):
-        codec_of(model, role="value").encode(model(**given))
 
 
 def test_model_whose_keys_would_merge_is_not_sent():
     model = pydantic.create_model("Report", x=(dict[int | str, int], ...))
     with pytest.raises((TypeError, ValueError), match=r"two keys of the dict at \$.x"):
         encode_value(model(x={1: 10, "1": 20}))
+    with pytest.raises((TypeError, ValueError), match=r"two keys of the dict at \$.x"):
+        codec_of(model, role="result").encode(model(x={1: 10, "1": 20}))
+
+
+def test_only_a_type_that_would_lose_the_key_refuses_it():
+    class Hook(BaseModel):
+        city: str = Field("", validation_alias=pydantic.AliasPath("address", "city"))
+
+    class ByName(Hook, populate_by_name=True):
+        pass
+
+    class Row(BaseModel):
+        city: str
+        token: pydantic.SecretStr | None = None
+        counts: dict[str | None, int] = {}
+
+    payload = encode_value(Hook(address={"city": "Vigo"}))
+    assert [codec_of(kind).decode(payload).city for kind in (ByName, Row)] == ["Vigo", "Vigo"]
 
 
 def test_models_that_can_be_read_back_are_not_refused():
