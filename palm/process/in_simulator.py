@@ -208,11 +208,8 @@ def _batch_item_result(outcome: Outcome) -> Any:
 
 def _outside_sandbox(action: Callable[[], Any]) -> Any:
     """Call `action` outside the simulator's sandbox, so that it can do real I/O."""
-    previous = sandbox.enter(None)
-    try:
+    with sandbox.entered(None):
         return action()
-    finally:
-        sandbox.enter(previous)
 
 
 def _result(outcome: Outcome) -> Any:

@@ -41,15 +41,13 @@ def _user_payloads(run: CodeRef, seed: int, job: str) -> Iterator[bytes]:
     environment = ImportTimeEnvironment(seed, f"payload/{job}", refuses=True)
 
     def call_sandboxed(step: Callable[[], Any]) -> Any:
-        before = sandbox.enter(environment)
         try:
-            return step()
+            with sandbox.entered(environment):
+                return step()
         except PalmError:
             raise
         except Exception as error:  # user code may raise anything
             raise HarnessError(f"payloads of {job}: {name} raised {describe_error(error, run.file)}") from error
-        finally:
-            sandbox.enter(before)
 
     iterator: Any = call_sandboxed(lambda: iter(function(DrawKey(seed, f"payload/{job}").random(0))))  # type: ignore[call-overload]  # the values are checked below
     count = 0

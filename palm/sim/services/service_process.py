@@ -58,9 +58,5 @@ class ServiceProcess:
         """Run the `with` block as if it were code in the service's simulated process. This context manager can still be
         used after the simulation has ended.
         """
-        with sandbox.installed():
-            previous = sandbox.enter(self._environment)
-            try:
-                yield
-            finally:
-                sandbox.enter(previous)
+        with sandbox.installed(), sandbox.entered(self._environment):
+            yield

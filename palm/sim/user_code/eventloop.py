@@ -283,15 +283,12 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
             sandbox.enter(previous)
 
     def _close_coroutines(self) -> None:
-        previous = sandbox.enter(self._environment)
-        try:
+        with sandbox.entered(self._environment):
             for task in list(self._tasks):
                 try:
                     task.get_coro().close()
                 except BaseException:  # a library's clean-up failed or was aborted, in a process that is dead anyway
                     pass
-        finally:
-            sandbox.enter(previous)
 
     def _forget(self, task: asyncio.Task[Any]) -> None:
         self._tasks.pop(task, None)
