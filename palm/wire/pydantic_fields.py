@@ -83,15 +83,17 @@ def fields_of(kind: Any) -> list[Field]:
         plain = fields(kind) if is_dataclass(kind) else ()
         return [root_field(item.type)._replace(name=item.name, written_as=item.name) for item in plain]
     decorators, described = kind.__pydantic_decorators__, []
+    config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
     for name, info in declared.items():
         validators = _for_field(name, [*decorators.field_validators.values(), *decorators.validators.values()])
         # A model validator that sets an optional field usually computes it, and is meant to do so each time.
         validators += decorators.model_validators.values() if info.is_required() else ()
         serializers = decorators.model_serializers or _for_field(name, decorators.field_serializers.values())
-        serializers = serializers or getattr(kind, "model_config", {}).get("json_encoders")
+        serializers = serializers or config.get("json_encoders")
         field = root_field(info.rebuild_annotation(), validators, has_serializer=bool(serializers))
         alias = info.validation_alias or name
         read_as = [item for item in getattr(alias, "choices", [alias]) if isinstance(item, str)]
+        read_as = read_as or ([name] if config.get("populate_by_name") or config.get("validate_by_name") else [])
         described.append(field._replace(name=name, written_as=info.serialization_alias or name, read_as=read_as))
     return described
 

@@ -7,8 +7,10 @@ with marks, and refuses the rest. pydantic is imported only if a type hint uses 
 
 from __future__ import annotations
 
+import json
 import re
 from base64 import b64encode, urlsafe_b64decode
+from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -39,6 +41,10 @@ MAX_PROBLEMS = 10
 _TIMES = {"datetime", "timedelta"}
 _NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
+_LOST_KEY = (
+    "pydantic cannot read a key back from its own JSON: give the keys of a dict one type, and let a field with an "
+    "AliasPath or two aliases be read as it is written, for example with populate_by_name=True"
+)
 _NANOSECOND_KEY = re.compile(rb'\.[0-9]{7}[^",]{0,30}"\s*:')
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
 """Matches in a payload that has a number whose digits a float may not keep."""
@@ -83,7 +89,7 @@ def pydantic_check(hint: Any, *, strict: bool = True) -> Callable[[Any], Any]:
 
 
 def pydantic_codec(hint: Any, name: str, role: Role) -> ValueCodec:
-    codec = _Codec(hint, role)
+    codec = _Codec(hint, role, has_same_reader=role == "value")
     return ValueCodec(name, codec.decode, codec.encode)
 
 
@@ -98,8 +104,9 @@ class _Codec:
     have unresolved references before then.
     """
 
-    def __init__(self, hint: Any, role: Role) -> None:
-        self._hint, self._role = hint, role
+    def __init__(self, hint: Any, role: Role, *, has_same_reader: bool = False) -> None:
+        """`has_same_reader` says that values are read back with this hint, as the state of a reduce function is."""
+        self._hint, self._role, self._has_same_reader = hint, role, has_same_reader
         self._adapter = _adapter(hint)
         self._marks_validated = role in ("argument", "result")  # a stored value must stay readable
 
@@ -141,6 +148,9 @@ class _Codec:
         traits, raw = self._traits, self._to_json(value)
         if self._has_floats and raw.find(b"null") >= 0 and not self._has_only_finite_fields(value):
             check_finite(self._nan_serializer.to_python(value, mode="json", by_alias=True, warnings=False))
+        if traits.may_repeat_keys:
+            # A computed field is left out, because it may replace the extra that it became on an earlier arrival.
+            _check_keys((self._to_json(value, round_trip=True) if "computed-field" in traits.kinds else raw).decode())
         if traits.may_be_unreadable and self._read(raw) is None:
             # Without computed fields, and with `Json` fields as text. If neither form is readable, a receiver with
             # this hint gives the reason, and one in another language may accept the first.
@@ -233,7 +243,9 @@ class _Codec:
         problem = problem or next(filter(None, starmap(_changed_member, pairs)), "")
         if problem and self._role != "result":
             raise ValueError(problem)
-        if self._role in ("argument", "result") and any(starmap(_loses_a_key, pairs)):
+        if (self._marks_validated or self._has_same_reader) and any(starmap(_loses_a_key, pairs)):
+            if self._has_same_reader:
+                raise ValueError(_LOST_KEY)
             # A receiver with another type may be able to read the key, so the decision is left to it. Inside the
             # brackets, the mark stays with a value that is one of several arguments.
             payload = payload[:1] + self._traits.lost_key_mark + payload[1:]
@@ -281,10 +293,7 @@ class _Codec:
                 "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
             )
         if traits.lost_key_mark and traits.lost_key_mark in payload:
-            raise BadPayload(
-                "pydantic cannot read a key back from its own JSON: give the keys of a dict one type, and let a field "
-                "with an AliasPath or two aliases be read as it is written, for example with populate_by_name=True"
-            )
+            raise BadPayload(_LOST_KEY)
         if (
             self._flat is not None
             and is_flat(payload)
@@ -432,6 +441,19 @@ def _has_lost_times(position: Position) -> bool:
     )
 
 
+def _refuse_repeated_key(items: list[tuple[str, Any]]) -> None:
+    if len(dict(items)) < len(items):
+        [(key, _)] = Counter(key for key, _ in items).most_common(1)
+        raise ValueError(
+            f"two keys would become the same string, {key!r:.80}: use keys of one type in a dict, and do not give an "
+            "extra the name of a field"
+        )
+
+
+_check_keys = json.JSONDecoder(object_pairs_hook=_refuse_repeated_key, parse_float=len, parse_int=len).decode
+"""Raises ValueError if an object in a JSON text has a key twice. `len` is cheaper than converting the numbers."""
+
+
 def _masked_secret(position: Position) -> str:
     if not hasattr(position.value, "get_secret_value") or position.container[position.key] != "**********":
         return ""
@@ -442,12 +464,8 @@ def _masked_secret(position: Position) -> str:
 
 
 def _changed_member(position: Position, received: Position) -> str:
-    """Describe a part of a value if it would arrive as another member of its union, or as other bytes. Raises
-    ValueError if two keys would merge, because no receiver could read them.
-    """
+    """Describe a part of a value if it would arrive as another member of its union, or as other bytes."""
     sent, other, field = position.value, received.value, position.field
-    if isinstance(sent, dict) and isinstance(other, dict) and len(other) < len(sent) and len(set(map(type, sent))) > 1:
-        raise ValueError(f"two keys of the dict at {position.path} would become the same string: use keys of one type")
     is_same_kind = isinstance(sent, type(other)) or isinstance(sent, list | tuple) and type(other) in (list, tuple)
     if (
         other is not None

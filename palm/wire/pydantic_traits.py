@@ -28,6 +28,7 @@ class Traits:
         has_aliases: Whether a field is written under another name than it is read.
         has_bytes_option: Whether a model chooses how bytes are written or read.
         may_have_time_keys: Whether it has both a mapping and a time or duration.
+        may_repeat_keys: Whether pydantic may write a key twice in one object, as it does for `1` and `"1"`.
         lost_key_mark: The mark for a value with a key that the type cannot read back, or empty if there can be none.
             It differs between types that would read such a key differently.
         may_be_unreadable: Whether the type may reject its own JSON, because of a `Json` field or a computed field.
@@ -40,6 +41,7 @@ class Traits:
     has_aliases: bool
     has_bytes_option: bool
     may_have_time_keys: bool
+    may_repeat_keys: bool
     lost_key_mark: bytes
     may_be_unreadable: bool
 
@@ -47,8 +49,9 @@ class Traits:
 def traits_of(schema: Mapping[str, Any]) -> Traits:
     """Return the traits of a pydantic core schema."""
     parts = list(_parts(schema, ""))
-    kinds = frozenset(part["type"] for part, _ in parts)
     options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
+    extras = ["any"] if ("extra_fields_behavior", "allow") in options else []
+    kinds = frozenset([*extras, *(part["type"] for part, _ in parts)])
     key_readers = [
         f"{name} {part['type']}"
         for part, name in parts
@@ -57,7 +60,7 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
         or any(map(part.get("config", {}).get, ("populate_by_name", "validate_by_name")))
     ]
     return Traits(
-        kinds=kinds | {"any"} if ("extra_fields_behavior", "allow") in options else kinds,
+        kinds=kinds,
         unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
         secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
         has_validators=any(_is_user_validator(part) for part, _ in parts),
@@ -65,6 +68,8 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
         has_bytes_option=any(key.endswith("_json_bytes") and value != "utf8" for key, value in options),
         may_have_time_keys=any("keys_schema" in part for part, _ in parts)
         and not kinds.isdisjoint(("datetime", "time", "timedelta")),
+        may_repeat_keys="any" in kinds
+        or any(part["keys_schema"]["type"] not in ("str", "int") for part, _ in parts if "keys_schema" in part),
         lost_key_mark=marks.with_checksum(marks.LOSSY, key_readers)
         if any(_may_lose_a_key(part) for part, _ in parts)
         else b"",

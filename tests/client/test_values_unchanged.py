@@ -531,12 +531,71 @@ def test_model_that_would_be_read_back_differently_is_refused(hint, field, given
             client.call("reports.returned", b"", returns=model)
 
 
-def test_model_whose_keys_would_merge_is_not_sent():
-    model = pydantic.create_model("Report", x=(dict[int | str, int], ...))
-    with pytest.raises((TypeError, ValueError), match=r"two keys of the dict at \$.x"):
-        encode_value(model(x={1: 10, "1": 20}))
-    with pytest.raises((TypeError, ValueError), match=r"two keys of the dict at \$.x"):
-        codec_of(model, role="result").encode(model(x={1: 10, "1": 20}))
+@pytest.mark.parametrize(
+    ("hint", "given", "key"),
+    [
+        (dict[int | str, int], {1: 10, "1": 20}, "1"),
+        (dict, {1: 10, "1": 10}, "1"),
+        (dict[Any, int], {True: 10, "true": 20}, "true"),
+        (dict[str, Any], {"days": [{date(2026, 1, 1): 10, "2026-01-01": 20}]}, "2026-01-01"),
+        (Any, {("a", "b"): 10, ("a,b",): 20}, "a,b"),
+        (dict[tuple[str, str], int], {("a", "b,c"): 10, ("a,b", "c"): 20}, "a,b,c"),
+    ],
+)
+@pytest.mark.parametrize("role", ["argument", "result", "value"])
+def test_model_whose_keys_would_merge_is_not_sent(role, hint, given, key):
+    model = pydantic.create_model("Report", x=(hint, ...))
+    for encode in (encode_value, codec_of(model, role=role).encode):
+        with pytest.raises((TypeError, ValueError), match=f"two keys would become the same string, '{key}'"):
+            encode(model(x=given))
+
+
+def test_extra_does_not_overwrite_a_field():
+    class User(BaseModel, extra="allow"):
+        user_id: int = Field(serialization_alias="userId")
+
+    assert codec_of(User).decode(encode_value(User(user_id=1, other=2))) == User(user_id=1, other=2)
+    with pytest.raises((TypeError, ValueError), match="'userId'.*an extra"):
+        encode_value(User(user_id=1, userId=2))
+
+
+def test_model_with_extras_and_a_computed_field_can_be_passed_on():
+    class Line(BaseModel, extra="allow"):
+        count: int
+
+        @pydantic.computed_field
+        def double(self) -> int:
+            return 2 * self.count
+
+    received = codec_of(Line).decode(encode_value(Line(count=1)))
+    received.count = 2
+    assert json.loads(encode_value(received)) == {"count": 2, "double": 4}
+
+
+@pytest.mark.parametrize("option", ["populate_by_name", "validate_by_name"])
+def test_field_with_an_alias_path_and_a_generated_alias_is_read_by_name(option):
+    class Hook(BaseModel, alias_generator=str.upper, **{option: True}):
+        city: str = Field("", validation_alias=pydantic.AliasPath("address", "city"))
+
+    assert codec_of(Hook).decode(encode_value(Hook(address={"city": "Vigo"}))).city == "Vigo"
+
+
+def test_reduce_function_cannot_return_a_state_that_it_would_read_back_differently():
+    class Counts(BaseModel):
+        by_city: dict[str | None, int]
+
+    class Census(palm.ReduceServer):
+        def merge(self, left: Counts, right: Counts) -> Counts:
+            cities = [*left.by_city.items(), *right.by_city.items()]
+            return Counts(by_city={city or None: count for city, count in cities})
+
+    def counts_of(client, *cities):
+        return list(client.map([Counts(by_city={city: 1}) for city in cities], "census.merge", returns=Counts))
+
+    with simulate(Census, name="census") as sim:
+        assert counts_of(sim.client(), "Vigo", "Lugo") == [Counts(by_city={"Vigo": 1, "Lugo": 1})]
+        with pytest.raises(palm.PalmError, match="cannot read a key back"):
+            counts_of(sim.client(), "Vigo", "")
 
 
 def test_only_a_type_that_would_lose_the_key_refuses_it():
