@@ -73,6 +73,13 @@ class Proxies:
         self._watch_proxies += watch_proxies
         return _via_proxies(settings, request_proxies), _via_proxies(settings, watch_proxies)
 
+    async def aclose(self) -> None:
+        for peer in {peer for peer, _ in self._to_peers}:
+            self.close_peer(peer)
+        for proxy in (*self._request_proxies, *self._watch_proxies):
+            await proxy.aclose()
+        await self._closing.wait()
+
     # -- faults -------------------------------------------------------------------------------------------------------
 
     def reset(self, link: Ends) -> ActionResult:
