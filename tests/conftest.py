@@ -22,7 +22,6 @@ from types import FunctionType, ModuleType
 
 import pytest
 from hypothesis import Phase, settings
-from hypothesis.internal.conjecture import providers
 
 from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
@@ -51,7 +50,8 @@ def pytest_sessionstart() -> None:
         signal.signal(signal.SIGHUP, lambda number, frame: None)  # unlike SIG_IGN, a handler is not inherited by exec
     # Hypothesis draws some values from the constants of the project's imported modules, and has no setting for that.
     # The examples would depend on which tests a worker has run before.
-    if settings.default.derandomize:
+    providers = sys.modules.get("hypothesis.internal.conjecture.providers")  # the oldest supported version has none
+    if providers and settings.default.derandomize:
         providers.is_local_module_file = lambda path: False
 
 

@@ -520,6 +520,5 @@ def _teach_typed_dict(kind: Any) -> None:
 def _belongs_to_pydantic(item: Any) -> bool:
     if isinstance(item, type):
         names = ("__pydantic_core_schema__", "__get_pydantic_core_schema__")
-        is_own = item.__module__ == "datetime" or is_typed_dict(item)  # the simulator and this module add their hooks
-        return not is_own and any(hasattr(item, name) for name in names)
+        return not is_typed_dict(item) and any(hasattr(item, name) for name in names)  # see `_teach_typed_dict`
     return type(item).__module__.partition(".")[0] in _LIBRARIES

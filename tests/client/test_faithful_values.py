@@ -153,6 +153,6 @@ def test_dataclass_defaults_are_in_results() -> None:
 
 @pytest.mark.parametrize("fold", [0, 1])
 def test_time_in_the_repeated_hour_keeps_its_offset(fold: int) -> None:
-    reading = pydantic.create_model("Reading", at=datetime)
+    reading = pydantic.create_model("Reading", at=(datetime, ...))
     at = datetime(2025, 10, 26, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin"))
     assert codec_of(reading).decode(encode_value(reading(at=at))).at.timestamp() == at.timestamp()

@@ -179,7 +179,7 @@ def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
         "from palm.wire.payloads import codec_of\n"
         "def simulated():\n    with sandbox.installed():\n        real()\n"
         "def real():\n"
-        "    model = pydantic.create_model('Bill', day=datetime.date, at=(datetime.datetime | None, None))\n"
+        "    model = pydantic.create_model('Bill', day=(datetime.date, ...), at=(datetime.datetime | None, None))\n"
         "    codec = codec_of(model)\n"
         '    payload = b\'{"day":"2026-12-31","at":null}\'\n'
         "    assert codec.encode(codec.decode(payload)) == payload\n"

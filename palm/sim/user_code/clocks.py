@@ -8,6 +8,7 @@ import copyreg
 import datetime as datetime_module
 import os
 import time
+from collections.abc import Callable
 from datetime import date as _RealDate
 from datetime import datetime as _RealDatetime
 from functools import partial
@@ -131,6 +132,18 @@ REAL_CLASSES: dict[type, type] = {Datetime: _RealDatetime, Date: _RealDate}
 
 for _replacement, _real in REAL_CLASSES.items():
     _replacement.__module__, _replacement.__qualname__ = _real.__module__, _real.__qualname__
+
+
+def with_current_date_class(match_type: Callable[..., object]) -> Callable[..., object]:
+    """Wrap the method in which pydantic before 2.14 tests `kind is datetime.date`, so that it also knows a type hint
+    that was evaluated before the class was replaced.
+    """
+
+    def match(self: object, kind: Any, *others: object) -> object:
+        is_real = kind is _RealDate or kind is _RealDatetime
+        return match_type(self, getattr(datetime_module, kind.__name__) if is_real else kind, *others)
+
+    return match
 
 
 def _reduce(moment: datetime_module.date) -> tuple[Any, ...]:
