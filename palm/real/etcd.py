@@ -101,11 +101,6 @@ class RealEtcd:
         """
         self._close = close
 
-    @property
-    def is_up(self) -> bool:
-        """Whether at least one member is running."""
-        return any(member.is_up for member in self._members)
-
     def start_all(self) -> None:
         """Start all stopped etcd members, without waiting until they are ready. Members that were stopped with `crash`
         stay down.

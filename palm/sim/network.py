@@ -404,20 +404,6 @@ class Network:
         for transmit in held:
             transmit()
 
-    def cut(self, src: str, dst: str, *, both: bool = True, name: str = "") -> Rule:
-        """Partition two hosts by dropping all frames between them, by default in both directions."""
-        return self.add_rule(Ends(src, dst, both), Cut(), name)
-
-    def heal(self) -> None:
-        """Remove all fault rules."""
-        for rule in list(self._rules.values()):
-            self.remove_rule(rule)
-
-    @property
-    def rules(self) -> tuple[Rule, ...]:
-        """The rules of the network faults that are currently active, oldest first."""
-        return tuple(self._rules.values())
-
     def is_connected(self, src: str, dst: str) -> bool:
         """Return whether traffic can flow both ways between two hosts. Heartbeats and handshakes need both directions
         to work.

@@ -129,7 +129,7 @@ def test_end_of_an_outage_does_not_revive_a_crashed_registry(tmp_path: Path) -> 
     try:
         for action in (etcd.start_all, etcd.crash_all, etcd.start_all, etcd.restart_all, etcd.kill_all, etcd.start_all):
             action()
-            seen.append(etcd.is_up)
+            seen.append(any(member.is_up for member in etcd._members))
     finally:
         etcd.close()
     assert seen == [True, False, False, True, False, True]

@@ -27,6 +27,7 @@ from palm.wire.etcd import (
 )
 from palm.wire.record import encode_instance, instance_key, instances_prefix, kind_key
 from palm.wire.secure_record import encode_state, secure_key
+from tests.support.partitions import heal, partition
 from tests.support.planted import planted
 
 S = NANOSECONDS
@@ -412,9 +413,9 @@ def test_mass_reregistration_is_spread_by_jitter() -> None:
         scene.do(registration.start())
         registrations.append(registration)
     scene.run(3)
-    scene.world.network.cut("*", "registry")
+    partition(scene.world.network, "*", "registry")
     scene.run(20)
-    scene.world.network.heal()
+    heal(scene.world.network)
     back_at: list[float] = []
     began = scene.kernel.now
     while len(back_at) < 40 and scene.kernel.now < began + 20 * S:

@@ -18,6 +18,7 @@ from palm.sim.network import Ends, Link
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key
+from tests.support.partitions import partition
 
 S = NANOSECONDS
 
@@ -92,7 +93,7 @@ def test_rule_03_differences_including_deletes_are_delivered_after_compaction() 
     scene.put(1)
     scene.put(2)
     scene.follow()
-    cut = scene.world.network.cut("near", "registry")
+    cut = partition(scene.world.network, "near", "registry")
     scene.run(3)
     scene.delete(1)
     scene.put(3)
@@ -212,7 +213,7 @@ def test_rule_09_validity_counts_from_when_the_last_successful_renewal_was_sent(
     scene = Scene()
     registration = register(scene)
     scene.run(10)
-    scene.world.network.cut("near", "registry")
+    partition(scene.world.network, "near", "registry")
     valid_until = registration.valid_until
     while records(scene):
         scene.run(0.05)
@@ -236,7 +237,7 @@ def test_rule_09_lost_lease_causes_one_new_registration_with_jitter() -> None:
     for seed in range(8):
         scene = Scene(seed)
         registration = register(scene)
-        cut = scene.world.network.cut("near", "registry")
+        cut = partition(scene.world.network, "near", "registry")
         scene.run(60)
         assert records(scene) == 0
         scene.world.network.remove_rule(cut)

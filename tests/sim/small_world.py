@@ -20,6 +20,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Link, Lose, Twice
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
+from tests.support.partitions import heal, partition
 
 S = NANOSECONDS
 
@@ -90,11 +91,11 @@ def run(seed: int) -> str:
     kernel, network = world.kernel, world.network
     kernel.call_at(1 * S, lambda: network.add_rule(Ends("client-1", "*", both=True), Lose(0.2), "lose"))
     kernel.call_at(1 * S, lambda: network.add_rule(Ends("*", "server-2"), Twice(0.2), "twice"))
-    kernel.call_at(2 * S, lambda: network.cut("client-2", "server-1", name="cut"))
+    kernel.call_at(2 * S, lambda: partition(network, "client-2", "server-1", name="cut"))
     kernel.call_at(2 * S, servers[0].freeze)
     kernel.call_at(3 * S, servers[0].thaw)
     kernel.call_at(3 * S, clients[3].crash)
-    kernel.call_at(4 * S, network.heal)
+    kernel.call_at(4 * S, lambda: heal(network))
     kernel.call_at(5 * S, world.registry.down)
     kernel.call_at(6 * S, world.registry.up)
     with sandbox.installed([sys.modules[__name__]]):

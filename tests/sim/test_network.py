@@ -10,6 +10,7 @@ from palm.errors import BadRequest
 from palm.sim.draws import Fixed, LogNormal, Uniform
 from palm.sim.kernel import Kernel
 from palm.sim.network import Action, Cut, Ends, Hold, Link, Lose, Network, Pipe, Shuffle, Slow, Throttle, Twice
+from tests.support.partitions import heal, partition
 
 
 class Wire:
@@ -55,7 +56,7 @@ def test_losing_a_frame_does_not_affect_other_frames() -> None:
     whole, holed = Wire(delay), Wire(delay)
     whole.send(100, gap=10_000)
     for item in range(100):
-        rule = holed.network.cut("a", "b") if item == 50 else None
+        rule = partition(holed.network, "a", "b") if item == 50 else None
         holed.pipe.send(item, (b"x",))
         if rule is not None:
             holed.network.remove_rule(rule)
@@ -112,7 +113,7 @@ def test_cut_drops_only_frames_sent_while_it_is_active() -> None:
     """A frame that is already in transit still arrives."""
     wire = Wire()
     wire.send(1)
-    rule = wire.network.cut("a", "b")
+    rule = partition(wire.network, "a", "b")
     assert wire.pipe.send(1, (b"",)) is False
     wire.network.remove_rule(rule)
     assert wire.pipe.send(2, (b"",)) is True
@@ -125,7 +126,7 @@ def test_one_way_cut_leaves_the_other_direction_open() -> None:
     wire = Wire()
     back: list[int] = []
     pipe: Pipe[int] = wire.network.pipe(("b", "b"), ("a", "a"), "back", back.extend)
-    wire.network.cut("a", "b", both=False)
+    partition(wire.network, "a", "b", both=False)
     wire.send(1)
     pipe.send(1, (b"",))
     wire.kernel.run()
@@ -210,22 +211,25 @@ def test_closed_pipe_delivers_nothing() -> None:
 
 def test_heal_lifts_all_rules() -> None:
     wire = Wire()
-    wire.network.cut("a", "*")
+    partition(wire.network, "a", "*")
     wire.network.add_rule(Ends("*", "b"), Hold())
-    wire.network.heal()
+    heal(wire.network)
     wire.send(1)
     wire.kernel.run()
-    assert wire.items == [0] and wire.network.rules == ()
+    assert wire.items == [0] and wire.network.rules_between("a", "b") == ()
 
 
 @pytest.mark.parametrize(
     ("make", "error_text"),
     [
-        (lambda network: network.cut("a", "bb"), r"no host is named 'bb'"),
-        (lambda network: network.cut("zone:rigth", "a"), r"no host is in zone:rigth \(did you mean 'right'"),
+        (lambda network: partition(network, "a", "bb"), r"no host is named 'bb'"),
+        (lambda network: partition(network, "zone:rigth", "a"), r"no host is in zone:rigth \(did you mean 'right'"),
         (lambda network: network.link(Ends("x", "y"), Link()), "no host is named 'x'"),
         (lambda network: network.add_host("a", "right"), "is in zone 'left', not in 'right'"),
-        (lambda network: (network.cut("a", "b", name="n"), network.cut("a", "c", name="n")), "is already active"),
+        (
+            lambda network: (partition(network, "a", "b", name="n"), partition(network, "a", "c", name="n")),
+            "is already active",
+        ),
         (lambda network: Link(loss=1.5), "loss must be a probability from 0 to 1, not 1.5"),
         (lambda network: Link(rate=0), "rate must be greater than 0"),
         (lambda network: Link(burst=0), "burst must be at least 1"),

@@ -12,6 +12,7 @@ from palm.ports.registry import Compare, Put, Revision, WatchEvent
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Lose
 from palm.sim.world import World
+from tests.support.partitions import heal, partition
 
 S = NANOSECONDS
 
@@ -94,11 +95,11 @@ def test_cut_causes_a_timeout_for_connected_clients(ends: tuple[str, str]) -> No
     """The client cannot tell what happened, so it gets `RegistryTimeout` at the deadline. Other clients continue."""
     harness = Harness()
     harness.do(harness.near.registry.put("/k", b"1"))
-    rule = harness.network.cut(*ends)
+    rule = partition(harness.network, *ends)
     error, seconds = harness.error(harness.near.registry.put("/k", b"2"))
     assert type(error) is RegistryTimeout and 4.9 < seconds < 5.1 and rule.hits >= 1
     harness.do(harness.far.registry.put("/k", b"3"))
-    harness.network.heal()
+    heal(harness.network)
     harness.do(harness.near.registry.put("/k", b"4"))
 
 
@@ -106,14 +107,14 @@ def test_lost_response_repeats_a_put_and_makes_a_transaction_indefinite() -> Non
     """Only the return path is cut. The put gets two revisions, and the transaction is applied once."""
     harness = Harness()
     harness.do(harness.near.registry.get("/k"))
-    rule = harness.network.cut("registry", "near", both=False)
+    rule = partition(harness.network, "registry", "near", both=False)
     harness.at(1.0, lambda: harness.network.remove_rule(rule))
     harness.do(harness.near.registry.put("/k", b"twice"))
     (record,) = harness.do(harness.near.registry.get("/k")).records
     assert record.version == 2
-    harness.network.cut("registry", "near", both=False)
+    partition(harness.network, "registry", "near", both=False)
     error, _ = harness.error(harness.near.registry.transact([], [Put(key="/t", value=b"once")]))
-    harness.network.heal()
+    heal(harness.network)
     assert type(error) is Indefinite
     assert [record.version for record in harness.do(harness.near.registry.get("/t")).records] == [1]
 
@@ -174,7 +175,7 @@ def test_renewal_times_out_after_a_quarter_of_the_ttl() -> None:
     """This leaves time for another attempt before the lease expires."""
     harness = Harness()
     lease = harness.do(harness.near.registry.grant(8))
-    harness.network.cut("near", "registry")
+    partition(harness.network, "near", "registry")
     error, seconds = harness.error(harness.near.registry.keep_alive(lease.id))
     assert type(error) is RegistryTimeout and 1.9 < seconds < 2.1
 
@@ -197,8 +198,8 @@ def test_watch_delivers_each_revision_once_under_faults(fault: str, outage_s: fl
     harness = Harness()
     seen = harness.watch()
     begin: dict[str, Callable[[], Any]] = {
-        "cut": lambda: harness.network.cut("far", "registry"),
-        "one way": lambda: harness.network.cut("registry", "far", both=False),
+        "cut": lambda: partition(harness.network, "far", "registry"),
+        "one way": lambda: partition(harness.network, "registry", "far", both=False),
         "down": harness.server.down,
         "quorum": harness.server.lose_quorum,
         "drop": harness.server.drop_watches,
@@ -216,7 +217,7 @@ def test_watch_delivers_each_revision_once_under_faults(fault: str, outage_s: fl
             await harness.near.sleep(S // 10)
 
     harness.at(2.0, begin[fault])
-    harness.at(2.0 + outage_s, end.get(fault, harness.network.heal))
+    harness.at(2.0 + outage_s, end.get(fault, lambda: heal(harness.network)))
     harness.do(write())
     harness.run(max(0.0, outage_s + 2 - harness.kernel.now / S) + 5.0)
     delivered = [revision for _, revision, _ in seen]
@@ -257,7 +258,7 @@ def test_watch_cut_off_during_a_compaction_raises_compacted() -> None:
     harness.do(harness.near.registry.put("/k", b"0"))
     harness.far.spawn(follow(), "follow")
     harness.run(1.0)
-    rule = harness.network.cut("far", "registry")
+    rule = partition(harness.network, "far", "registry")
     for number in range(10):
         harness.do(harness.near.registry.put("/k", b"%d" % number))
     harness.server.compact()
@@ -283,7 +284,7 @@ def test_dead_clients_leave_no_streams() -> None:
     """The server ends a client's watches whether it crashed or closed, and whether or not the link is cut."""
     harness = Harness()
     harness.watch()
-    harness.network.cut("far", "registry")
+    partition(harness.network, "far", "registry")
     harness.far.crash()
 
     async def look_and_close() -> None:

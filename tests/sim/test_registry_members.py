@@ -14,6 +14,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Cut, Ends, Lose
 from palm.sim.registry.members import LEADER_LOSS_DETECTION_NS, STREAMS_END_NS
 from palm.sim.world import World
+from tests.support.partitions import heal, partition
 from tests.support.planted import planted
 
 S = NANOSECONDS
@@ -111,19 +112,19 @@ def test_partitioned_member_eventually_reports_no_leader() -> None:
     harness = Harness()
     leader = harness.leader
     host = harness.client(leader)
-    rule = harness.network.cut(harness.members.machines[leader], "registry")
+    rule = partition(harness.network, harness.members.machines[leader], "registry")
     assert harness.members.leader is None and harness.members.is_unaware(leader)
     harness.run(2.1)
     assert harness.leader != leader and not harness.members.is_unaware(leader) and not harness.members.serves(leader)
     began = harness.kernel.now
     harness.do(host.registry.put("/k", b""))
     assert (harness.kernel.now - began) / S < 0.5 and rule.hits >= 1
-    harness.network.heal()
+    heal(harness.network)
     assert harness.members.serves(leader)
 
 
 def _cut_off(harness: Harness, member: int) -> None:
-    harness.network.cut(harness.members.machines[member], "registry")
+    partition(harness.network, harness.members.machines[member], "registry")
 
 
 def _frozen(harness: Harness, member: int) -> None:
@@ -193,13 +194,13 @@ def test_link_rules_can_target_one_member() -> None:
     harness = Harness()
     host = harness.client(1)
     machines = harness.members.machines
-    harness.network.cut(host.machine, machines[1])
+    partition(harness.network, host.machine, machines[1])
     assert [harness.network.is_connected(host.machine, machine) for machine in machines] == [True, False, True]
-    harness.network.heal()
-    harness.network.cut("*", "registry")
+    heal(harness.network)
+    partition(harness.network, "*", "registry")
     assert not any(harness.network.is_connected(host.machine, machine) for machine in machines)
     assert harness.network.is_connected(machines[0], machines[1]) and harness.members.leader is not None
-    harness.network.heal()
+    heal(harness.network)
     harness.network.add_rule(Ends("*", machines[2], True), Lose(1.0))
     assert harness.network.is_connected(machines[0], machines[2])
 

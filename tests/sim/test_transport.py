@@ -12,6 +12,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Hold, Link
 from palm.sim.transport import TransportSettings
 from palm.sim.world import World
+from tests.support.partitions import heal, partition
 
 MS = NANOSECONDS // 1000
 
@@ -54,7 +55,7 @@ class Pair:
 def test_short_cut_loses_frames_and_keeps_the_link() -> None:
     """The cut is shorter than the heartbeat timeout, so the next frame arrives at once."""
     pair = Pair()
-    rule = pair.network.cut("client", "server")
+    rule = partition(pair.network, "client", "server")
     pair.ask(b"lost")
     pair.run(1.4)
     pair.network.remove_rule(rule)
@@ -72,7 +73,7 @@ def test_long_cut_in_either_direction_breaks_the_link(ends: tuple[str, str], bot
     pair = Pair()
     pair.ask(b"hello")
     pair.run(0.01)
-    rule = pair.network.cut(*ends, both=both)
+    rule = partition(pair.network, *ends, both=both)
     pair.run(2.0)
     start = pair.kernel.now
     pair.ask(b"held")
@@ -87,11 +88,11 @@ def test_long_cut_in_either_direction_breaks_the_link(ends: tuple[str, str], bot
 def test_link_reconnects_within_one_retry_of_the_heal() -> None:
     """Held frames arrive in order after 100 ms and a round trip."""
     pair = Pair()
-    pair.network.cut("client", "server")
+    partition(pair.network, "client", "server")
     pair.run(3.0)
     for text in (b"1", b"2", b"3"):
         pair.ask(text)
-    pair.network.heal()
+    heal(pair.network)
     pair.run(0.104)
     assert pair.got("server") == [b"1", b"2", b"3"] and not pair.back("client", "unreachable")
 
