@@ -367,33 +367,6 @@ class Kernel:
         """
         return bool(predicate()) or self._advance(limit_ns, predicate)
 
-    def complete(self, coroutine: Coroutine[Any, Any, T], limit_ns: int = FOREVER) -> T:
-        """Run the simulation until `coroutine` finishes, and return its result or raise its exception.
-
-        Raises:
-            HarnessError: The coroutine is still waiting when no events are left or the time `limit_ns` is reached.
-        """
-        ended: Future[T] = Future()
-
-        async def follow() -> None:
-            try:
-                ended.set(await coroutine)
-            except Exception as error:  # re-raised to the caller below
-                ended.fail(error)
-
-        task = self.spawn(follow(), "complete")
-        if not self.run_until(lambda: task.done, limit_ns):
-            task.kill()
-            raise HarnessError(
-                f"at {self.now} ns: the coroutine is still waiting, but no events are left or the time limit is reached"
-            )
-        return ended.value()
-
-    @property
-    def idle(self) -> bool:
-        """Whether no events are scheduled."""
-        return len(self._queue) <= self._cancelled
-
     def _advance(self, until: int, predicate: Callable[[], bool] | None) -> bool:
         if self._broken is not None:
             raise self._broken

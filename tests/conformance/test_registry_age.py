@@ -14,6 +14,7 @@ from palm.runtime.store_io import YOUNG_REGISTRY_MS
 from palm.sim.world import World
 from tests.support.aio import in_loop
 from tests.support.etcd import FLAVOURS, Flavour, etcd
+from tests.support.kernels import run_to_end
 
 pytestmark = pytest.mark.conformance
 
@@ -62,5 +63,5 @@ def test_simulated_etcd_lease_id_reveals_start_time() -> None:
             await host.sleep(2_000_000_000)
             world.registry.up()
 
-    world.kernel.complete(check_lease(), limit_ns=60_000_000_000)
+    run_to_end(world.kernel, check_lease(), limit_ns=60_000_000_000)
     assert ages[0] > YOUNG_REGISTRY_MS > 2_000 > ages[1]

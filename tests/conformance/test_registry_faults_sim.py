@@ -18,6 +18,7 @@ from tests.conformance.ports.registry_members import (
     check_client_leaves_a_dead_member_and_reuses_it_later,
 )
 from tests.conformance.ports.registry_users import USER_CHECKS, UserCheck
+from tests.support.kernels import run_to_end
 from tests.support.planted import planted
 
 pytestmark = pytest.mark.conformance
@@ -97,7 +98,7 @@ def test_simulated_registry_passes_member_failure_checks(check: MemberCheck, see
     async def run() -> None:
         await check(world)
 
-    world.world.kernel.complete(run(), limit_ns=LIMIT_NS)
+    run_to_end(world.world.kernel, run(), limit_ns=LIMIT_NS)
 
 
 def test_member_check_detects_a_client_without_failover() -> None:
@@ -108,7 +109,7 @@ def test_member_check_detects_a_client_without_failover() -> None:
             await check_client_leaves_a_dead_member_and_reuses_it_later(world)
 
     with planted("stays-at-a-dead-member"):
-        world.world.kernel.complete(run(), limit_ns=LIMIT_NS)
+        run_to_end(world.world.kernel, run(), limit_ns=LIMIT_NS)
 
 
 @pytest.mark.parametrize("check", USER_CHECKS, ids=lambda check: check.__name__.removeprefix("check_"))
@@ -118,4 +119,4 @@ def test_simulated_registry_passes_authentication_checks(check: UserCheck) -> No
     async def run() -> None:
         await check(world)
 
-    world.world.kernel.complete(run(), limit_ns=LIMIT_NS)
+    run_to_end(world.world.kernel, run(), limit_ns=LIMIT_NS)

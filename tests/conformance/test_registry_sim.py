@@ -10,6 +10,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Link
 from palm.sim.world import World
 from tests.conformance.ports.registry import CHECKS, Check
+from tests.support.kernels import run_to_end
 
 
 class SimWorld:
@@ -37,4 +38,4 @@ def test_simulated_registry_conforms_to_the_port(check: Check) -> None:
     async def run() -> None:
         await check(world)
 
-    world.world.kernel.complete(run(), limit_ns=600 * NANOSECONDS)
+    run_to_end(world.world.kernel, run(), limit_ns=600 * NANOSECONDS)

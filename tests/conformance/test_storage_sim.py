@@ -10,6 +10,7 @@ from palm.sim.kernel import NANOSECONDS, Future
 from palm.sim.storage import Disk, SimStorage
 from palm.sim.world import World
 from tests.conformance.ports.storage import CHECKS, Check
+from tests.support.kernels import run_to_end
 
 
 class SimDisk:
@@ -49,4 +50,4 @@ def test_simulated_disk_conforms_to_the_port(check: Check) -> None:
     async def run() -> None:
         await check(disk)
 
-    disk.world.kernel.complete(run(), limit_ns=600 * NANOSECONDS)
+    run_to_end(disk.world.kernel, run(), limit_ns=600 * NANOSECONDS)

@@ -13,6 +13,7 @@ from palm.sim.world import World
 from tests.conformance.ports.transport import CHECKS, Check, Inbox, Member
 from tests.conformance.ports.transport_guards import CHECKS as GUARD_CHECKS
 from tests.conformance.ports.transport_guards import GuardCheck
+from tests.support.kernels import run_to_end
 
 MIN_POLL_INTERVAL_NS, MAX_POLL_INTERVAL_NS = 200_000, 2_000_000
 
@@ -88,7 +89,7 @@ def test_simulated_transport_conforms_to_the_port(check: Check, seed: int) -> No
     async def run() -> None:
         await check(world)
 
-    world.world.kernel.complete(run())
+    run_to_end(world.world.kernel, run())
 
 
 @pytest.mark.conformance
@@ -101,7 +102,7 @@ def test_simulated_transport_rejects_outsiders(check: GuardCheck, seed: int) -> 
     async def run() -> None:
         await check(world)
 
-    world.world.kernel.complete(run())
+    run_to_end(world.world.kernel, run())
 
 
 def test_check_that_never_ends_fails_the_run() -> None:
@@ -112,4 +113,4 @@ def test_check_that_never_ends_fails_the_run() -> None:
         await Future[None]()
 
     with pytest.raises(Exception, match="still waiting, but no events"):
-        world.world.kernel.complete(wait_for_nothing())
+        run_to_end(world.world.kernel, wait_for_nothing())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from msgspec import structs
@@ -14,6 +15,7 @@ from palm.runtime.registry.dead_instances import PRESUMED_DEAD_NS, DeadInstances
 from palm.sim.world import World
 from palm.wire.record import instance_key, leader_key
 from tests.runtime.test_driver import ScriptedNode
+from tests.support.kernels import run_to_end
 
 
 class Scene:
@@ -38,7 +40,7 @@ class Scene:
         """Feed events from the directory, and return those that reach the node."""
         for event in events:
             self.deaths.post(event)
-        self.world.kernel.complete(self.world.kernel.sleep(ns))
+        run_to_end(self.world.kernel, self.world.kernel.sleep(ns))
         seen, self.node.seen = self.node.seen, []
         return [event for _, event in seen if isinstance(event, InstanceUp | InstanceDown | InstancesListed)]
 
@@ -65,7 +67,7 @@ def test_dead_instance_is_presumed_gone_until_its_record_outlives_the_limit() ->
 def test_dead_leader_is_replaced_at_once(server: str, held: int) -> None:
     """Only an instance of the same server deletes the leader's key."""
     scene = Scene(server)
-    complete, registry = scene.world.kernel.complete, scene.host.registry
+    complete, registry = partial(run_to_end, scene.world.kernel), scene.host.registry
     key = leader_key("palm", server)
     complete(registry.put(key, instance_key("palm", server, scene.other.peer).encode()))
     scene.feed(InstanceUp(scene.own), InstanceUp(scene.other))

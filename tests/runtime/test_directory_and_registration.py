@@ -27,6 +27,7 @@ from palm.wire.etcd import (
 )
 from palm.wire.record import encode_instance, instance_key, instances_prefix, kind_key
 from palm.wire.secure_record import encode_state, secure_key
+from tests.support.kernels import run_to_end
 from tests.support.partitions import heal, partition
 from tests.support.planted import planted
 
@@ -59,7 +60,7 @@ class Scene:
         self.directory = Directory(self.near, "palm", self.events.append, log=self.logged.append)
 
     def do(self, coroutine: Any) -> Any:
-        return self.kernel.complete(coroutine, self.kernel.now + 60 * S)
+        return run_to_end(self.kernel, coroutine, self.kernel.now + 60 * S)
 
     def run(self, seconds: float) -> None:
         self.kernel.run(self.kernel.now + round(seconds * S))

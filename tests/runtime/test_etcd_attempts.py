@@ -16,6 +16,7 @@ from palm.runtime.etcd.connection import ClientSettings
 from palm.runtime.etcd.failures import CONNECTION_REFUSED, TIMED_OUT, Failure, classify
 from palm.sim.world import World
 from palm.wire import etcd as wire
+from tests.support.kernels import run_to_end
 
 DENIED = classify("PERMISSION_DENIED", "etcdserver: permission denied")
 
@@ -38,7 +39,7 @@ def attempts_of(members: int, total_s: float) -> list[tuple[str, float, float]]:
     scheduler = world.host("client").registry.calls.scheduler
     calls = Calls([f"member-{n}" for n in range(members)], dial, scheduler, ClientSettings(timeout_s=total_s))
     with pytest.raises(RegistryUnavailable):
-        world.kernel.complete(calls.send(wire.LEASE_KEEP_ALIVE, wire.LeaseKeepAliveRequest()))
+        run_to_end(world.kernel, calls.send(wire.LEASE_KEEP_ALIVE, wire.LeaseKeepAliveRequest()))
     return tried
 
 

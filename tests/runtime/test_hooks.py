@@ -24,6 +24,7 @@ from palm.sim.world import World
 from palm.testing import simulate
 from tests.core.nodes import batch_of
 from tests.support.aio import in_loop
+from tests.support.kernels import run_to_end
 
 
 class Words(ScatterGatherServer):
@@ -177,7 +178,7 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
     for kind, duration_ns in ((Shared, Shared.after), (Hangs, CLOSE_TIMEOUT_NS)):
         assert context.get_or_create(kind, kind) is context.get_or_create(kind, kind)
         began = host.now()
-        world.kernel.complete(context.aclose(host))
+        run_to_end(world.kernel, context.aclose(host))
         assert duration_ns <= host.now() - began < duration_ns + CLOSE_TIMEOUT_NS // 10
 
 

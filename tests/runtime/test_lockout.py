@@ -9,6 +9,7 @@ from palm.runtime.registry.registration import Registration
 from palm.sim.registry.client import RegistrySettings
 from palm.sim.registry.server import PASSWORD, USER
 from palm.sim.world import World
+from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
 
@@ -21,7 +22,7 @@ class Scene:
         self.world.registry.auth.checks_renewals = checks_renewals
         self.host = self.world.host("server", registry=RegistrySettings(user=USER, password=PASSWORD))
         self.registration = Registration(self.host, "/palm/palm/x", b"record", warn=self.warned.append)
-        self.world.kernel.complete(self.registration.start())
+        run_to_end(self.world.kernel, self.registration.start())
 
     def run(self, seconds: int) -> None:
         self.world.kernel.run(self.world.kernel.now + seconds * S)
@@ -46,7 +47,7 @@ def test_with_an_older_etcd_the_lease_outlives_a_changed_password() -> None:
     scene = Scene(checks_renewals=False)
     scene.world.registry.refuse_users()
     with pytest.raises(AuthRefused):
-        scene.world.kernel.complete(scene.host.registry.get("/palm/"))
+        run_to_end(scene.world.kernel, scene.host.registry.get("/palm/"))
     scene.run(60)
     assert not scene.registration.lockout and scene.registration.valid_until > scene.host.now()
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from palm.core.event import Event, InstanceDown, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.runtime.security.membership import Membership
@@ -11,6 +13,7 @@ from palm.wire.etcd import (
 )
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import MemberRecord, State, encode_state, secure_key
+from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
 
@@ -18,7 +21,7 @@ S = 1_000_000_000
 def test_cluster_stays_secure_until_explicitly_opened() -> None:
     """If the registry loses the setting, the process keeps it and logs a warning."""
     world, states, warned, received = World(7), list[State](), list[str](), list[Event]()
-    host, complete = world.host("me"), world.kernel.complete
+    host, complete = world.host("me"), partial(run_to_end, world.kernel)
     membership = Membership(host, "palm", warn=warned.append, on_state=states.append)
     post = membership.hide_open_instances(received.append, lambda text: None)
     complete(membership.start())
@@ -47,7 +50,7 @@ def test_cluster_stays_secure_until_explicitly_opened() -> None:
 def test_member_that_joined_during_data_loss_is_found_by_a_reload() -> None:
     """The watch misses it if the registry has reached the same revision again."""
     world = World(7)
-    host, complete = world.host("me"), world.kernel.complete
+    host, complete = world.host("me"), partial(run_to_end, world.kernel)
     membership, peer = Membership(host, "palm"), Peer("somebody-0000000")
 
     def write(*keys: str) -> None:
@@ -70,7 +73,7 @@ def test_member_that_joined_during_data_loss_is_found_by_a_reload() -> None:
 def test_membership_and_role_follow_the_registry_key() -> None:
     """A peer whose record moves between keys stays a member throughout."""
     world = World(7)
-    host, complete = world.host("me"), world.kernel.complete
+    host, complete = world.host("me"), partial(run_to_end, world.kernel)
     membership, peer = Membership(host, "palm"), Peer("somebody-0000000")
     complete(host.registry.put(secure_key("palm"), encode_state("on")))
     complete(membership.load_members())

@@ -11,6 +11,7 @@ from palm.sim.world import World
 from palm.wire.etcd import (
     PutRequest,
 )
+from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
 
@@ -23,7 +24,7 @@ def test_mirror_recovers_from_an_outage_and_a_missed_event(
     near, writer, registry = world.host("near"), world.host("writer").registry, world.registry
 
     def do(coroutine: Any) -> Any:
-        return world.kernel.complete(coroutine, world.kernel.now + 60 * S)
+        return run_to_end(world.kernel, coroutine, world.kernel.now + 60 * S)
 
     do(writer.put("/a/old", b"1"))
     mirror = Mirror(near, "/a/", lambda *change: changes.append(change), logged.append)

@@ -14,6 +14,7 @@ from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from tests.runtime.test_directory_and_registration import LossyEtcd
 from tests.runtime.test_terms import KEY, Candidate, Scene
+from tests.support.kernels import run_to_end
 
 
 def test_missing_leader_and_recovery_are_each_logged_once() -> None:
@@ -34,12 +35,12 @@ def test_warning_comes_after_three_seconds_and_recovery_gives_the_duration() -> 
     """The recovery is logged only if the warning was."""
     world, warned = World(1), list[str]()
     missing = MissingLeader(world.host("me"), "one", warned.append)
-    world.kernel.complete(world.kernel.sleep(WARN_AFTER_NS))
+    run_to_end(world.kernel, world.kernel.sleep(WARN_AFTER_NS))
     missing.on_missing("why")
     missing.on_elected()
     assert warned == []
     for ns in (0, WARN_AFTER_NS - 1, 1, WARN_AFTER_NS):
-        world.kernel.complete(world.kernel.sleep(ns))
+        run_to_end(world.kernel, world.kernel.sleep(ns))
         missing.on_missing("why")
     missing.on_elected()
     assert warned == [
@@ -55,7 +56,7 @@ def test_short_outage_and_ordinary_election_log_nothing() -> None:
     scene.world.registry.up()
     scene.run(3)
     leader = next(one for one in scene.all if one.term)
-    scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + 10**10)
+    run_to_end(scene.world.kernel, leader.election.resign(), scene.world.kernel.now + 10**10)
     scene.run(3)
     assert [line for one in scene.all for line in one.warned] == []
 
@@ -83,7 +84,7 @@ def test_leader_is_replaced_even_if_the_watch_misses_its_end() -> None:
         scene.start(scene.all[-1])
     leader, other = scene.all
     assert leader.term and not other.term
-    scene.world.kernel.complete(leader.registration.aclose(), scene.world.kernel.now + 10**10)
+    run_to_end(scene.world.kernel, leader.registration.aclose(), scene.world.kernel.now + 10**10)
     scene.run(20)
     assert other.term > leader.term
     assert any(line.startswith(f"the watch of {KEY} missed") for line in other.logged)

@@ -8,6 +8,7 @@ from palm.errors import RegistryRefused
 from palm.ports.registry import StorageUsage
 from palm.runtime.registry.quota import CHECK_INTERVAL_NS, quota_warning
 from tests.runtime.test_terms import Scene
+from tests.support.kernels import run_to_end
 
 MIB = 2**20
 
@@ -36,7 +37,7 @@ def test_one_instance_of_a_server_warns_while_writes_still_work() -> None:
 
     def write(mib: int) -> None:
         for _ in range(mib):
-            scene.world.kernel.complete(writer.put("/filler", bytes(MIB)))
+            run_to_end(scene.world.kernel, writer.put("/filler", bytes(MIB)))
 
     def warnings() -> list[str]:
         scene.run(CHECK_INTERVAL_NS / 1e9)

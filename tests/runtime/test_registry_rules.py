@@ -18,6 +18,7 @@ from palm.sim.network import Ends, Link
 from palm.sim.registry.client import SimRegistry
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key
+from tests.support.kernels import run_to_end
 from tests.support.partitions import partition
 
 S = NANOSECONDS
@@ -34,7 +35,7 @@ class Scene:
         self.logged: list[str] = []
 
     def do(self, coroutine: Any) -> Any:
-        return self.kernel.complete(coroutine, self.kernel.now + 60 * S)
+        return run_to_end(self.kernel, coroutine, self.kernel.now + 60 * S)
 
     def run(self, seconds: float) -> None:
         self.kernel.run(self.kernel.now + round(seconds * S))

@@ -12,6 +12,7 @@ from palm.runtime.user_code.function_stats import FunctionStats
 from palm.runtime.user_code.queues.retries import Retries
 from palm.runtime.user_code.runner import Raised
 from palm.sim.world import World
+from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
 FAILURE = Failure("HANDLER_RAISED", "KeyError", "'x'", "", "one", "f")
@@ -22,7 +23,7 @@ def retry_delay(backoff_ns: int, tries: int, *, expires: int | None = None) -> i
     """Return the delay before the next try, or the text with which the message fails."""
     world, stats = World(7), FunctionStats()
     host = world.host("one")
-    world.kernel.complete(world.kernel.sleep(S))
+    run_to_end(world.kernel, world.kernel.sleep(S))
     invoke = Invoke(1, Batch(HEADER, 0, [0], [b""]), expires)
     outcome = Retries(host, "f", Options(retries=9, backoff_ns=backoff_ns), stats).decide(
         tries, Raised(FAILURE), invoke, 0

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from palm.core.peers.address import without_key
 from palm.ports.transport import Address
 from palm.runtime.security.secure_listener import SecureListener
 from palm.sim.world import World
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import State, encode_state, secure_key
+from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
 
@@ -16,7 +19,7 @@ def test_old_address_stays_open_until_unused_or_the_transition_completes() -> No
     """New dialers get the latest address. A process that starts in a secure cluster never has an open one."""
     world = World(7)
     me, far, late = (world.host(name) for name in ("me", "far", "late"))
-    complete, registry = world.kernel.complete, far.registry
+    complete, registry = partial(run_to_end, world.kernel), far.registry
     moves, warned = list[tuple[Address, bool]](), list[str]()
     guarding = SecureListener(me, me.transport, "palm", warn=warned.append, on_move=lambda *move: moves.append(move))
 

@@ -34,6 +34,7 @@ from palm.wire.etcd import (
 from palm.wire.record import client_key, decode_instance, encode_instance, instance_key, instances_prefix
 from palm.wire.secure_record import encode_state, secure_key
 from palm.wire.store import decode_store, store_key
+from tests.support.kernels import run_to_end
 
 
 class Echo(RegisteredServer):
@@ -102,7 +103,7 @@ class Scene:
 
     def serve(self, server: object, name: str = "a") -> RunningInstance:
         one = RunningInstance(self, server, name)
-        self.world.kernel.complete(one.serving.start())
+        run_to_end(self.world.kernel, one.serving.start())
         self.run(1)
         return one
 
@@ -116,7 +117,7 @@ class Scene:
 
     @property
     def records(self) -> list[Instance | None]:
-        listing = self.world.kernel.complete(self._registry.get(instances_prefix("palm")))
+        listing = run_to_end(self.world.kernel, self._registry.get(instances_prefix("palm")))
         return [decode_instance(record.key, record.value) for record in listing.records]
 
 
@@ -176,7 +177,7 @@ def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list
     begin = scene.world.kernel.now
     assert one.logged[0].startswith("store of one is led by this instance, term ")
     with sandbox.installed():
-        assert scene.world.kernel.complete(one.serving.drain())
+        assert run_to_end(scene.world.kernel, one.serving.drain())
         elapsed_ns = scene.world.kernel.now - begin
         assert (
             min(takes_s * NANOSECONDS, ON_STOP_TIMEOUT_NS)
@@ -185,7 +186,7 @@ def test_on_stop_runs_last_and_does_not_block_shutdown(takes_s: int, warns: list
         )
         assert [line.startswith(warn) for line, warn in zip(one.warned, warns, strict=True)] == [True] * len(warns)
         assert [line.text for line in one.serving.ring.query(level=logging.WARNING)] == one.warned
-        scene.world.kernel.complete(one.serving.aclose())
+        run_to_end(scene.world.kernel, one.serving.aclose())
     assert scene.records == [] and one.serving.driver.is_closed
 
 
@@ -207,7 +208,7 @@ def test_closed_instance_leaves_nothing_behind() -> None:
     one = scene.serve(Parallel())
     shared = one.context.get_or_create(Shared, Shared)
     one.logged.clear()
-    scene.world.kernel.complete(one.serving.aclose())
+    run_to_end(scene.world.kernel, one.serving.aclose())
     scene.run(60)
     assert scene.records == [] and shared.is_stopped and one.logged == one.warned == [] and not one.host._tasks
 
@@ -219,7 +220,7 @@ def test_instance_that_cannot_start_reports_why() -> None:
 
     one = RunningInstance(scene := Scene(), FailingStart(), "a")
     with pytest.raises(StartFailed, match="one does not start: on_start raised ValueError: no model"):
-        scene.world.kernel.complete(one.serving.start())
+        run_to_end(scene.world.kernel, one.serving.start())
     assert one.logged[0].startswith("on_start raised: ") and scene.records == []
 
 

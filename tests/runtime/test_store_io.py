@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from palm.core.effect import Drained, LogWarning, Persist, ReadReplicaSet, WriteReplicaSet
 from palm.core.event import Event, Persisted, ReplicaSetRead, ReplicaSetWritten
 from palm.core.store.key_value import StoreContent
@@ -15,6 +17,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.storage import Disk, SimStorage
 from tests.core.nodes import JOB
 from tests.runtime.test_terms import KEY, Candidate, Scene
+from tests.support.kernels import run_to_end
 
 RECORD = StoreRecord(3, (StoreMember("copy-of-a-test-00", False, "one-0-0000000000", "far"),))
 
@@ -61,7 +64,7 @@ def test_only_the_leader_can_update_the_replica_set_and_only_from_the_revision_i
 
     held = Compare(key=KEY, target="version", operator=">", value=0)
     gone = other.host.registry.transact([held], [Delete(key=KEY)])
-    scene.world.kernel.complete(gone, scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, gone, scene.world.kernel.now + NANOSECONDS)
     assert leader.term == term, "it has not heard of its end"
     assert primary.perform(WriteReplicaSet(term, RECORD, written.revision)) == ReplicaSetWritten(term, RECORD, None)
 
@@ -72,7 +75,7 @@ def test_disk_keeps_its_name_and_data() -> None:
     names = []
     for version, candidate in enumerate(scene.all):
         primary = Primary(scene, candidate, SimStorage(candidate.host, disk))
-        name, store = scene.world.kernel.complete(primary.store_io.load())
+        name, store = run_to_end(scene.world.kernel, primary.store_io.load())
         names.append(name)
         assert store.version == len(store) == version
         copy = Replica(name, store if version else StoreContent.empty(3), durable=True)
@@ -83,7 +86,7 @@ def test_disk_keeps_its_name_and_data() -> None:
         )
         [persist] = copy.start_write()
         primary.store_io.perform(persist)
-        scene.world.kernel.complete(primary.store_io.aclose())
+        run_to_end(scene.world.kernel, primary.store_io.aclose())
         assert primary.events == [Persisted(persist.write_id, "")], "pending writes finish before closing"
     assert len(set(names)) == 1 and names[0].startswith("disk-")
 
@@ -91,7 +94,7 @@ def test_disk_keeps_its_name_and_data() -> None:
 def test_failed_registry_request_is_logged_and_retried() -> None:
     """Failures that need an operator are warnings."""
     scene = Scene("a")
-    [candidate], registry, complete = scene.all, scene.world.registry, scene.world.kernel.complete
+    [candidate], registry, complete = scene.all, scene.world.registry, partial(run_to_end, scene.world.kernel)
     primary = Primary(scene, candidate)
     primary.store_io.perform(LogWarning("look here"))
     assert primary.warned == ["look here"]
@@ -127,7 +130,7 @@ def test_ending_a_store_closes_the_existing_record() -> None:
     as untrustworthy.
     """
     scene = Scene("a")
-    [candidate], complete = scene.all, scene.world.kernel.complete
+    [candidate], complete = scene.all, partial(run_to_end, scene.world.kernel)
     primary = Primary(scene, candidate)
     primary.perform(WriteReplicaSet(candidate.term, RECORD, 0))
     primary = Primary(scene, candidate)

@@ -11,6 +11,7 @@ from palm.runtime.registry.election import Election, TermRecord
 from palm.runtime.registry.registration import Registration
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
+from tests.support.kernels import run_to_end
 
 KEY, COUNT = "/palm/palm/leaders/one", "/palm/palm/terms/one"
 
@@ -59,7 +60,7 @@ class Scene:
             self.start(candidate)
 
     def start(self, candidate: Candidate) -> None:
-        self.world.kernel.complete(candidate.start(), self.world.kernel.now + 60 * NANOSECONDS)
+        run_to_end(self.world.kernel, candidate.start(), self.world.kernel.now + 60 * NANOSECONDS)
         self.run(0.5)
 
     def run(self, seconds: float) -> None:
@@ -68,7 +69,7 @@ class Scene:
     def delete_key(self) -> None:
         """Delete the leader key, as an operator might."""
         deleting = self.world.host("operator").registry.delete(KEY)
-        self.world.kernel.complete(deleting, self.world.kernel.now + NANOSECONDS)
+        run_to_end(self.world.kernel, deleting, self.world.kernel.now + NANOSECONDS)
 
     def lose_data(self) -> None:
         self.world.registry.lose_data()
@@ -90,7 +91,7 @@ def test_retiring_instance_is_not_elected() -> None:
     scene = Scene("a", "b")
     leader, other = sorted(scene.all, key=lambda candidate: -candidate.term)
     other.election.retire()
-    scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(10)
     assert scene.terms() == []
 
@@ -113,7 +114,7 @@ def test_server_with_a_similar_name_deposes_nobody() -> None:
     scene = Scene("a")
     [leader], registry = scene.all, scene.world.host("other").registry
     for change in (registry.put(f"{KEY}2", b"x"), registry.delete(f"{KEY}2")):
-        scene.world.kernel.complete(change, scene.world.kernel.now + NANOSECONDS)
+        run_to_end(scene.world.kernel, change, scene.world.kernel.now + NANOSECONDS)
         scene.run(0.5)
     assert not any(isinstance(event, Deposed) for event in leader.events)
 
@@ -122,14 +123,14 @@ def test_leader_that_steps_aside_leads_again_if_nobody_else_does() -> None:
     """It waits four seconds for others. If there is another candidate, that one leads at once."""
     scene = Scene("a")
     [leader] = scene.all
-    scene.world.kernel.complete(leader.election.step_aside(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, leader.election.step_aside(), scene.world.kernel.now + NANOSECONDS)
     scene.run(3.5)
     assert scene.terms() == []
     scene.run(1.5)
     assert scene.terms() == [leader.term] != [0]
     scene.all.append(Candidate(scene.world, "b"))
     scene.start(scene.all[1])
-    scene.world.kernel.complete(leader.election.step_aside(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, leader.election.step_aside(), scene.world.kernel.now + NANOSECONDS)
     scene.run(0.5)
     assert scene.terms() == [scene.all[1].term] != [0]
 
@@ -140,7 +141,7 @@ def test_leader_that_cannot_delete_its_key_keeps_leading() -> None:
     [leader] = [candidate for candidate in scene.all if candidate.term]
     before = leader.term
     scene.world.registry.lose_write_responses(applied="none")
-    scene.world.kernel.complete(leader.election.step_aside(), scene.world.kernel.now + 10 * NANOSECONDS)
+    run_to_end(scene.world.kernel, leader.election.step_aside(), scene.world.kernel.now + 10 * NANOSECONDS)
     scene.run(5)
     assert leader.term == before and scene.terms() == [before]
 
@@ -189,7 +190,7 @@ def test_short_outage_does_not_change_the_leader() -> None:
     scene.run(1.5)
     scene.world.registry.up()
     scene.run(1)
-    scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(1)
     assert scene.terms() != before and len(scene.terms()) == 1
 
@@ -227,7 +228,7 @@ def test_leader_that_missed_an_election_stops_when_it_finds_out() -> None:
     scene.world.registry.lag_watch(3600 * NANOSECONDS)
     taking = registry.transact([], [Delete(key=KEY)]), registry.transact([], [Put(key=KEY, value=b"other")])
     for change in taking:
-        scene.world.kernel.complete(change, scene.world.kernel.now + NANOSECONDS)
+        run_to_end(scene.world.kernel, change, scene.world.kernel.now + NANOSECONDS)
     assert len(scene.terms()) == 1
     scene.world.registry.compact()
     scene.world.registry.drop_watches()
@@ -251,7 +252,7 @@ def test_resigning_follower_does_not_affect_the_leader() -> None:
     scene = Scene("a", "b")
     before = scene.terms()
     [other] = [candidate for candidate in scene.all if not candidate.term]
-    scene.world.kernel.complete(other.election.resign(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, other.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(1)
     assert scene.terms() == before
 
@@ -273,7 +274,7 @@ def test_silent_watch_is_detected() -> None:
     scene.run(20)
     assert other.logged == [], "it was there"
     scene.world.registry.lag_watch(3600 * NANOSECONDS)
-    scene.world.kernel.complete(leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, leader.election.resign(), scene.world.kernel.now + NANOSECONDS)
     scene.run(16)
     assert scene.terms() == [other.term] != [0] and "missed 1 changes" in other.logged[0]
 
@@ -292,7 +293,7 @@ def test_each_renewal_extends_the_leadership() -> None:
 def test_resigning_during_an_outage_logs_that_the_lease_must_expire() -> None:
     scene = Scene("a")
     scene.world.registry.down()
-    scene.world.kernel.complete(scene.all[0].election.resign(), scene.world.kernel.now + 60 * NANOSECONDS)
+    run_to_end(scene.world.kernel, scene.all[0].election.resign(), scene.world.kernel.now + 60 * NANOSECONDS)
     assert f"{KEY} could not be deleted" in scene.all[0].logged[-1]
 
 
@@ -300,7 +301,7 @@ def test_resigning_during_an_outage_logs_that_the_lease_must_expire() -> None:
 def test_invalid_term_record_is_ignored(value: bytes) -> None:
     scene = Scene()
     writing = scene.world.host("other").registry.put(COUNT, value)
-    scene.world.kernel.complete(writing, scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, writing, scene.world.kernel.now + NANOSECONDS)
     scene.all.append(Candidate(scene.world, "a"))
     scene.start(scene.all[0])
     (record,) = scene.world.registry.etcd._store.read(KEY.encode())
@@ -330,7 +331,7 @@ def test_data_loss_is_detected_after_the_registry_reaches_the_same_revision() ->
     scene.lose_data()
     registry = scene.world.host("other").registry
     for _ in range(20):
-        scene.world.kernel.complete(registry.put("/other", b""), scene.world.kernel.now + NANOSECONDS)
+        run_to_end(scene.world.kernel, registry.put("/other", b""), scene.world.kernel.now + NANOSECONDS)
     scene.run(10)
     assert len(scene.terms()) == 1 and all(candidate.election.term_record.loss_revision > 20 for candidate in scene.all)
 
@@ -341,7 +342,7 @@ def test_leader_elected_during_loss_recovery_keeps_its_key() -> None:
     [other] = [candidate for candidate in scene.all if candidate is not leader]
     before = leader.election.leader._replace(created=leader.election.leader.created - 1)
     raising = other.election._raise_term(before, other.election.term_record, leader.term, before.created)
-    scene.world.kernel.complete(raising, scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, raising, scene.world.kernel.now + NANOSECONDS)
     scene.run(1)
     assert leader.term == leader.election.leader.term and scene.terms() == [leader.term]
     assert not any(isinstance(event, Deposed) for event in leader.events[1:])
@@ -381,8 +382,9 @@ def test_older_release_does_not_lead_after_terms_were_raised() -> None:
     (before,) = scene.terms()
     registry = scene.world.host("earlier").registry
     key = Compare(key=KEY, target="version", operator=">", value=0)
-    scene.world.kernel.complete(registry.transact([key], [Delete(key=KEY)]), scene.world.kernel.now + NANOSECONDS)
-    scene.world.kernel.complete(
+    run_to_end(scene.world.kernel, registry.transact([key], [Delete(key=KEY)]), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(
+        scene.world.kernel,
         registry.transact([], [Put(key=KEY, value=b"/palm/palm/instances/one/earlier")]),
         scene.world.kernel.now + NANOSECONDS,
     )
@@ -401,7 +403,7 @@ def test_reused_revision_does_not_hide_data_loss() -> None:
     scene.run(10)
     (before,) = scene.terms()
     known = scene.all[0].election.term_record
-    scene.world.kernel.complete(scene.all[0].election.resign(), scene.world.kernel.now + NANOSECONDS)
+    run_to_end(scene.world.kernel, scene.all[0].election.resign(), scene.world.kernel.now + NANOSECONDS)
     late = Candidate(scene.world, "late")
     late.election.term_record = TermRecord(revision=known.revision, lease=7)
     scene.start(late)

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from palm.core.event import Event, InstanceDown, InstanceUp
 from palm.core.message import Instance
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.registry.unreachable_servers import UnreachableServers
 from palm.sim.world import World
 from palm.wire.record import encode_instance, instance_key
+from tests.support.kernels import run_to_end
 
 S = 1_000_000_000
 
@@ -26,7 +29,7 @@ def test_unreachable_server_is_reported_once() -> None:
         me.transport.connect(there.transport.peer, address)
         instance = Instance(server=server, peer=there.transport.peer, address=address, functions=("f",), host="there")
         unreached.post(InstanceUp(instance))
-    world.kernel.complete(world.kernel.sleep(5 * S))
+    run_to_end(world.kernel, world.kernel.sleep(5 * S))
     assert len(passed) == 4
     [text] = warned
     assert text.startswith("no instance of lost can be reached") and "on there does not answer at sim://lost-0:" in text
@@ -43,7 +46,7 @@ def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
     def come_and_go(server: str, pause: int) -> None:
         unreached.post(InstanceUp(Instance(server=server, peer=peer, address=address, functions=("f",))))
         unreached.post(InstanceDown(server, peer))
-        world.kernel.complete(world.kernel.sleep(pause))
+        run_to_end(world.kernel, world.kernel.sleep(pause))
 
     come_and_go("idle", 5 * S)
     assert warned == []
@@ -54,7 +57,7 @@ def test_lost_server_is_reported_only_if_messages_wait_for_it() -> None:
     assert len(warned) == 2
     come_and_go("lost", 1 * S)
     unreached.close()
-    world.kernel.complete(world.kernel.sleep(5 * S))
+    run_to_end(world.kernel, world.kernel.sleep(5 * S))
     assert len(warned) == 2, "its owner has closed"
 
 
@@ -71,7 +74,7 @@ def test_closing_client_reports_no_unreachable_server() -> None:
         host="there",
     )
     engine = ClientEngine(me, warn=warned.append)
-    complete = world.kernel.complete
+    complete = partial(run_to_end, world.kernel)
     complete(there.registry.put(instance_key("palm", "lost", instance.peer), encode_instance(instance)))
     complete(engine.start())
     engine.directory.follow("lost")

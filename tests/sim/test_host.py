@@ -17,6 +17,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.world import World
 from palm.wire.etcd import LeaseLeasesRequest
 from tests.sim import small_world
+from tests.support.kernels import run_to_end
 
 S = NANOSECONDS
 
@@ -317,8 +318,8 @@ def test_closing_an_executor_waits_for_running_work() -> None:
     host = host_of(Fixed(3 * S))
     executor = host.executor("e")
     executor.execute("f", lambda item: item, [1], lambda _: None)
-    assert host.kernel.complete(executor.aclose(1.0)) is False and host.now() == S
-    assert host.kernel.complete(executor.aclose(5.0)) is True and host.now() < 3 * S + 2_000_000
+    assert run_to_end(host.kernel, executor.aclose(1.0)) is False and host.now() == S
+    assert run_to_end(host.kernel, executor.aclose(5.0)) is True and host.now() < 3 * S + 2_000_000
 
 
 def test_coroutines_run_concurrently() -> None:

@@ -7,6 +7,7 @@ import simpy
 
 from palm.errors import HarnessError
 from palm.sim.kernel import Cancelled, Future, Kernel
+from tests.support.kernels import is_idle, run_to_end
 
 
 def test_simultaneous_callbacks_run_in_scheduling_order() -> None:
@@ -52,7 +53,7 @@ def test_cancelled_timer_is_not_called() -> None:
     cancelled.cancel()
     kernel.run()
     called.cancel()
-    assert seen == ["called"] and kernel.idle
+    assert seen == ["called"] and is_idle(kernel)
 
 
 def test_cancelled_timers_do_not_pile_up() -> None:
@@ -85,7 +86,7 @@ def test_run_until_stops_at_the_event_that_satisfies_it() -> None:
         kernel.call_at(moment, lambda: seen.append(kernel.now))
     assert kernel.run_until(lambda: 2 in seen) and kernel.now == 2
     assert not kernel.run_until(lambda: 9 in seen, 7) and kernel.now == 7
-    assert not kernel.run_until(lambda: 9 in seen) and kernel.idle
+    assert not kernel.run_until(lambda: 9 in seen) and is_idle(kernel)
 
 
 def test_exception_in_a_callback_ends_the_run_with_a_harness_error() -> None:
@@ -202,9 +203,9 @@ def test_complete_returns_the_value_or_raises_the_exception() -> None:
             raise ValueError("as it is")
         return 42
 
-    assert kernel.complete(answer(False)) == 42
+    assert run_to_end(kernel, answer(False)) == 42
     with pytest.raises(ValueError, match="as it is"):
-        kernel.complete(answer(True))
+        run_to_end(kernel, answer(True))
     assert kernel.now == 10
 
 
@@ -212,7 +213,7 @@ def test_complete_has_a_time_limit() -> None:
     """A coroutine that is still waiting at the limit is killed, and the run fails."""
     kernel = Kernel(1)
     with pytest.raises(HarnessError, match="still waiting"):
-        kernel.complete(kernel.sleep(100), limit_ns=50)
+        run_to_end(kernel, kernel.sleep(100), limit_ns=50)
 
 
 def test_awaiting_a_foreign_awaitable_is_an_error() -> None:

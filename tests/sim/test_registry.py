@@ -12,6 +12,7 @@ from palm.ports.registry import Compare, Put, Revision, WatchEvent
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Ends, Lose
 from palm.sim.world import World
+from tests.support.kernels import run_to_end
 from tests.support.partitions import heal, partition
 
 S = NANOSECONDS
@@ -26,7 +27,7 @@ class Harness:
         self.near, self.far = self.world.host("near"), self.world.host("far")
 
     def do(self, coroutine: Any) -> Any:
-        return self.kernel.complete(coroutine, self.kernel.now + 1000 * S)
+        return run_to_end(self.kernel, coroutine, self.kernel.now + 1000 * S)
 
     def run(self, seconds: float) -> None:
         self.kernel.run(self.kernel.now + round(seconds * S))

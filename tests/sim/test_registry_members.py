@@ -14,6 +14,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.network import Cut, Ends, Lose
 from palm.sim.registry.members import LEADER_LOSS_DETECTION_NS, STREAMS_END_NS
 from palm.sim.world import World
+from tests.support.kernels import run_to_end
 from tests.support.partitions import heal, partition
 from tests.support.planted import planted
 
@@ -42,7 +43,7 @@ class Harness:
         return all(session.member != at or session.up.path.src != host.machine for session in self.server._sessions)
 
     def do(self, coroutine: Any) -> Any:
-        return self.kernel.complete(coroutine, self.kernel.now + 1000 * S)
+        return run_to_end(self.kernel, coroutine, self.kernel.now + 1000 * S)
 
     def run(self, seconds: float) -> None:
         self.kernel.run(self.kernel.now + round(seconds * S))
