@@ -73,7 +73,6 @@ class Trace:
     def __init__(self, kernel: Kernel, sink: Callable[[str], None] | None) -> None:
         self._kernel = kernel
         self._hash = blake2b(digest_size=16)
-        self.records = 0
         self._sink = sink
         """An optional callback that receives each record as one line of JSON, without a newline."""
 
@@ -87,7 +86,6 @@ class Trace:
         # Hash the sizes too, so that different splits of the same bytes have different hashes.
         self._hash.update(f"{self._kernel.now} {src} {dst} {fate} {len(parts)} {len(content)}\n".encode())
         self._hash.update(content)
-        self.records += 1
         if self._sink is not None:
             shown = data[:_MAX_SHOWN_BYTES].hex()
             line = {"at": self._kernel.now, "from": src, "to": dst, "fate": fate, "bytes": len(data), "frame": shown}

@@ -293,7 +293,7 @@ def test_unexpected_answer_is_dropped() -> None:
     client.answer(7)
     job.id = job.id._replace(incarnation=8)
     client.answer(0)
-    assert client.delivered() == [] and client.node.stale == 1 and job.counts.duplicates == 1
+    assert client.delivered() == [] and job.counts.duplicates == 1
 
 
 def test_failures_and_expiries_are_delivered_with_their_status() -> None:

@@ -100,7 +100,7 @@ def run(seed: int) -> str:
     kernel.call_at(6 * S, world.registry.up)
     with sandbox.installed([sys.modules[__name__]]):
         kernel.run(10 * S)
-    return f"{kernel.trace.hexdigest()} {kernel.trace.records} {kernel.events} {seen[-5:]}"
+    return f"{kernel.trace.hexdigest()} {kernel.events} {seen[-5:]}"
 
 
 if __name__ == "__main__":
