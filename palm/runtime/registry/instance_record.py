@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import Mapping
+from typing import Callable, Mapping
 
 from palm.core.effect import PublishRole
 from palm.core.message import Address, Instance, RestartStatus
+from palm.errors import StartFailed
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.registration import Registration
 from palm.wire.declared import DeclaredTypes
-from palm.wire.record import encode_instance
+from palm.wire.record import MAX_RECORD_BYTES, encode_instance
+
+_ROLE_BYTES = 180
+"""How much a record can grow, apart from its functions' types, when the instance takes part in an election."""
 
 
 class InstanceRecord:
@@ -34,8 +38,20 @@ class InstanceRecord:
         self._instance = instance
         self._declared = declared
 
-    async def register(self) -> Revision:
-        """Start the registration with this record, and claim the server's name. See `Registration.start`."""
+    async def register(self, warn: Callable[[str], None]) -> Revision:
+        """Start the registration with this record, and claim the server's name. See `Registration.start`.
+
+        Raises StartFailed if the record is so large that clients would ignore it, and calls `warn` if it nearly is.
+        """
+        size, count = len(encode_instance(self._instance)), len(self._instance.functions)
+        problem = (
+            f"the names of the {count} functions of {self._instance.server} make its registry record {size} bytes "
+            f"long, and the limit is {MAX_RECORD_BYTES}: split the server, or shorten the names"
+        )
+        if size > MAX_RECORD_BYTES:
+            raise StartFailed(problem)
+        if size + len(",".join(map(str, self._declared.values()))) + _ROLE_BYTES > MAX_RECORD_BYTES:
+            warn(f"{problem}. This close to the limit, clients may quote strings wrongly or fail to find the instance.")
         await self._registration.update(self._encode(), claims=(self._cluster, self._instance))
         return await self._registration.start()
 
