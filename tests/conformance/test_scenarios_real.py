@@ -39,6 +39,16 @@ the same faults on real processes.
 """
 LIGHTER = () if ALL else ("connections", "one-way", "processes")
 """Run with fewer messages in CI, because their faults affect any message that is in flight."""
+CHANGES = {
+    "connections": (
+        """{id: die, at: 2500ms, do: crash, who: "count[1]", memory: lost}
+  - {id: back, at: 4500ms,""",
+        """{id: stuck, after: {step: once, plus: 0s}, do: freeze, who: "count[1]", for: 2s}
+  - {id: die, after: {step: stuck, plus: 1500ms}, do: crash, who: "count[1]", memory: lost}
+  - {id: back, after: {step: die, plus: 2s},""",
+    )
+}
+"""With so few messages, there may be none in flight at a fault. An instance that freezes before it crashes has some."""
 
 MAX_CONCURRENT_RUNS = 2
 """Real runs can overlap, because they mostly wait for leases, rate limits and recovery."""
@@ -76,7 +86,7 @@ def lighter_copy(path: Path, folder: Path, old: str = "", new: str = "") -> Path
 @pytest.fixture(scope="module")
 def files(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     folder = tmp_path_factory.mktemp("lighter")
-    return FILES | {name: lighter_copy(FILES[name], folder / name) for name in LIGHTER}
+    return FILES | {name: lighter_copy(FILES[name], folder / name, *CHANGES.get(name, ())) for name in LIGHTER}
 
 
 @pytest.fixture(scope="module")
