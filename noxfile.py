@@ -25,8 +25,12 @@ LOWEST_TESTS = (
     "tests/tasks/test_real.py",
     "tests/django",
     "tests/wire",
+    "tests/client/test_faithful_values.py",
+    "tests/client/test_values_unchanged.py",
 )
 """The tests that `lowest` runs by default."""
+IN_HINTS = ("numpy", "pandas", "pydantic")
+"""The libraries that PALM does not install, but whose types it encodes."""
 
 
 def prepare(session: nox.Session) -> None:
@@ -66,6 +70,7 @@ def lowest(session: nox.Session) -> None:
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
     pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
+    pins += [name.replace(">=", "==") for name in project["optional-dependencies"]["dev"] if name.startswith(IN_HINTS)]
     session.install("--editable", ".[dev]")
     session.install(*pins)  # a second step, because some development tools declare higher minimums
     session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))

@@ -84,6 +84,7 @@ def fields_of(kind: Any) -> list[Field]:
         return [root_field(item.type)._replace(name=item.name, written_as=item.name) for item in plain]
     decorators, described = kind.__pydantic_decorators__, []
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
+    written = {name: info.serialization_alias or name for name, info in declared.items()}
     for name, info in declared.items():
         validators = _for_field(name, [*decorators.field_validators.values(), *decorators.validators.values()])
         # A model validator that sets an optional field usually computes it, and is meant to do so each time.
@@ -94,7 +95,9 @@ def fields_of(kind: Any) -> list[Field]:
         alias = info.validation_alias or name
         read_as = [item for item in getattr(alias, "choices", [alias]) if isinstance(item, str)]
         read_as = read_as or ([name] if config.get("populate_by_name") or config.get("validate_by_name") else [])
-        described.append(field._replace(name=name, written_as=info.serialization_alias or name, read_as=read_as))
+        # Under the key of another field, pydantic would find the value of that field.
+        read_as = [key for key in read_as if key == written[name] or key not in written.values()]
+        described.append(field._replace(name=name, written_as=written[name], read_as=read_as))
     return described
 
 

@@ -10,7 +10,6 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64encode, urlsafe_b64decode
-from collections import Counter
 from collections.abc import Callable
 from contextlib import suppress
 from functools import cached_property, lru_cache
@@ -42,8 +41,9 @@ _TIMES = {"datetime", "timedelta"}
 _NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
 _LOST_KEY = (
-    "pydantic cannot read a key back from its own JSON: give the keys of a dict one type, and let a field with an "
-    "AliasPath or two aliases be read as it is written, for example with populate_by_name=True"
+    "pydantic cannot read a key back from its own JSON: give the keys of a dict one simple type, such as str, int or "
+    "IntEnum, and let a field with an AliasPath or two aliases be read as it is written, for example with "
+    "populate_by_name=True"
 )
 _NANOSECOND_KEY = re.compile(rb'\.[0-9]{7}[^",]{0,30}"\s*:')
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
@@ -149,8 +149,10 @@ class _Codec:
         if self._has_floats and raw.find(b"null") >= 0 and not self._has_only_finite_fields(value):
             check_finite(self._nan_serializer.to_python(value, mode="json", by_alias=True, warnings=False))
         if traits.may_repeat_keys:
-            # A computed field is left out, because it may replace the extra that it became on an earlier arrival.
-            _check_keys((self._to_json(value, round_trip=True) if "computed-field" in traits.kinds else raw).decode())
+            try:
+                _check_keys(raw.decode())
+            except ValueError:  # a computed field may replace the extra that it became on an earlier arrival
+                _check_keys(self._to_json(value, round_trip=True).decode())
         if traits.may_be_unreadable and self._read(raw) is None:
             # Without computed fields, and with `Json` fields as text. If neither form is readable, a receiver with
             # this hint gives the reason, and one in another language may accept the first.
@@ -261,7 +263,8 @@ class _Codec:
 
     def _read_back(self, payload: bytes, found: list[Position]) -> list[tuple[Position, Position]]:
         """Pair the parts of a value that should not change with what a receiver with this hint would get."""
-        parts = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
+        read = self.decode if self._has_same_reader else self._read  # a state that is unreadable must not be stored
+        parts = positions(read(payload), [marks.parse_marked(payload)], self._root_field)
         received = {part.path: part for part in parts}
         return [
             (sent, received[sent.path])
@@ -415,6 +418,8 @@ def describe_error(error: Exception) -> str:
         reason = item["msg"]
         if item["type"] == "union_tag_invalid":
             reason = "{discriminator} should be one of {expected_tags}".format_map(item["ctx"])
+        elif item["loc"][-1:] == ("[key]",) and item["type"] in ("enum", "literal_error", "tuple_type", "model_type"):
+            reason += ", but a key in JSON is always a string: use keys such as str, int or IntEnum"
         elif item["type"] in ("uuid_parsing", "bytes_invalid_encoding", "base64_decode"):
             reason = re.split("[,:]", reason)[0]
         elif isinstance(text := item["input"], str) and len(text) > 2 and "expected" not in item.get("ctx", {}):
@@ -441,17 +446,17 @@ def _has_lost_times(position: Position) -> bool:
     )
 
 
-def _refuse_repeated_key(items: list[tuple[str, Any]]) -> None:
-    if len(dict(items)) < len(items):
-        [(key, _)] = Counter(key for key, _ in items).most_common(1)
+def _merged(items: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(merged := dict(items)) < len(items) and (lost := [key for key, item in items if merged[key] != item]):
         raise ValueError(
-            f"two keys would become the same string, {key!r:.80}: use keys of one type in a dict, and do not give an "
-            "extra the name of a field"
+            f"two keys with different values would become the same string, {lost[0]!r:.80}: use keys of one type in a "
+            "dict, and give each field and extra its own name"
         )
+    return merged
 
 
-_check_keys = json.JSONDecoder(object_pairs_hook=_refuse_repeated_key, parse_float=len, parse_int=len).decode
-"""Raises ValueError if an object in a JSON text has a key twice. `len` is cheaper than converting the numbers."""
+_check_keys = json.JSONDecoder(object_pairs_hook=_merged, parse_float=str.encode, parse_constant=str.encode).decode
+"""Raises ValueError if an object in a JSON text has two values for one key."""
 
 
 def _masked_secret(position: Position) -> str:

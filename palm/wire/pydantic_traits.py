@@ -49,18 +49,18 @@ class Traits:
 def traits_of(schema: Mapping[str, Any]) -> Traits:
     """Return the traits of a pydantic core schema."""
     parts = list(_parts(schema, ""))
+    kinds = frozenset(part["type"] for part, _ in parts)
     options = {item for part, _ in parts for item in part.get("config", {}).items() if isinstance(item[1], str)}
-    extras = ["any"] if ("extra_fields_behavior", "allow") in options else []
-    kinds = frozenset([*extras, *(part["type"] for part, _ in parts)])
+    shared = {part["ref"]: part for part, _ in parts if "ref" in part}
     key_readers = [
         f"{name} {part['type']}"
         for part, name in parts
-        if _may_lose_a_key(part)
+        if _may_lose_a_key(part, shared)
         or _is_user_validator(part)
         or any(map(part.get("config", {}).get, ("populate_by_name", "validate_by_name")))
     ]
     return Traits(
-        kinds=kinds,
+        kinds=kinds | {"any"} if ("extra_fields_behavior", "allow") in options else kinds,
         unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
         secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
         has_validators=any(_is_user_validator(part) for part, _ in parts),
@@ -69,12 +69,14 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
         may_have_time_keys=any("keys_schema" in part for part, _ in parts)
         and not kinds.isdisjoint(("datetime", "time", "timedelta")),
         may_repeat_keys="any" in kinds
+        or ("extra_fields_behavior", "allow") in options
         or any(part["keys_schema"]["type"] not in ("str", "int") for part, _ in parts if "keys_schema" in part),
         lost_key_mark=marks.with_checksum(marks.LOSSY, key_readers)
-        if any(_may_lose_a_key(part) for part, _ in parts)
+        if any(_may_lose_a_key(part, shared) for part, _ in parts)
         else b"",
         may_be_unreadable="json" in kinds
-        or ("computed-field" in kinds and ("extra_fields_behavior", "forbid") in options),
+        or "computed-field" in kinds
+        and (("extra_fields_behavior", "forbid") in options or any("extras_schema" in part for part, _ in parts)),
     )
 
 
@@ -101,14 +103,28 @@ def _is_ambiguous(part: Mapping[str, Any]) -> bool:
     return part.get("mode") == "left_to_right" or not _JSON_SCALARS.issuperset(choice["type"] for choice in choices)
 
 
-def _may_lose_a_key(part: Mapping[str, Any]) -> bool:
-    """Whether this is a field with only an `AliasPath`, a TypedDict's field with two aliases, or a dict with keys of
-    several types.
+def _may_lose_a_key(part: Mapping[str, Any], shared: Mapping[str, Any]) -> bool:
+    """Whether this is a field with only an `AliasPath`, a TypedDict's field with two aliases, a model that reads one
+    field under the key of another, or a dict with keys that are not simple. `shared` has the parts that others refer
+    to.
     """
+    if part["type"] == "model-fields":
+        written = {name: field.get("serialization_alias") or name for name, field in part["fields"].items()}
+        read = {name: field.get("validation_alias") or name for name, field in part["fields"].items()}
+        return any(read[name] != key and read[name] in written.values() for name, key in written.items())
     if isinstance(alias := part.get("validation_alias"), list):
         return not any(isinstance(choice, list) and len(choice) == 1 for choice in alias)
-    return part.get("keys_schema", {}).get("type") in ("union", "nullable") or (
-        part["type"] == "typed-dict-field" and alias != part.get("serialization_alias")
+    keys = part.get("keys_schema", {})
+    keys = shared.get(keys.get("schema_ref"), keys)
+    return (
+        keys.get("type") in ("union", "nullable", "tuple", "frozenset", "model", "dataclass")
+        or not (
+            "sub_type" in keys
+            or all(
+                isinstance(getattr(key, "value", key), str) for key in keys.get("members") or keys.get("expected", ())
+            )
+        )
+        or (part["type"] == "typed-dict-field" and alias != part.get("serialization_alias"))
     )
 
 

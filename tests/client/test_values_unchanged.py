@@ -7,7 +7,7 @@ import uuid
 from collections import OrderedDict
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
-from typing import Annotated, Any, NamedTuple, TypedDict
+from typing import Annotated, Any, Literal, NamedTuple, TypedDict
 from zoneinfo import ZoneInfo
 
 import msgspec
@@ -535,7 +535,7 @@ def test_model_that_would_be_read_back_differently_is_refused(hint, field, given
     ("hint", "given", "key"),
     [
         (dict[int | str, int], {1: 10, "1": 20}, "1"),
-        (dict, {1: 10, "1": 10}, "1"),
+        (dict, {1: 0.5, "1": "0.5"}, "1"),
         (dict[Any, int], {True: 10, "true": 20}, "true"),
         (dict[str, Any], {"days": [{date(2026, 1, 1): 10, "2026-01-01": 20}]}, "2026-01-01"),
         (Any, {("a", "b"): 10, ("a,b",): 20}, "a,b"),
@@ -546,7 +546,7 @@ def test_model_that_would_be_read_back_differently_is_refused(hint, field, given
 def test_model_whose_keys_would_merge_is_not_sent(role, hint, given, key):
     model = pydantic.create_model("Report", x=(hint, ...))
     for encode in (encode_value, codec_of(model, role=role).encode):
-        with pytest.raises((TypeError, ValueError), match=f"two keys would become the same string, '{key}'"):
+        with pytest.raises((TypeError, ValueError), match=f"would become the same string, '{key}'"):
             encode(model(x=given))
 
 
@@ -555,7 +555,7 @@ def test_extra_does_not_overwrite_a_field():
         user_id: int = Field(serialization_alias="userId")
 
     assert codec_of(User).decode(encode_value(User(user_id=1, other=2))) == User(user_id=1, other=2)
-    with pytest.raises((TypeError, ValueError), match="'userId'.*an extra"):
+    with pytest.raises((TypeError, ValueError), match="'userId'.*extra its own name"):
         encode_value(User(user_id=1, userId=2))
 
 
@@ -570,6 +570,68 @@ def test_model_with_extras_and_a_computed_field_can_be_passed_on():
     received = codec_of(Line).decode(encode_value(Line(count=1)))
     received.count = 2
     assert json.loads(encode_value(received)) == {"count": 2, "double": 4}
+    event = pydantic.create_model("Event", details=(dict[str, Any], ...))(details={"line": received})
+    assert json.loads(encode_value(event)) == {"details": {"line": {"count": 2, "double": 4}}}
+
+
+def test_model_with_typed_extras_and_a_computed_field_arrives():
+    class Totals(BaseModel, extra="allow"):
+        __pydantic_extra__: dict[str, int]
+
+        @pydantic.computed_field
+        def label(self) -> str:
+            return "totals"
+
+    assert codec_of(Totals).decode(encode_value(Totals(red=1))) == Totals(red=1)
+
+
+def test_two_fields_may_share_a_key():
+    class Row(BaseModel):
+        id: int
+        pk: int = Field(alias="id")
+        details: dict[str, Any]
+
+    assert codec_of(Row).decode(encode_value(Row(id=1, details={}))) == Row(id=1, details={})
+
+
+class Sku(pydantic.RootModel[str], frozen=True):
+    pass
+
+
+class Level(enum.Enum):
+    LOW = 1
+
+
+class Post(BaseModel):
+    name: str = Field(serialization_alias="title")
+    slug: str = Field(serialization_alias="name")
+
+
+class Alerts(BaseModel):
+    worst: Level
+    counts: dict[Level, int]
+
+
+def model_with(hint, value):
+    return pydantic.create_model("Report", x=(hint, ...))(x=value)
+
+
+@pytest.mark.parametrize(
+    ("sent", "reason"),
+    [
+        (Post(name="Hello", slug="hello"), "cannot read a key back"),
+        (model_with(dict[Sku, int], {Sku("a"): 1}), "cannot read a key back"),
+        (Alerts(worst=Level.LOW, counts={Level.LOW: 1}), "a key in JSON is always a string"),
+        (model_with(dict[Level, int], {Level.LOW: 1}), "a key in JSON is always a string"),
+        (model_with(dict[Literal[1, 2], int], {1: 1}), "a key in JSON is always a string"),
+        (model_with(dict[tuple[int, str], int], {(1, "a"): 1}), "a key in JSON is always a string"),
+    ],
+)
+def test_model_with_unreadable_keys_is_neither_received_nor_stored(sent, reason):
+    with pytest.raises(BadPayload, match=reason):
+        codec_of(type(sent)).decode(encode_value(sent))
+    with pytest.raises((TypeError, ValueError), match=reason):
+        codec_of(type(sent), role="value").encode(sent)
 
 
 @pytest.mark.parametrize("option", ["populate_by_name", "validate_by_name"])
