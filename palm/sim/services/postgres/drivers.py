@@ -99,7 +99,8 @@ class Drivers:
                 bridge = self._bridge_of(descriptor, is_connecting=fileno is None)
                 events = POLLIN * bool(flags & _READ) | POLLOUT * bool(flags & _WRITE)
                 remaining_s = interval if timeout is None else timeout - (kernel.now - began_ns) / NANOSECONDS
-                ready = yield descriptor, bridge, events, max(0.0, min(interval, remaining_s))
+                # Every wait takes some time, because psycopg 3.2 polls until its deadline has passed.
+                ready = yield descriptor, bridge, events, max(1e-6, min(interval, remaining_s))
                 began_ns -= round(interval * NANOSECONDS) if bridge is None and not ready else 0  # real time passed
                 wanted = steps.send(_READ * bool(ready & ~POLLOUT) | _WRITE * bool(ready & POLLOUT))
                 waited_s = (kernel.now - began_ns) / NANOSECONDS
