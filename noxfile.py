@@ -24,6 +24,8 @@ LOWEST_TESTS = (
     "tests/tasks/test_schedules.py",
     "tests/tasks/test_real.py",
     "tests/django",
+    "tests/net/test_forks.py",
+    "tests/sim/test_postgres_service.py",
     "tests/wire",
     "tests/client/test_faithful_values.py",
     "tests/client/test_values_unchanged.py",

@@ -2,6 +2,6 @@
 
 import os
 
-# Set this before grpc is imported. Otherwise grpc prints its own log lines about failed TLS handshakes, duplicating
-# PALM's error messages.
+# Set this before grpc is imported. Otherwise grpc prints its own log lines about failed TLS handshakes and ports
+# in use, duplicating PALM's error messages.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")

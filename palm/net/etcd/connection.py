@@ -8,12 +8,10 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
 
-import grpc
-import grpc.aio
-
 from palm.core.text.lines import to_utf8
 from palm.errors import BadRequest, RegistryRefused, RegistryUnavailable
 from palm.net.etcd.grpc_errors import classify_status
+from palm.net.etcd.grpc_library import grpc
 from palm.net.etcd.settings import EtcdSettings
 from palm.net.system.forks import no_grpc_in_children
 from palm.ports.transport import DIALED_PORTS

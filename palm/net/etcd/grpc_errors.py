@@ -5,9 +5,8 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 
-import grpc
-
 from palm.errors import AuthRefused, RegistryError, RegistryUnavailable
+from palm.net.etcd.grpc_library import grpc
 from palm.runtime.etcd.failures import TIMED_OUT, Failure, Fate, ResponseTooLarge, classify, shorten
 
 _BY_TEXT: tuple[tuple[str, Fate, type[RegistryError]], ...] = (
