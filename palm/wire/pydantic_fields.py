@@ -92,7 +92,7 @@ def fields_of(kind: Any) -> list[Field]:
         serializers = decorators.model_serializers or _for_field(name, decorators.field_serializers.values())
         serializers = serializers or config.get("json_encoders")
         field = root_field(info.rebuild_annotation(), validators, has_serializer=bool(serializers))
-        alias = info.validation_alias or name
+        alias = config.get("validate_by_alias", True) and info.validation_alias or name
         read_as = [item for item in getattr(alias, "choices", [alias]) if isinstance(item, str)]
         read_as = read_as or ([name] if config.get("populate_by_name") or config.get("validate_by_name") else [])
         # Under the key of another field, pydantic would find the value of that field.

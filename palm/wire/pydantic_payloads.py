@@ -40,11 +40,6 @@ MAX_PROBLEMS = 10
 _TIMES = {"datetime", "timedelta"}
 _NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
-_LOST_KEY = (
-    "pydantic cannot read a key back from its own JSON: give the keys of a dict one simple type, such as str, int or "
-    "IntEnum, and let a field with an AliasPath or two aliases be read as it is written, for example with "
-    "populate_by_name=True"
-)
 _NANOSECOND_KEY = re.compile(rb'\.[0-9]{7}[^",]{0,30}"\s*:')
 _LONG_NUMBER = re.compile(rb"[\d.]{16}|\.\d*0[\s,}\]]")
 """Matches in a payload that has a number whose digits a float may not keep."""
@@ -89,8 +84,8 @@ def pydantic_check(hint: Any, *, strict: bool = True) -> Callable[[Any], Any]:
 
 
 def pydantic_codec(hint: Any, name: str, role: Role) -> ValueCodec:
-    codec = _Codec(hint, role, has_same_reader=role == "value")
-    return ValueCodec(name, codec.decode, codec.encode)
+    codec = _Codec(hint, role)
+    return ValueCodec(name, codec.decode, codec.encode_state if role == "state" else codec.encode)
 
 
 @lru_cache(maxsize=256)
@@ -104,9 +99,8 @@ class _Codec:
     have unresolved references before then.
     """
 
-    def __init__(self, hint: Any, role: Role, *, has_same_reader: bool = False) -> None:
-        """`has_same_reader` says that values are read back with this hint, as the state of a reduce function is."""
-        self._hint, self._role, self._has_same_reader = hint, role, has_same_reader
+    def __init__(self, hint: Any, role: Role) -> None:
+        self._hint, self._role = hint, role
         self._adapter = _adapter(hint)
         self._marks_validated = role in ("argument", "result")  # a stored value must stay readable
 
@@ -167,6 +161,16 @@ class _Codec:
         if self._needs_marks or self._to_json(value, exclude_unset=True) != raw:
             return self._marked(value, raw)
         return raw
+
+    def encode_state(self, value: Any) -> bytes:
+        """Encode a value that will be read back with this hint, again and again. Raises BadPayload if it cannot be
+        read, or if a validator would change it each time.
+        """
+        payload = self.encode(value)
+        received = self.decode(payload)
+        if self._traits.has_validators and (written := self._to_json(received)) != marks.remove_marks(payload):
+            self.decode(self._marked(received, written, marks_validated=True))
+        return payload
 
     @cached_property
     def _nan_serializer(self) -> Any:
@@ -232,22 +236,20 @@ class _Codec:
             'ser_json_bytes="base64" and val_json_bytes="base64"'
         )
 
-    def _marked(self, value: Any, raw: bytes) -> bytes:
+    def _marked(self, value: Any, raw: bytes, *, marks_validated: bool = False) -> bytes:
         try:
             root = [marks.parse_marked(raw)]
         except msgspec.DecodeError:  # the model writes NaN as a constant, which only pydantic reads
             return raw
         found = positions(value, root, self._root_field)
         problem = next(filter(None, map(_masked_secret, found)), "")
-        add_marks(found, marks_validated=self._marks_validated)
+        add_marks(found, marks_validated=marks_validated or self._marks_validated)
         payload = marks.write_marked(root[0])
         pairs = self._read_back(payload, found) if self._needs_comparison and not problem else []
         problem = problem or next(filter(None, starmap(_changed_member, pairs)), "")
         if problem and self._role != "result":
             raise ValueError(problem)
-        if (self._marks_validated or self._has_same_reader) and any(starmap(_loses_a_key, pairs)):
-            if self._has_same_reader:
-                raise ValueError(_LOST_KEY)
+        if any(starmap(_loses_a_key, pairs)):
             # A receiver with another type may be able to read the key, so the decision is left to it. Inside the
             # brackets, the mark stays with a value that is one of several arguments.
             payload = payload[:1] + self._traits.lost_key_mark + payload[1:]
@@ -263,8 +265,7 @@ class _Codec:
 
     def _read_back(self, payload: bytes, found: list[Position]) -> list[tuple[Position, Position]]:
         """Pair the parts of a value that should not change with what a receiver with this hint would get."""
-        read = self.decode if self._has_same_reader else self._read  # a state that is unreadable must not be stored
-        parts = positions(read(payload), [marks.parse_marked(payload)], self._root_field)
+        parts = positions(self._read(payload), [marks.parse_marked(payload)], self._root_field)
         received = {part.path: part for part in parts}
         return [
             (sent, received[sent.path])
@@ -296,7 +297,11 @@ class _Codec:
                 "that returns get_secret_value(), use a discriminated union, or receive the value as a dict"
             )
         if traits.lost_key_mark and traits.lost_key_mark in payload:
-            raise BadPayload(_LOST_KEY)
+            raise BadPayload(
+                "pydantic cannot read a key back from its own JSON: give the keys of a dict one simple type, such as "
+                "str, int or IntEnum, and let a field with an AliasPath or two aliases be read as it is written, for "
+                "example with populate_by_name=True"
+            )
         if (
             self._flat is not None
             and is_flat(payload)

@@ -64,7 +64,11 @@ def traits_of(schema: Mapping[str, Any]) -> Traits:
         unions=tuple(dict.fromkeys(name for part, name in parts if _is_ambiguous(part))),
         secrets=tuple(dict.fromkeys(name for part, name in parts if "secret" in _serializer_name(part))),
         has_validators=any(_is_user_validator(part) for part, _ in parts),
-        has_aliases=any(part.get("validation_alias") != part.get("serialization_alias") for part, _ in parts),
+        has_aliases=any(
+            part.get("validation_alias") != part.get("serialization_alias")
+            or part.get("config", {}).get("validate_by_alias") is False
+            for part, _ in parts
+        ),
         has_bytes_option=any(key.endswith("_json_bytes") and value != "utf8" for key, value in options),
         may_have_time_keys=any("keys_schema" in part for part, _ in parts)
         and not kinds.isdisjoint(("datetime", "time", "timedelta")),

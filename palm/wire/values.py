@@ -13,9 +13,10 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 import msgspec
 
-Role = Literal["value", "argument", "result", "key"]
+Role = Literal["value", "argument", "result", "key", "state"]
 """The purpose of a codec. An argument is validated by the server that receives it. A result may be read by callers
-that do not have its type, and a client trusts its validation. Equal keys must have equal bytes.
+that do not have its type, and a client trusts its validation. Equal keys must have equal bytes. A state is read
+back by the function that returned it.
 """
 
 

@@ -631,7 +631,41 @@ def test_model_with_unreadable_keys_is_neither_received_nor_stored(sent, reason)
     with pytest.raises(BadPayload, match=reason):
         codec_of(type(sent)).decode(encode_value(sent))
     with pytest.raises((TypeError, ValueError), match=reason):
-        codec_of(type(sent), role="value").encode(sent)
+        codec_of(type(sent), role="state").encode(sent)
+
+
+@pytest.mark.parametrize("default", [0, ...])
+def test_model_that_is_not_validated_by_alias_arrives(default):
+    class User(BaseModel, validate_by_alias=False, validate_by_name=True):
+        user_id: int = Field(default, alias="userId")
+
+    assert codec_of(User).decode(encode_value(User(user_id=7))).user_id == 7
+
+
+def test_state_is_refused_if_its_validator_would_change_it_for_every_event():
+    class Price(BaseModel):
+        cents: Annotated[int, AfterValidator(lambda euros: 100 * euros)]
+
+    class Visit(BaseModel):
+        city: Annotated[str, AfterValidator(str.upper)]
+
+    class Keeper(palm.KeyedServer):
+        def key(self, event: int) -> str:
+            return "all"
+
+        def price(self, state: Price | None, event: int) -> tuple[Price, int]:
+            return state or Price(cents=event), event
+
+        def visit(self, state: Visit | None, event: int) -> tuple[Visit, Price]:
+            state = state or Visit(city="")
+            state.city += "x"  # the validator changes this once
+            return state, Price(cents=len(state.city))
+
+    with simulate(Keeper, name="keeper") as sim:
+        [outcome] = sim.client().run("prices", [2], "keeper.price").outcomes()
+        assert "$.cents has been through its validator" in str(outcome.error)
+        outcomes = sim.client().run("visits", [0, 0], "keeper.visit", returns=dict).outcomes()
+        assert [list(outcome.results) for outcome in outcomes] == [[{"cents": 100}], [{"cents": 200}]]
 
 
 @pytest.mark.parametrize("option", ["populate_by_name", "validate_by_name"])

@@ -146,7 +146,7 @@ class _KeyedStage:
         returned_state, result = state_and_result_hints(returned, name)
         self._function = function
         self._decode_state, self._encode_state = decoder_and_encoder(
-            _without_none(state) or returned_state, name, codec_name
+            _without_none(state) or returned_state, name, codec_name, "state"
         )
         self._decode_event = decoder_and_encoder(event, name, codec_name)[0]
         self._encode_result = (
@@ -199,7 +199,7 @@ class _WindowedStage:
         codec_name = _codec_name_of(function)
         event = next(iter(hints_of(function, name, codec_name)[0]), None)
         self._combine = with_reduce_codec(function, name)
-        self._decode, self._encode = decoder_and_encoder(event, name, codec_name)
+        self._decode, self._encode = decoder_and_encoder(event, name, codec_name, "state")
         self._key = _key_function(traits.key, event, codec_name)
         self._time, self._decode_for_time = traits.time, _hook_decoder(traits.time, "time", event, codec_name)
         encoding: Literal["json", "text", "bytes"] = "json" if is_json(event, codec_name) else "bytes"
