@@ -7,10 +7,10 @@ machines, pass the messages sent by one harness as events to the other.
 
 from __future__ import annotations
 
-from typing import Callable, NamedTuple, Sequence, TypeVar
+from typing import NamedTuple, TypeVar
 
 from palm.core.effect import Deliver, Effect, Invoke, Send, SendControl
-from palm.core.event import Event, Finished, Tick
+from palm.core.event import Event, Tick
 from palm.core.message import Batch, Control, Payload, Peer, Status
 from palm.core.node import Node
 
@@ -213,18 +213,3 @@ def items(batch: Batch) -> list[Item]:
             strict=True,
         )
     ]
-
-
-def finished(invoke: Invoke, function: Callable[[bytes], bytes], only: Sequence[int] | None = None) -> Finished:
-    """Simulate a state machine's request to call user code, and return the resulting `Finished` event.
-
-    `function` is applied to each message of the request, or only to those whose sequence numbers are in `only`.
-    """
-    sequences: list[int] = []
-    payloads: list[Payload] = []
-    for sequence, payload in zip(invoke.batch.sequences, invoke.batch.payloads, strict=True):
-        if only is None or sequence in only:
-            assert isinstance(payload, bytes), "a failure is not run"
-            sequences.append(sequence)
-            payloads.append(function(payload))
-    return Finished(invoke.invoke_id, sequences, payloads, None)

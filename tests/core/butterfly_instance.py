@@ -16,7 +16,8 @@ from palm.core.message import (
     Role,
 )
 from palm.core.parallel.butterfly import ButterflyNode
-from palm.testing.harness import NS, Harness, finished
+from palm.testing.harness import NS, Harness
+from tests.core.invocations import finished
 from tests.core.nodes import BEGIN, CLIENT, FIRST, JOB, batch_of, instance_of, peer_of, upper
 
 ME, LEADER, WORKER = peer_of("one", 0), peer_of("one", 1), peer_of("one", 2)

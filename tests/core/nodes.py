@@ -24,8 +24,9 @@ from palm.core.message import Batch, Header, Hello, Instance, JobId, Payload, Pe
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
 from palm.observe.ledger import Ledger
-from palm.testing.harness import NS, Harness, finished
+from palm.testing.harness import NS, Harness
 from palm.wire.fold import TABLE_CODEC
+from tests.core.invocations import finished
 
 CLIENT = Peer("client-000000000")
 OTHER_CLIENT = Peer("client-111111111")

@@ -44,8 +44,9 @@ from palm.core.message import (
 from palm.core.parallel.worker import LEGACY_CONCURRENT_CREDIT, LEGACY_CREDIT
 from palm.core.peers.terms import StepDownPolicy
 from palm.core.route import parse_route
-from palm.testing.harness import NS, finished
+from palm.testing.harness import NS
 from tests.core.butterfly_instance import LEADER, ME, PLAIN, WORKER, ButterflyHarness
+from tests.core.invocations import finished
 from tests.core.nodes import CLIENT, FIRST, JOB, OTHER_CLIENT, batch_of, instance_of, latest_ping, peer_of, upper
 
 

@@ -16,8 +16,8 @@ from palm.core.kinds import ScatterPolicy
 from palm.core.message import Direction, Header, JobId, Over, Ping, Split, Status
 from palm.core.node import Node
 from palm.core.route import parse_route
-from palm.testing.harness import finished
 from tests.core.butterfly_instance import WORKER, ButterflyHarness
+from tests.core.invocations import finished
 from tests.core.nodes import BOTH, CLIENT, JOB, Client, Server, peer_of, upper
 from tests.core.test_parts import Sink
 

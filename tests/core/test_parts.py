@@ -22,7 +22,8 @@ from palm.core.message import Batch, GiveBack, Header, Instance, Over, Payload, 
 from palm.core.peers.link import Link
 from palm.core.route import parse_route
 from palm.core.server.node import ServerNode
-from palm.testing.harness import NS, Harness, finished
+from palm.testing.harness import NS, Harness
+from tests.core.invocations import finished
 from tests.core.nodes import BEGIN, BOTH, CLIENT, FIRST, JOB, Client, Server, batch_of, instance_of, peer_of, upper
 
 ZIPPED = parse_route(["one.f", "two.g"])

@@ -27,8 +27,9 @@ from palm.core.store.key_value import StoreContent
 from palm.core.store.replica import SnapshotChunk, State, TermRequest
 from palm.core.store_data.protocol import Code, Op, Request
 from palm.core.store_data.rows import Position, StoreRecord
-from palm.testing.harness import NS, finished
+from palm.testing.harness import NS
 from palm.wire import store as words
+from tests.core.invocations import finished
 from tests.core.nodes import BEGIN, batch_of, instance_of, peer_of
 from tests.core.store_primary import NEAR, OWN, TERM, member
 from tests.core.store_world import SERVER, Disk, Process, rows_of
