@@ -114,11 +114,8 @@ def recode_row(payload: bytes, columns: Mapping[str, tuple[ColumnType, ColumnTyp
 
 def json_value(value: Any, target: ColumnType) -> Any:
     """Prepare a Python value for msgspec's encoder, so that a function that expects the type `target` can decode it."""
-    if isinstance(value, list):
-        return [json_value(item, target[0] if isinstance(target, list) else None) for item in value]
-    if isinstance(value, dict):
-        fields = target if isinstance(target, dict) else {}
-        return {name: json_value(item, fields.get(name)) for name, item in value.items()}
+    if isinstance(value, list | dict):
+        return _convert_items(json_value, value, target)
     if isinstance(value, bytes) and target == "binary[utf8]":
         return msgspec.Raw(msgspec.json.encode(value) + marks.BASE64)
     if isinstance(value, bytes) and target == "binary[hex]":
@@ -167,13 +164,18 @@ def restore_numbers(result: bytes, payload: bytes) -> bytes:
         return result
 
 
+def _convert_items(convert: Callable[[Any, ColumnType], Any], value: Any, column_type: ColumnType) -> Any:
+    """Call `convert` with each item of a list or dict, and with the type that the column gives that item."""
+    if isinstance(value, list):
+        return [convert(item, column_type[0] if isinstance(column_type, list) else None) for item in value]
+    fields = column_type if isinstance(column_type, dict) else {}
+    return {name: convert(item, fields.get(name)) for name, item in value.items()}
+
+
 def _with_floats(value: Any, column_type: ColumnType) -> Any:
     """Replace the decimals that are outside decimal columns with floats, unless that would round them."""
-    if isinstance(value, list):
-        return [_with_floats(item, column_type[0] if isinstance(column_type, list) else None) for item in value]
-    if isinstance(value, dict):
-        fields = column_type if isinstance(column_type, dict) else {}
-        return {name: _with_floats(item, fields.get(name)) for name, item in value.items()}
+    if isinstance(value, list | dict):
+        return _convert_items(_with_floats, value, column_type)
     return _float_or_decimal(str(value)) if isinstance(value, Decimal) and column_type != "decimal" else value
 
 

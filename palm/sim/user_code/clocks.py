@@ -16,7 +16,7 @@ from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.environment import Environment, current_environment
-from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.patches import Patches, set_variables
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
 _real_gmtime, _real_strftime = time.gmtime, time.strftime
@@ -48,9 +48,7 @@ def install(patches: Patches) -> None:
 
 
 def _set_time_zone(name: str | None) -> None:
-    os.environ.pop("TZ", None)
-    if name is not None:
-        os.environ["TZ"] = name
+    set_variables({"TZ": name})
     time.tzset()
 
 

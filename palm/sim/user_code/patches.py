@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import os
+from collections.abc import Callable, Mapping
 from functools import partial
 from types import FunctionType, ModuleType
 from typing import Any
@@ -56,6 +57,14 @@ class Patches:
         while self.undo:
             self.undo.pop()()
         self.replaced.clear()
+
+
+def set_variables(values: Mapping[str, str | None]) -> None:
+    """Set environment variables, and remove those whose value is None."""
+    for name, value in values.items():
+        os.environ.pop(name, None)
+        if value is not None:
+            os.environ[name] = value
 
 
 def in_user_code(simulated: Callable[..., Any], real: Callable[..., Any]) -> Callable[..., Any]:
