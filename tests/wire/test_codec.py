@@ -25,6 +25,7 @@ from palm.core.message import (
 )
 from palm.core.reduction.folding import Span
 from palm.core.route import MAX_STAGES, Stage, parse_route
+from palm.errors import location_in
 from palm.testing.harness import Item, items
 from palm.wire import palm_pb2
 from palm.wire.codec import (
@@ -209,6 +210,16 @@ def test_long_failure_texts_are_truncated_in_the_middle() -> None:
     assert len(back.text.encode()) <= TEXT_BYTES and back.text.endswith("end") and back.text.startswith("t")
     assert len(back.remote_traceback.encode()) <= TRACEBACK_BYTES and back.remote_traceback.endswith("last line")
     assert len(back.kind) == 200
+
+
+@pytest.mark.parametrize("text", ["k" * 20_000, "a row\n" * 10_000, "\u20ac" * 7_000])
+def test_last_exception_of_a_chain_with_long_messages_keeps_its_frames(text: str) -> None:
+    trace = "\nThe above exception was the direct cause of the following exception:\n\n".join(
+        f'Traceback (most recent call last):\n  File "app.py", line {line}, in load\n    raise\nError{line}: {text}\n'
+        for line in range(1, 7)
+    )
+    back = decode_failure(encode_failure(Failure("HANDLER_RAISED", "Error6", text, trace)))
+    assert location_in(back.remote_traceback) == "app.py, line 6" and "Error6: " in back.remote_traceback
 
 
 def test_lone_surrogate_in_a_failure_is_replaced() -> None:
