@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import sys
 import time
@@ -20,7 +21,7 @@ from sqlalchemy.orm import Session
 
 from palm import AsyncClient, Client, HandlerFailed, NoSuchTask
 from palm.cli.main import main
-from palm.errors import BadRequest
+from palm.errors import BadRequest, JournalError
 from tests.gateway.conftest import gateway
 from tests.support import forked
 from tests.support.aio import in_loop
@@ -228,6 +229,26 @@ def test_http_checks_tokens_and_parameters(site: Site, token: str, request_line:
     site.client.enqueue("ledger._logs", id="logs", delay=3600)
     method, path = request_line.split()
     assert site.http.request(method, path, headers=TOKENS[token]).status_code == status
+
+
+@postgres_only
+def test_route_that_is_too_long_for_postgresql_is_refused_before_it_is_due(site: Site) -> None:
+    """A route that compresses well is accepted."""
+    client = site.client
+    varied = [f"absent.f{hashlib.sha256(bytes([number])).hexdigest()}" for number in range(80)]
+    for store in (
+        lambda route: client.enqueue(route, b""),
+        lambda route: client.enqueue(route, b"", delay=60),
+        lambda route: client.enqueue(route, b"", key="long"),
+        lambda route: client.every("@yearly", route, name="long"),
+    ):
+        with pytest.raises(JournalError, match="route as too long"):
+            store(varied)
+        store(varied[:1] * 80)
+    stored = [task for task in client.tasks(limit=1000) if task.route.startswith("absent.")]
+    assert len(stored) == 3 and client.unschedule("long")
+    for task in stored:
+        client.task(task.id).cancel()
 
 
 @postgres_only

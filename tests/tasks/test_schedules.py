@@ -105,6 +105,19 @@ def test_only_a_stored_schedule_warns_that_it_replaces_another(sim: Simulation) 
     assert warnings == ["the schedule 'mail.clean' is replaced by '@hourly': to keep both, give each a name"]
 
 
+def test_long_routes_are_reported_whole_and_warn_if_they_share_a_default_name(sim: Simulation) -> None:
+    client, warnings = sim.client(), list[str]()
+    client._palm_core.world.warn = warnings.append
+    route = ["mail.clean"] * 30
+    client.every("@daily", [*route, "mail.send"])
+    client.every("@daily", [*route, "mail.send"])
+    assert warnings == []
+    client.every("@daily", [*route, "archive.store"])
+    assert len(warnings) == 1 and "give each a name" in warnings[0]
+    assert [one.route for one in client.schedules()] == [" -> ".join([*route, "archive.store"])]
+    assert client.enqueue(route, b"", delay=60).info().route == " -> ".join(route)
+
+
 def test_firings_carry_the_headers_of_the_caller_and_its_middleware_but_not_its_trace() -> None:
     class Echo(palm.RegisteredServer):
         def headers(self, payload: bytes) -> dict[str, str]:

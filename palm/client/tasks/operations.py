@@ -28,6 +28,7 @@ from palm.client.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, ti
 from palm.client.tasks.table import StoredTask, TaskTable, server_of
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
+from palm.runtime.client.route_text import route_text
 from palm.wire.marks import remove_marks, tidy_if_json
 
 POLL_INTERVAL_S = 1.0
@@ -60,7 +61,7 @@ class TaskOperations:
         self._answered_at = 0.0
         self._has_listened = self._has_warned = False
         self._waiting_for_thread: deque[Wake] = deque()
-        self._unnamed_schedules: dict[str, tuple[str, str]] = {}
+        self._unnamed_schedules: dict[str, tuple[str, str, str]] = {}
         self.has_tables = False
         """Whether this client has made sure that the journal's tables exist."""
 
@@ -154,15 +155,15 @@ class TaskOperations:
         self._warn_if_no_journal()
         is_unnamed = name is None
         if name is None:
-            name = request.queue.text.replace(" -> ", ",")
+            name = route_text(request.queue.route).replace(" -> ", ",")
             name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
         name = check_id(name, "schedule name")
         if len(name) > MAX_NAME_LENGTH:
             raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
         schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task, overlap), wake)
         if is_unnamed:
-            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone)
-            if before not in (None, (cron, zone)) and self._core.world.warn is not None:
+            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone, schedule.route)
+            if before not in (None, (cron, zone, schedule.route)) and self._core.world.warn is not None:
                 self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
         return schedule
 

@@ -118,7 +118,7 @@ class Queue(NamedTuple):
 
     @property
     def text(self) -> str:
-        return route_text(self.route)
+        return route_text(self.route, is_whole=True)
 
 
 def queue_for(route: RouteText, priority: int) -> Queue:

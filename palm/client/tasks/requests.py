@@ -141,7 +141,20 @@ class Request(NamedTuple):
         if dialect == "postgresql":
             values += channel_id(work_channel(namespace, queue.server)), notice
         insert = _insert_sql(dialect, tuple(columns), len(tasks), len(reused) > 1), [values]
-        return ids, [(_DELETE_EXPIRED, sorted(reused)), insert] if reused else [insert]
+        probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
+        return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
+
+
+def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statement]:
+    """Return statements that fail if a route is too long for PostgreSQL's index of ready tasks, and change nothing.
+
+    A task that fails only when it becomes ready would stop its dispatchers. An index entry has 2,704 bytes after
+    compression, so only PostgreSQL can tell whether a route of over 2,000 characters fits.
+    """
+    if dialect != "postgresql" or len(queue.key) <= 2_000:
+        return []
+    [id], statements = Request(queue, 0).statements(dialect, namespace, [NewTask("", "", b"")])
+    return [*statements, ("DELETE FROM palm_tasks WHERE namespace = ? AND id = ?", [(namespace, id)])]
 
 
 @lru_cache(maxsize=64)

@@ -17,7 +17,7 @@ from typing import Collection, Iterable, Mapping
 
 from palm.client.tasks.notices import work_channel
 from palm.client.tasks.records import parse_queue
-from palm.client.tasks.requests import NewTask, Request
+from palm.client.tasks.requests import NewTask, Request, index_probe
 from palm.client.tasks.table import insert
 from palm.client.tasks.transaction import TaskTransaction
 from palm.core.text.names import BUILT_IN
@@ -101,6 +101,8 @@ class Schedules:
         server = queue.server if overlap else queue.server + _NO_OVERLAP
         stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload
         with self._journal.transaction() as tx:
+            for sql, rows in index_probe(self._journal.dialect, self._namespace, queue):
+                tx.executemany(sql, rows)
             correct_schedules(tx, self._namespace, queue.server, time.time())
             [(next_at,)] = tx.execute(
                 "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, "

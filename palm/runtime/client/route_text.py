@@ -18,12 +18,12 @@ _TOKEN = re.compile(r"[\[|\]]|[^\s\[|\].]+\.[^\s\[|\].]+")
 
 
 @lru_cache(maxsize=1024)
-def route_text(route: Route) -> str:
+def route_text(route: Route, *, is_whole: bool = False) -> str:
     shape = re.sub(r"[^.\[|\]]", "", route.shape) if isinstance(route, Branching) else "." * len(route)
     shape = re.sub(r"(?<=[.\]])(?=[.\[])", " -> ", shape).replace("|", " | ")
     stages = iter(route)
     text = re.sub(r"\.", lambda _: str(next(stages)), shape)
-    return text if len(text) <= MAX_LENGTH else text[:MAX_LENGTH].rpartition(" ")[0] + " ..."
+    return text if is_whole or len(text) <= MAX_LENGTH else text[:MAX_LENGTH].rpartition(" ")[0] + " ..."
 
 
 def stages_in(text: str) -> list[Stage]:
