@@ -153,8 +153,10 @@ def is_validated_again(position: Position) -> bool:
     return bool(mark) and position.is_field and not position.may_have_moved and marks.mark_of(position.key) == mark
 
 
-def add_marks(found: list[Position], *, marks_validated: bool) -> None:
-    """Change the parsed JSON of a value so that a receiver can restore the value."""
+def add_marks(found: list[Position], validated: tuple[type, ...]) -> None:
+    """Change the parsed JSON of a value so that a receiver can restore the value. Fields are marked as validated only
+    if their values have one of the types in `validated`.
+    """
     marked_keys: dict[int, tuple[Any, dict[str, str]]] = {}
     for position in reversed(found):  # parts first, because the keys that lead to them may be renamed
         value, container, key = position[:3]
@@ -167,7 +169,13 @@ def add_marks(found: list[Position], *, marks_validated: bool) -> None:
         elif isinstance(data, str) and not position.field.has_serializer:
             container[key] = exact_time(value, f" at {position.path}") or data
         if position.is_field:
-            mark = marks.UNSET if not is_set(position) else position.field.validated_mark if marks_validated else b""
+            mark = (
+                marks.UNSET
+                if not is_set(position)
+                else position.field.validated_mark
+                if isinstance(value, validated)
+                else b""
+            )
             for name in _readable_keys(position):
                 if mark:
                     marked_keys.setdefault(id(container), (container, {}))[1][name] = marks.marked(name, mark)

@@ -12,6 +12,7 @@ import re
 from base64 import b64encode, urlsafe_b64decode
 from collections.abc import Callable
 from contextlib import suppress
+from decimal import Decimal
 from functools import cached_property, lru_cache
 from itertools import pairwise, starmap
 from math import isfinite
@@ -164,12 +165,13 @@ class _Codec:
 
     def encode_state(self, value: Any) -> bytes:
         """Encode a value that will be read back with this hint, again and again. Raises BadPayload if it cannot be
-        read, or if a validator would change it each time.
+        read, or if a validator would change an exact number or a string each time. Floats and lists are not checked,
+        because harmless validators keep changing their rounding and order.
         """
         payload = self.encode(value)
         received = self.decode(payload)
         if self._traits.has_validators and (written := self._to_json(received)) != marks.remove_marks(payload):
-            self.decode(self._marked(received, written, marks_validated=True))
+            self.decode(self._marked(received, written, (int, Decimal, str)))
         return payload
 
     @cached_property
@@ -236,14 +238,14 @@ class _Codec:
             'ser_json_bytes="base64" and val_json_bytes="base64"'
         )
 
-    def _marked(self, value: Any, raw: bytes, *, marks_validated: bool = False) -> bytes:
+    def _marked(self, value: Any, raw: bytes, validated: tuple[type, ...] = ()) -> bytes:
         try:
             root = [marks.parse_marked(raw)]
         except msgspec.DecodeError:  # the model writes NaN as a constant, which only pydantic reads
             return raw
         found = positions(value, root, self._root_field)
         problem = next(filter(None, map(_masked_secret, found)), "")
-        add_marks(found, marks_validated=marks_validated or self._marks_validated)
+        add_marks(found, (object,) if self._marks_validated else validated)
         payload = marks.write_marked(root[0])
         pairs = self._read_back(payload, found) if self._needs_comparison and not problem else []
         problem = problem or next(filter(None, starmap(_changed_member, pairs)), "")

@@ -642,6 +642,17 @@ def test_model_that_is_not_validated_by_alias_arrives(default):
     assert codec_of(User).decode(encode_value(User(user_id=7))).user_id == 7
 
 
+@pytest.mark.parametrize(
+    ("validator", "given"),
+    [(lambda ids: list(set(ids)), [7, 15]), (lambda shares: [one / sum(shares) for one in shares], [1.0, 4.0, 1.0])],
+)
+def test_state_may_have_a_validator_that_changes_only_order_or_rounding(validator, given):
+    state = model_with(Annotated[list[type(given[0])], AfterValidator(validator)], given)
+    codec = codec_of(type(state), role="state")
+    received = codec.decode(codec.encode(state))
+    assert received != state and sorted(received.x) == pytest.approx(sorted(state.x))
+
+
 def test_state_is_refused_if_its_validator_would_change_it_for_every_event():
     class Price(BaseModel):
         cents: Annotated[int, AfterValidator(lambda euros: 100 * euros)]
