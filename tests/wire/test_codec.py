@@ -212,6 +212,11 @@ def test_long_failure_texts_are_truncated_in_the_middle() -> None:
     assert len(back.kind) == 200
 
 
+def test_traceback_within_the_limit_is_not_cut() -> None:
+    trace = f'  File "app.py", line 1, in load\nKeyError: {"k" * 20_000}\n'
+    assert decode_failure(encode_failure(Failure("HANDLER_RAISED", "KeyError", "", trace))).remote_traceback == trace
+
+
 @pytest.mark.parametrize("text", ["k" * 20_000, "a row\n" * 10_000, "\u20ac" * 7_000])
 def test_last_exception_of_a_chain_with_long_messages_keeps_its_frames(text: str) -> None:
     trace = "\nThe above exception was the direct cause of the following exception:\n\n".join(
