@@ -198,10 +198,8 @@ class _Search:
         for index, operation in enumerate(operations):
             call, return_event = _Event(index), _Event(index)
             call.match = return_event
-            order += [
-                (operation.called, 0, call),
-                (inf if operation.returned is None else operation.returned, 1, return_event),
-            ]
+            order.append((operation.called, 0, call))
+            order.append((inf if operation.returned is None else operation.returned, 1, return_event))
         last = self._head
         for _, _, event in sorted(order, key=lambda entry: (entry[0], entry[1], entry[2].index)):
             last.after, event.before = event, last

@@ -453,7 +453,7 @@ def _has_lost_times(position: Position) -> bool:
     )
 
 
-def _merged(items: list[tuple[str, Any]]) -> dict[str, Any]:
+def _dict_without_conflicts(items: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(merged := dict(items)) < len(items) and (lost := [key for key, item in items if merged[key] != item]):
         raise ValueError(
             f"two keys with different values would become the same string, {lost[0]!r:.80}: use keys of one type in a "
@@ -462,7 +462,9 @@ def _merged(items: list[tuple[str, Any]]) -> dict[str, Any]:
     return merged
 
 
-_check_keys = json.JSONDecoder(object_pairs_hook=_merged, parse_float=str.encode, parse_constant=str.encode).decode
+_check_keys = json.JSONDecoder(
+    object_pairs_hook=_dict_without_conflicts, parse_float=str.encode, parse_constant=str.encode
+).decode
 """Raises ValueError if an object in a JSON text has two values for one key."""
 
 

@@ -193,7 +193,7 @@ def test_killing_runs_finally_blocks_but_no_further_waits() -> None:
     assert seen == ["finally"] and task.done
 
 
-def test_complete_returns_the_value_or_raises_the_exception() -> None:
+def test_run_to_end_returns_the_value_or_raises_the_exception() -> None:
     """The exception is not wrapped, and the world can continue afterwards."""
     kernel = Kernel(1)
 
@@ -209,7 +209,7 @@ def test_complete_returns_the_value_or_raises_the_exception() -> None:
     assert kernel.now == 10
 
 
-def test_complete_has_a_time_limit() -> None:
+def test_run_to_end_has_a_time_limit() -> None:
     """A coroutine that is still waiting at the limit is killed, and the run fails."""
     kernel = Kernel(1)
     with pytest.raises(HarnessError, match="still waiting"):

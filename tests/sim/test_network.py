@@ -209,7 +209,7 @@ def test_closed_pipe_delivers_nothing() -> None:
     assert not wire.arrived
 
 
-def test_heal_lifts_all_rules() -> None:
+def test_removing_all_rules_restores_the_link() -> None:
     wire = Wire()
     partition(wire.network, "a", "*")
     wire.network.add_rule(Ends("*", "b"), Hold())

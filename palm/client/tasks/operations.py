@@ -154,7 +154,7 @@ class TaskOperations:
         [task] = checked_tasks(route, request.queue, [(None, payload)], self._core.max_payload_bytes)
         self._warn_if_no_journal()
         is_unnamed = name is None
-        if name is None:
+        if name is None:  # from the cut text, so that the names of stored schedules stay the same
             name = route_text(request.queue.route).replace(" -> ", ",")
             name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
         name = check_id(name, "schedule name")

@@ -19,6 +19,7 @@ _TOKEN = re.compile(r"[\[|\]]|[^\s\[|\].]+\.[^\s\[|\].]+")
 
 @lru_cache(maxsize=1024)
 def route_text(route: Route, *, is_whole: bool = False) -> str:
+    """Return a route as one line, which is cut at `MAX_LENGTH` characters unless `is_whole` is true."""
     shape = re.sub(r"[^.\[|\]]", "", route.shape) if isinstance(route, Branching) else "." * len(route)
     shape = re.sub(r"(?<=[.\]])(?=[.\[])", " -> ", shape).replace("|", " | ")
     stages = iter(route)

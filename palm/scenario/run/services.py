@@ -19,7 +19,7 @@ from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
-from palm.sim.user_code.patches import set_variables
+from palm.sim.user_code.patches import set_environment_variables
 from palm.sim.user_code.run_folder import create_run_folder
 from palm.sim.user_code.server_files import load_function
 from palm.sim.world import World
@@ -43,7 +43,7 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
     try:
         yield
     finally:
-        set_variables(before)
+        set_environment_variables(before)
 
 
 def start_services(scenario: Scenario, world: World) -> None:

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from palm.errors import BadRequest
 from palm.sim.kernel import Kernel
-from palm.sim.user_code.patches import set_variables
+from palm.sim.user_code.patches import set_environment_variables
 
 LOOPBACK = "127.0.0.1"
 DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379, "postgresql": 5432, "smtp": 25}
@@ -151,7 +151,7 @@ class Directory:
     def close(self) -> None:
         if self in _open:
             _open.remove(self)
-        set_variables(self._no_proxy)
+        set_environment_variables(self._no_proxy)
 
     def _bypass_proxies(self, host: str) -> None:
         """Add `host` to `no_proxy`, because a proxy configured on the real machine does not exist in the simulation."""

@@ -16,7 +16,7 @@ from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.environment import Environment, current_environment
-from palm.sim.user_code.patches import Patches, set_variables
+from palm.sim.user_code.patches import Patches, set_environment_variables
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
 _real_gmtime, _real_strftime = time.gmtime, time.strftime
@@ -48,7 +48,7 @@ def install(patches: Patches) -> None:
 
 
 def _set_time_zone(name: str | None) -> None:
-    set_variables({"TZ": name})
+    set_environment_variables({"TZ": name})
     time.tzset()
 
 

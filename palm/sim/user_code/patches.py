@@ -59,7 +59,7 @@ class Patches:
         self.replaced.clear()
 
 
-def set_variables(values: Mapping[str, str | None]) -> None:
+def set_environment_variables(values: Mapping[str, str | None]) -> None:
     """Set environment variables, and remove those whose value is None."""
     for name, value in values.items():
         os.environ.pop(name, None)
