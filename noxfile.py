@@ -136,7 +136,9 @@ def whole(session: nox.Session) -> None:
     session.run("pytest", "tests/system/test_generated_clusters.py", env={"PALM_SYSTEM_CASES": cases})
     drawn = ("tests/core", "tests/wire", "tests/net", "tests/lab", "tests/scenario")
     simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py", "tests/sim/test_routes_of_options.py")
-    session.run("pytest", *drawn, *simulated, "tests/streams/test_watermarks.py", env={"PALM_ALL_EXAMPLES": "yes"})
+    session.run(
+        "pytest", *drawn, *simulated, "tests/named_jobs/streams/test_watermarks.py", env={"PALM_ALL_EXAMPLES": "yes"}
+    )
     generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
     values = ("tests/cli/test_scenario.py", "tests/client/test_values_unchanged.py")
     session.run("pytest", *generated, *values, env={"PALM_ALL_EXAMPLES": "yes"})

@@ -7,7 +7,7 @@ import re
 from typing import TYPE_CHECKING
 
 from palm.cli.options import add_json_option, add_log_options, add_registry_options, endpoints, password, seconds
-from palm.client.json_results import as_json as as_json
+from palm.client_core.json_results import as_json as as_json
 from palm.core.route import Route, parse_route
 from palm.errors import PalmError
 

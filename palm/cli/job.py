@@ -16,7 +16,7 @@ from palm.cli.options import seconds
 from palm.cli.output import escape_payload, print_error, print_notice
 from palm.cli.output_files import ResultWriter
 from palm.cli.parser import CommandParser
-from palm.client.jobs.job import Job
+from palm.client_core.jobs.job import Job
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest, PalmError, PayloadTooLarge

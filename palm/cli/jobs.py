@@ -18,8 +18,8 @@ from palm.core.text.printable import one_line
 from palm.errors import BadRequest
 
 if TYPE_CHECKING:
-    from palm.client.durable.jobs import JobInfo, NamedJobs
-    from palm.client.jobs.message_outcomes import Outcome
+    from palm.client_core.jobs.message_outcomes import Outcome
+    from palm.named_jobs.jobs import JobInfo, NamedJobs
 
 MAX_LISTED_FAILURES = 100
 
@@ -55,9 +55,9 @@ def run(args: argparse.Namespace) -> int:
     """Run the chosen action. Returns exit code 0 on success, and 1 if the job does not exist or the journal cannot be
     used.
     """
-    from palm.client.durable.jobs import NamedJobs  # imported late to keep `--help` fast
-    from palm.client.tasks.table import is_missing
     from palm.journal.urls import open_journal
+    from palm.named_jobs.jobs import NamedJobs  # imported late to keep `--help` fast
+    from palm.tasks.table import is_missing
 
     url = args.journal or os.environ.get("PALM_JOURNAL", "")
     with closing(open_journal(url)) as journal:

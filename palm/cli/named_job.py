@@ -16,13 +16,13 @@ from palm.cli.jobs import MAX_LISTED_FAILURES, failure_entry
 from palm.cli.options import add_default_journal_option
 from palm.cli.output import escape_payload, print_notice
 from palm.cli.output_files import ResultWriter, check_not_an_input
-from palm.client.durable.unreadable import Unreadable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.lines import lines
 from palm.errors import BadRequest
+from palm.named_jobs.unreadable import Unreadable
 
 if TYPE_CHECKING:
-    from palm.client.durable.run import Run
+    from palm.named_jobs.run import Run
 
 _FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "decimal", "date_format")
 _OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database")
@@ -112,8 +112,8 @@ def _reads_files(args: argparse.Namespace) -> bool:
 
 
 def _source(args: argparse.Namespace) -> Any:
-    from palm.client.connectors.files import Files  # imported late to keep plain jobs and `--help` fast
-    from palm.client.connectors.query import Query
+    from palm.connectors.files import Files  # imported late to keep plain jobs and `--help` fast
+    from palm.connectors.query import Query
 
     class InputFiles(Files):
         _UNKNOWN_SUFFIX = "lines"
@@ -126,8 +126,8 @@ def _source(args: argparse.Namespace) -> Any:
 
 
 def _sinks(args: argparse.Namespace) -> list[Any]:
-    from palm.client.connectors.files import Files
-    from palm.client.connectors.table import Table
+    from palm.connectors.files import Files
+    from palm.connectors.table import Table
 
     sinks: list[Any] = [Table(args.table, url=args.database)] if args.table else []
     if args.target != "-":
@@ -136,7 +136,7 @@ def _sinks(args: argparse.Namespace) -> list[Any]:
 
 
 def _kafka(url: str) -> Any:
-    from palm.client.connectors.kafka import Kafka
+    from palm.connectors.kafka import Kafka
 
     parts = urlsplit(url)
     if not parts.netloc or not parts.path.strip("/") or parts.query:

@@ -1,1 +1,1 @@
-"""The client API: `Client`, `AsyncClient`, and their jobs, results and stores."""
+"""The two public clients, `Client` and `AsyncClient`."""

@@ -14,8 +14,6 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from django.utils.connection import ConnectionDoesNotExist
 
-from palm.client.tasks.requests import KEEP_S, check_id, new_task, request_for
-from palm.client.tasks.table import TaskTable
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.names import check_name, is_name
 from palm.django.journal import DjangoJournal
@@ -23,6 +21,8 @@ from palm.django.results import Call, new_result, stored_result, task_at
 from palm.django.tasks_api import BaseTaskBackend, InvalidTask, exceptions, signals, task_backends
 from palm.errors import BadRequest, NoSuchTask, did_you_mean
 from palm.journal.urls import open_journal
+from palm.tasks.requests import KEEP_S, check_id, new_task, request_for
+from palm.tasks.table import TaskTable
 
 SERVER = "django"
 FUNCTION = "run"

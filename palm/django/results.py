@@ -10,10 +10,10 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.utils.module_loading import import_string
 
-from palm.client.tasks.records import TaskTry
-from palm.client.tasks.table import StoredTask
 from palm.django.tasks_api import base, normalize_json
 from palm.errors import HandlerFailed, PalmError, Retry
+from palm.tasks.records import TaskTry
+from palm.tasks.table import StoredTask
 
 _STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
 _CLASS_NOTE = "exception class: "

@@ -7,8 +7,6 @@ import time
 import traceback
 from typing import Any
 
-from palm.client.tasks.records import MISSING_FUNCTION_WAIT_S
-from palm.client.tasks.table import StoredTask
 from palm.django.backend import Backend
 from palm.django.results import (
     Call,
@@ -25,6 +23,8 @@ from palm.django.tasks_api import base, normalize_json, signals
 from palm.errors import JournalError, Retry
 from palm.runtime.user_code.declarations.options import MAX_RETRIES, function
 from palm.server.nested import nested
+from palm.tasks.records import MISSING_FUNCTION_WAIT_S
+from palm.tasks.table import StoredTask
 
 JOURNAL_RETRY_S = 1.0
 IMPORT_RETRY_S = 10.0

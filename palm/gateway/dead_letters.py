@@ -9,7 +9,7 @@ from typing import Any
 from aiohttp import web
 
 from palm.client.aclient import AsyncClient
-from palm.client.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
+from palm.client_core.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 from palm.core.route import parse_route
 from palm.errors import DeadLettered
 from palm.gateway import request_params

@@ -7,13 +7,13 @@ import time
 from dataclasses import asdict
 from typing import Any, Collection, Mapping, NamedTuple, Sequence
 
-from palm.client.durable.jobs import JobInfo, NamedJobs
-from palm.client.tasks.records import TaskInfo
-from palm.client.tasks.schedules import Schedule, Schedules, missing_functions_of
-from palm.client.tasks.table import Backlog, ErrorGroup, TaskTable, is_missing
 from palm.core.route import parse_route
 from palm.errors import PalmError
+from palm.named_jobs.jobs import JobInfo, NamedJobs
 from palm.runtime.client.route_text import route_text
+from palm.tasks.records import TaskInfo
+from palm.tasks.schedules import Schedule, Schedules, missing_functions_of
+from palm.tasks.table import Backlog, ErrorGroup, TaskTable, is_missing
 
 MAX_TASKS = 50
 MAX_TRIES = 5

@@ -10,7 +10,7 @@ from typing import Any, Sequence
 
 from aiohttp import web
 
-from palm.client.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
+from palm.client_core.dead_letters.file_store import DeadLetterStore, StoredDeadLetter
 from palm.errors import JournalError, PalmError
 from palm.gateway import dead_letters
 from palm.gateway.alerts import alerts, missing_servers

@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections import Counter
 from typing import Iterable, Iterator, Mapping
 
-from palm.client.tasks.table import Backlog
 from palm.core.message import FunctionCounts
 from palm.gateway.journal_watch import JournalView
 from palm.runtime.client.cluster_totals import ClusterTotals
 from palm.runtime.client.observer import Observation
 from palm.runtime.client.route_text import stages_in
 from palm.runtime.client.survey import BROKEN_STATES, HEALTHY_STATES
+from palm.tasks.table import Backlog
 from palm.wire.client_record import RouteCounts
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from importlib.metadata import version
 from typing import Any
 
-from palm.client.tasks.states import PUBLIC_STATES
 from palm.gateway.request_params import PRIORITY, TIMEOUT
+from palm.tasks.states import PUBLIC_STATES
 
 Json = dict[str, Any]
 

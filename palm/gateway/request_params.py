@@ -9,7 +9,7 @@ from typing import NamedTuple
 from aiohttp import web
 from multidict import istr
 
-from palm.client.options import check_priority, check_seconds
+from palm.client_core.options import check_priority, check_seconds
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.gateway.guard import granted_scopes

@@ -15,10 +15,7 @@ from urllib.parse import quote
 
 from aiohttp import web
 
-from palm.client.json_results import as_json
-from palm.client.tasks.records import TaskInfo
-from palm.client.tasks.requests import check_id
-from palm.client.tasks.table import TaskTable
+from palm.client_core.json_results import as_json
 from palm.core.route import Route, parse_route
 from palm.errors import BadRequest, NoSuchTask, WaitTimeout
 from palm.gateway import request_params
@@ -32,6 +29,9 @@ from palm.gateway.remote import RemoteClient
 from palm.gateway.response import send_result
 from palm.gateway.task_access import TaskAccess
 from palm.gateway.tokens import Scope, require_route, require_scope
+from palm.tasks.records import TaskInfo
+from palm.tasks.requests import check_id
+from palm.tasks.table import TaskTable
 
 MAX_INLINE_BYTES = 64 * 1024
 """Results up to this size are included in the response of `GET /tasks/ID`."""

@@ -8,8 +8,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from palm.client.steps import Steps, Wake
-from palm.client.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
+from palm.client_core.steps import Steps, Wake
+from palm.client_core.store.handles import AsyncStore, AsyncStoreSession, Store, Version, changes_in
 from palm.core.store_data.protocol import parse_counter
 from palm.errors import BadRequest, DeadlineExpired, PalmError, StoreRefused, with_definite
 from palm.runtime.user_code.envelope import CURRENT

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import Mapping
 
-from palm.client.tasks.dispatcher import Dispatcher
 from palm.runtime.server_instance import ServerInstance
 from palm.runtime.user_code.declarations.capacity import capacity_of
 from palm.runtime.user_code.declarations.functions import Function
 from palm.runtime.user_code.process_context import ProcessContext
 from palm.server.nested import new_core
+from palm.tasks.dispatcher import Dispatcher
 
 
 def start_dispatcher(instance: ServerInstance, functions: Mapping[str, Function], context: ProcessContext) -> None:

@@ -12,10 +12,9 @@ from typing import Any, Callable, Mapping, TypedDict
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
-from palm.client.client_core import ClientCore
-from palm.client.middleware import Headers
-from palm.client.store.handles import AsyncStore, Store, StoreOperations
-from palm.client.tasks.requests import TaskOptions
+from palm.client_core.core import ClientCore
+from palm.client_core.middleware import Headers
+from palm.client_core.store.handles import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
 from palm.core.route import RouteText, parse_route
@@ -23,6 +22,7 @@ from palm.errors import BadRequest, DeadlineExpired, with_definite
 from palm.runtime.user_code.envelope import CURRENT, Work
 from palm.runtime.user_code.process_context import ProcessContext, context_of
 from palm.server.store_origin import Origins
+from palm.tasks.requests import TaskOptions
 from palm.wire.metadata import metadata_of
 
 

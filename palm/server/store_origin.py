@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import OrderedDict
 from hashlib import blake2b
 
-from palm.client.steps import Steps, Wake
-from palm.client.store.handles import StoreOperations
+from palm.client_core.steps import Steps, Wake
+from palm.client_core.store.handles import StoreOperations
 from palm.core.delivery.parts import path_of
 from palm.core.kinds import kind_of
 from palm.core.store.key_value import MAX_CALLERS

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any, cast
 
-from palm.client.async_signal import AsyncSignal, arun_steps
-from palm.client.client_core import ClientCore
-from palm.client.steps import Steps, Wake, run_steps
-from palm.client.store.handles import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
+from palm.client_core.async_signal import AsyncSignal, arun_steps
+from palm.client_core.core import ClientCore
+from palm.client_core.steps import Steps, Wake, run_steps
+from palm.client_core.store.handles import RETRY_INTERVAL_S, AsyncStore, Store, StoreOperations
 from palm.core.message import Batch, Header, JobId, Peer
 from palm.core.route import Stage
 from palm.core.store.key_value import StoreContent

@@ -17,14 +17,14 @@ from typing import Any, Protocol, Self
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
 from palm.client.connection import ClientConnection
-from palm.client.durable.run import AsyncRun, Run
-from palm.client.jobs.async_results import AsyncJob
-from palm.client.jobs.job import Job, runner_of
-from palm.client.remote import route_with_names
-from palm.client.steps import Steps, Value, Wake
+from palm.client_core.jobs.async_results import AsyncJob
+from palm.client_core.jobs.job import Job, runner_of
+from palm.client_core.remote import route_with_names
+from palm.client_core.steps import Steps, Value, Wake
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import ClientKilled, PalmError
+from palm.named_jobs.run import AsyncRun, Run
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.sim.cluster import Cluster

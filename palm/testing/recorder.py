@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Callable, ClassVar, Sequence
 
-from palm.client.jobs.job import Job
+from palm.client_core.jobs.job import Job
 from palm.core.kinds import kind_named
 from palm.core.message import JobId
 from palm.core.route import RouteText

@@ -137,9 +137,7 @@ class Finished(NamedTuple):
 
 
 class StoreChange(Protocol):
-    """The interface of an object that describes one change to the key-value store. `palm.client.store.handles.Change`
-    implements this interface.
-    """
+    """One change to the key-value store. `palm.client_core.store.handles.Change` implements this interface."""
 
     @property
     def kind(self) -> str: ...

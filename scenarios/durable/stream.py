@@ -1,4 +1,4 @@
-"""A keyed stream with windows and its serial computation, for the stream scenario and for tests/streams."""
+"""A keyed stream with windows and its serial computation, for the stream scenario and for tests/named_jobs/streams."""
 
 from __future__ import annotations
 

@@ -8,14 +8,14 @@ from palm.lab.planted import Planted
 BUGS = (
     Planted(
         "tasks-of-a-dead-dispatcher-stay-running",
-        "client.tasks.claims:Claims.take_over",
+        "tasks.claims:Claims.take_over",
         prepend("return 0"),
         "no dispatcher takes over the running tasks of one that has died",
         {"durable/tasks": "program"},
     ),
     Planted(
         "task-claimed-by-a-commit-without-a-reply",
-        "client.tasks.claims:Claims.requeue",
+        "tasks.claims:Claims.requeue",
         prepend("return"),
         "a dispatcher that got no reply to its commit never sends the tasks that the commit claimed",
         {"durable/tasks": "program"},

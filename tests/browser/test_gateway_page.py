@@ -18,7 +18,7 @@ import pytest
 from playwright.sync_api import Browser, Page, Route, expect
 
 from palm import Client
-from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.client_core.dead_letters.file_store import DeadLetter, DeadLetterStore
 from palm.core.message import FunctionCounts, Instance, Peer, Pong
 from palm.errors import HandlerFailed, JobCancelled
 from palm.gateway.history import Minute

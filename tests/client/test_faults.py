@@ -12,7 +12,7 @@ from typing import Literal
 import pytest
 
 from palm import Client, DeadLettered
-from palm.client.dead_letters.file_store import DeadLetterStore
+from palm.client_core.dead_letters.file_store import DeadLetterStore
 from palm.observe.ledger import Ledger
 from tests.support.cluster import Cluster, cluster
 

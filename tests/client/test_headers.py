@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import palm
-from palm.client.jobs.job import runner_of
+from palm.client_core.jobs.job import runner_of
 from palm.errors import BadRequest
 from palm.testing import simulate
 from palm.wire.metadata import MAX_HEADERS_BYTES, encode_metadata

@@ -10,7 +10,7 @@ from itertools import islice
 import pytest
 
 from palm import Client, StoreRefused, WaitTimeout, WatchGap
-from palm.client.store.handles import Version
+from palm.client_core.store.handles import Version
 from palm.core.store_data.protocol import MAX_VALUE_BYTES
 
 Check = Callable[[Client], None]

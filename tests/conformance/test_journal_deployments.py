@@ -16,8 +16,8 @@ import pytest
 
 from palm import AsyncClient, Client, JournalError
 from palm.cli.main import main
-from palm.client.dead_letters.file_store import DeadLetter, DeadLetterStore
-from palm.client.dead_letters.journal_store import JournalDeadLetterStore
+from palm.client_core.dead_letters.file_store import DeadLetter, DeadLetterStore
+from palm.client_core.dead_letters.journal_store import JournalDeadLetterStore
 from palm.errors import BadRequest
 from palm.journal import pool
 from palm.journal.schema import MIGRATIONS
@@ -175,7 +175,7 @@ def test_idle_connections_are_closed_except_one(postgres_url: str, monkeypatch: 
 @pytest.fixture
 def short_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("palm.ports.journal.MIN_TIMEOUT_S", 0.2)
-    monkeypatch.setattr("palm.client.tasks.operations.MIN_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("palm.tasks.operations.MIN_TIMEOUT_S", 0.2)
 
 
 @pytest.fixture
@@ -203,7 +203,7 @@ def test_timeouts_hold_while_a_table_is_locked_and_leave_no_session_waiting(lock
 
 
 def test_named_jobs_and_dead_letters_time_out_too(postgres_url: str, short_timeouts, tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr("palm.client.dead_letters.journal_store.WRITE_TIMEOUT_S", 0.2)
+    monkeypatch.setattr("palm.client_core.dead_letters.journal_store.WRITE_TIMEOUT_S", 0.2)
     assert ids(postgres_url) == []
     store = JournalDeadLetterStore(postgres_url, str(tmp_path), "palm")
     with closing(Client(journal=postgres_url, timeout=0.2)) as client, psycopg.connect(postgres_url) as maintenance:

@@ -10,10 +10,10 @@ import pytest
 
 import palm
 from palm import Files, RegisteredServer
-from palm.client.durable.connector import JobContext
-from palm.client.durable.job_types import JobTypes
 from palm.core.route import parse_route
 from palm.journal.urls import open_journal
+from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_types import JobTypes
 from palm.testing import Simulation
 from palm.wire.column_types import Field, FunctionColumns
 from tests.connectors.test_reading_files import read

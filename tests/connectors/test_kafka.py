@@ -21,10 +21,10 @@ from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
 
 from palm import Client, ConnectorError, Files, Kafka
 from palm.cli.main import main
-from palm.client.connectors import kafka_source
-from palm.client.durable.connector import JobContext
+from palm.connectors import kafka_source
 from palm.errors import BadRequest, HarnessError, JobChanged, ResultRejected, UnreadableRecord
 from palm.journal.urls import open_journal
+from palm.named_jobs.connector import JobContext
 from palm.testing import Simulation
 from tests.connectors import stream_servers
 from tests.support.cluster import Cluster, wait_until

@@ -26,10 +26,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from palm import Files
-from palm.client.connectors import file_source, readers, text
-from palm.client.connectors.locations import Location
-from palm.client.durable.unreadable import Unreadable
+from palm.connectors import file_source, readers, text
+from palm.connectors.locations import Location
 from palm.errors import BadRequest, ConnectorError, JobChanged
+from palm.named_jobs.unreadable import Unreadable
 
 SALES = 'id,name,amount\n1,Zoë,12.50\n2,"Smith, J",7\n3,"two\nlines",0.5\n'
 ROWS = [

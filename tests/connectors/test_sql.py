@@ -21,10 +21,10 @@ import pytest
 
 import palm
 from palm import Client, ConnectorError, Query, Table
-from palm.client.connectors.column_mapping import for_postgres
-from palm.client.durable.connector import JobContext, Output
+from palm.connectors.column_mapping import for_postgres
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
+from palm.named_jobs.connector import JobContext, Output
 from palm.testing import Simulation
 from tests.connectors.pictures import Pictures
 from tests.support.cluster import Cluster

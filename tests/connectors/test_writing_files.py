@@ -21,11 +21,11 @@ import pytest
 from fsspec.implementations.memory import MemoryFileSystem
 
 from palm import Client, ConnectorError, Files, RegisteredServer, Table
-from palm.client.connectors.file_sink import FileSink
-from palm.client.connectors.locations import Location
-from palm.client.durable.connector import JobContext, Output
+from palm.connectors.file_sink import FileSink
+from palm.connectors.locations import Location
 from palm.errors import BadRequest, ResultRejected
 from palm.journal.urls import open_journal
+from palm.named_jobs.connector import JobContext, Output
 from palm.testing import Simulation, explore
 from tests.support.letters import Letters
 

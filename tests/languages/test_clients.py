@@ -19,7 +19,7 @@ import pytest
 from aiohttp import ClientSession, web
 
 from palm import Client, errors
-from palm.client.store.handles import Store
+from palm.client_core.store.handles import Store
 from palm.gateway.problems import STATUS
 from palm.wire import gateway_pb2 as pb
 from palm.wire.gateway import error_name

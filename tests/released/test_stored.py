@@ -9,7 +9,7 @@ from pathlib import Path
 
 import lmdb
 
-from palm.client.dead_letters.file_store import FILE, DeadLetter, DeadLetterStore
+from palm.client_core.dead_letters.file_store import FILE, DeadLetter, DeadLetterStore
 from palm.net.recording import Tape
 from palm.observe.record import read
 from palm.wire.metadata import encode_metadata

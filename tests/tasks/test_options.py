@@ -9,8 +9,8 @@ from random import Random
 import pytest
 
 import palm
-from palm.client.tasks.table import TaskTable
 from palm.sim.user_code.import_time import EPOCH_NS
+from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
 from palm.wire.client_record import RouteCounts
 from tests.tasks.steps import BROKEN, SPANS, Steps, dispatcher_counts, on_table, started

@@ -14,13 +14,13 @@ import pytest
 
 import palm
 from palm.cli.main import main
-from palm.client.tasks.claims import Claims
-from palm.client.tasks.queue_sender import Capacity
-from palm.client.tasks.ready_queues import ReadyQueues
-from palm.client.tasks.records import queue_for
-from palm.client.tasks.table import TaskTable
-from palm.client.tasks.transaction import task_transaction
 from palm.journal.urls import open_journal
+from palm.tasks.claims import Claims
+from palm.tasks.queue_sender import Capacity
+from palm.tasks.ready_queues import ReadyQueues
+from palm.tasks.records import queue_for
+from palm.tasks.table import TaskTable
+from palm.tasks.transaction import task_transaction
 from tests.released.test_together import released
 from tests.support.cluster import cluster, wait_until
 from tests.support.forking_cluster import forking_cluster

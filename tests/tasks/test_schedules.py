@@ -8,8 +8,8 @@ from zoneinfo import ZoneInfo
 import pytest
 
 import palm
-from palm.client.tasks.schedules import next_firing
 from palm.errors import BadRequest
+from palm.tasks.schedules import next_firing
 from palm.testing import Simulation, simulate
 from tests.tasks.mail import RUNS, Mail, ran
 

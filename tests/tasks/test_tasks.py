@@ -10,9 +10,9 @@ from uuid import UUID
 import pytest
 
 import palm
-from palm.client.tasks import claims
 from palm.errors import BadRequest
 from palm.sim.user_code.import_time import EPOCH_NS
+from palm.tasks import claims
 from palm.testing import Simulation, simulate
 from tests.tasks.mail import BROKEN, RUNS, Mail, ran
 
@@ -54,7 +54,7 @@ def test_same_id_enqueues_once(sim: Simulation) -> None:
 
 
 def test_bulk_enqueue_spans_several_commits(sim: Simulation, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.client.tasks.requests.CHUNK_TASKS", 100)
+    monkeypatch.setattr("palm.tasks.requests.CHUNK_TASKS", 100)
     tasks = sim.client().enqueue_many(Mail.send, (f"user {n}" for n in range(250)))
     assert tasks[-1].result() == "sent to user 249"
     assert ran() == [task.id for task in tasks]

@@ -21,7 +21,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
-from palm.client.payloads import ResultDecoder, encoded_payload
+from palm.client_core.payloads import ResultDecoder, encoded_payload
 from palm.wire.payloads import BadPayload, codec_of, encode_value, form_of
 from tests.support.examples import scaled
 

@@ -36,7 +36,7 @@ class SharedResources(Protocol):
 
 
 class TaskDispatcher(Protocol):
-    """The part of `palm.client.tasks.dispatcher.Dispatcher` that a process needs in order to wait for its background
+    """The part of `palm.tasks.dispatcher.Dispatcher` that a process needs in order to wait for its background
     tasks at shutdown.
     """
 

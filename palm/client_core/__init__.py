@@ -1,0 +1,1 @@
+"""The machinery under the clients, tasks and named jobs: calls, jobs, store handles and dead letters."""

@@ -1,0 +1,216 @@
+"""Converts the text of CSV cells to the types of their columns.
+
+Numbers and dates are accepted in the spellings that people and spreadsheets use. If a spelling has two meanings, the
+other cells of the column decide, or the row fails with an error that names the option to set.
+"""
+
+from __future__ import annotations
+
+import math
+import re
+from contextlib import suppress
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from typing import Any, Callable, Iterable
+
+import msgspec
+
+from palm.named_jobs.row_values import TIME_KINDS, AdviceError, json_value, typed_value
+from palm.wire.column_types import Field, kind_of
+
+OMITTED: Any = msgspec.UNSET
+"""The value of an empty cell whose field has a default."""
+
+NUMBER_KINDS = {"int64": int, "double": float, "decimal": Decimal}
+THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
+"""Matches every text with a number such as 1.250, whose meaning depends on the column's decimal separator."""
+
+_GROUPING = " '\u2019\xa0\u202f"
+_AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
+_NUMBER = {
+    mark: re.compile(
+        rf"[-+]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}])\d{{3}}(\2\d{{3}})*)([{mark}]\d*)?([eE][-+]?\d+)?"
+    )
+    for mark, other in (".,", ",.")
+}
+_EVIDENCE = {
+    mark: rf"(?![1-9]\d{{0,2}}[{mark}]\d{{3}} *$)[\d{other}{_GROUPING}]*[{mark}]\d+ *$"
+    rf"|\d{{1,3}}([{other}]\d{{3}}){{2,}} *$"
+    for mark, other in (".,", ",.")
+} | {
+    "any comma": r"\d+,\d+ *$",
+    "day first": r"(1[3-9]|[23]\d)[-/.] ?\d\d?[-/.] ?\d{4}",
+    "month first": r"\d\d?[-/.] ?(1[3-9]|[23]\d)[-/.] ?\d{4}",
+}
+"""Patterns for the cells that show how a column is spelled."""
+
+_BOOLEANS = dict.fromkeys(["true", "t", "yes", "y", "on", "1"], True) | dict.fromkeys(
+    ["false", "f", "no", "n", "off", "0"], False
+)
+_RFC_3339 = re.compile(r"\d{4}-\d\d-\d\d([T ]\d\d:\d\d:\d\d(\.\d+)?(Z|[-+]\d\d:\d\d)?)?")
+_DATE_AND_TIME = re.compile(r"(.+?)(?:(?:T|,?\s+)(\d\d?:\d\d.*)|(?<=^\d{8})T?(\d{6}Z?))?")
+_UNIX_TIME = re.compile(r"(\d{9,10}(?:\.\d{1,6})?)(?:(?<=\.\d{6})\d+)?|1\d{12}")
+"""Matches a Unix time in seconds or milliseconds. The group holds the seconds, truncated to microseconds."""
+_YEAR_FIRST = re.compile(r"(\d{4})([-/.])(\d\d?)\2(\d\d?)|((?:1[6-9]|2\d)\d\d)()(\d\d)(\d\d)")
+_YEAR_LAST = re.compile(r"(\d\d?)([-/.]) ?(\d\d?)\2 ?(\d{4})")
+_TIME = re.compile(
+    r"(\d\d?)(:\d\d(?::\d\d(?:[.,]\d+)?)?)\s*(?:([AP])\.?M\.?)?\s*(Z|UTC|GMT|[-+][\d:]+)?", re.IGNORECASE
+)
+_MONTHS = (
+    "january", "february", "march", "april", "may", "june", "july", "august", "september", "october", "november",
+    "december",
+)  # fmt: skip
+
+
+def find_evidence(cells: Iterable[str]) -> set[str]:
+    """Return the decimal separators and date orders that some of a column's cells prove."""
+    text = "\n".join(cells)
+    return {name for name, pattern in _EVIDENCE.items() if re.search(rf"(?m)^ *[-+]?(?:{pattern})", text)}
+
+
+class CellParser:
+    """Converts the cells of one column to values that msgspec encodes as the column's type.
+
+    Args:
+        name: The column's name, for error messages.
+        field: The column's type.
+        cls: The class that `types=` has for the column, if any.
+        decimal: The decimal separator, if the user has named it.
+        date_format: The `strptime` format of dates, if the user has named it.
+        evidence: Returns `find_evidence` for the whole column. It is called only for an ambiguous cell.
+    """
+
+    def __init__(
+        self,
+        name: str,
+        field: Field,
+        cls: type | None = None,
+        decimal: str | None = None,
+        date_format: str | None = None,
+        evidence: Callable[[], set[str]] = set,
+    ) -> None:
+        self._name = name
+        self._field = field
+        self._kind = kind_of(field.type)
+        self._cls = cls
+        self._decimal = decimal
+        self._date_format = date_format
+        self._evidence = evidence
+
+    def parse(self, cell: str | None) -> Any:
+        """Return a cell's value. `cell` is None if the cell is empty and has no quotes.
+
+        Raises ValueError with a message that names the column.
+        """
+        field, kind = self._field, self._kind
+        is_text = field.type is None or kind in ("string", "binary")
+        if cell is None or not (is_text or cell.strip()):
+            if field.is_nullable:
+                return None
+            return "" if is_text else OMITTED if field.has_default else None
+        try:
+            value = self._convert(cell if is_text else cell.strip())
+            return value if self._cls is None or kind == "binary" else msgspec.convert(value, self._cls)
+        except AdviceError as error:
+            raise ValueError(f"{cell!r:.60} in column {self._name!r} {error}") from None
+        except (ValueError, ArithmeticError, KeyError):
+            name = getattr(self._cls or NUMBER_KINDS.get(kind), "__name__", kind.removesuffix("32").removesuffix("64"))
+            advice = ": name its format, as in date_format='%d/%m/%y'" if kind in ("date32", "timestamp") else ""
+            raise ValueError(f"{cell!r:.60} in column {self._name!r} is not a valid {name}{advice}") from None
+
+    def _convert(self, text: str) -> Any:
+        kind, column_type = self._kind, self._field.type
+        if kind in NUMBER_KINDS:
+            return self._number(text)
+        if kind in TIME_KINDS:
+            json_value(text, kind)  # refuses nanoseconds
+        if kind == "bool":
+            return _BOOLEANS[text.lower()]
+        if kind in ("date32", "timestamp"):
+            return self._moment(text)
+        if kind == "time64":
+            return _parse_time(text)
+        if kind in ("binary", "duration"):
+            return json_value(typed_value(text, kind), column_type)
+        return (
+            json_value(typed_value(text, "json[text]"), column_type) if column_type and kind in ("", "json") else text
+        )
+
+    def _number(self, text: str) -> int | float | Decimal:
+        text = text.replace("\u2212", "-")
+        if self._kind == "decimal" and text.lstrip("-") in ("NaN", "Infinity"):
+            return Decimal(text)
+        mark = self._decimal or self._guess_decimal_separator(text)
+        if (match := _NUMBER[mark].fullmatch(text)) is None:
+            raise ValueError
+        number = Decimal((text.replace(match[2], "") if match[2] else text).replace(mark, "."))
+        if self._kind == "decimal":
+            return number
+        if not math.isfinite(number) or self._kind == "int64" and number != int(number):
+            raise ValueError
+        return int(number) if self._kind == "int64" else float(number)
+
+    def _guess_decimal_separator(self, text: str) -> str:
+        if (match := _AMBIGUOUS_NUMBER.fullmatch(text)) is None:
+            return "." if _NUMBER["."].fullmatch(text) else ","
+        evidence = self._evidence()
+        marks = evidence & {".", ","}
+        if marks == {"."} or match[1] == "." and not evidence & {",", "any comma"}:
+            return "."
+        if marks == {","} and match[1] == ",":
+            return ","
+        raise AdviceError("is ambiguous: name the decimal separator with decimal=',' or decimal='.'")
+
+    def _moment(self, text: str) -> date | str:
+        match = _RFC_3339.fullmatch(text)
+        if match and bool(match[1]) == (self._kind == "timestamp") and self._date_format is None:
+            datetime.fromisoformat(text)  # checks the ranges
+            return text
+        moment = None
+        if self._date_format is not None:
+            with suppress(ValueError):  # other columns of the file may be in ISO format
+                moment = datetime.strptime(text, self._date_format)
+            if moment is None and not match:
+                raise AdviceError(f"does not match date_format={self._date_format!r}")
+        moment = moment or self._parse_moment(text)
+        if self._kind == "date32" and moment.time() != time():
+            raise AdviceError("has a time of day, which a date would lose: declare the column as datetime")
+        return moment.date() if self._kind == "date32" else moment
+
+    def _parse_moment(self, text: str) -> datetime:
+        if unix_time := _UNIX_TIME.fullmatch(text):
+            return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=float(unix_time[1] or int(text) / 1000))
+        parts = _DATE_AND_TIME.fullmatch(text)
+        if parts is None:
+            raise ValueError
+        clock = _parse_time(parts[2]) if parts[2] else time.fromisoformat(parts[3] or "00")
+        return datetime.combine(self._parse_date(parts[1]), clock)
+
+    def _parse_date(self, text: str) -> date:
+        if match := _YEAR_FIRST.fullmatch(text):
+            year, _, month, day = (group for group in match.groups() if group is not None)
+            return date(int(year), int(month), int(day))
+        if match := _YEAR_LAST.fullmatch(text):
+            first, second = int(match[1]), int(match[3])
+            is_day_first = first > 12 or second <= 12 and (first == second or self._is_day_first(match[2]))
+            return date(int(match[4]), *((second, first) if is_day_first else (first, second)))
+        words = re.findall(r"[^\W\d]+|\d+", re.sub(r"(?<=\d)(st|nd|rd|th)\b|^\w{3,6}day,?", "", text.lower()))
+        day, year, name = sorted(words, key=lambda word: (word.isalpha(), len(word)))
+        [number] = [number for number, full in enumerate(_MONTHS, 1) if len(name) > 2 and full.startswith(name)]
+        if len(year) != 4:
+            raise ValueError
+        return date(int(year), number, int(day))
+
+    def _is_day_first(self, separator: str) -> bool:
+        orders = self._evidence() & {"day first", "month first"}
+        if len(orders) == 1 or not orders and separator == ".":  # the countries that write dots put the day first
+            return "month first" not in orders
+        raise AdviceError("is ambiguous: name its format with date_format='%d/%m/%Y' or date_format='%m/%d/%Y'")
+
+
+def _parse_time(text: str) -> time:
+    if (match := _TIME.fullmatch(text)) is None or match[3] and int(match[1]) > 12:
+        raise ValueError
+    hour = int(match[1]) % 12 + 12 * (match[3].upper() == "P") if match[3] else int(match[1])
+    zone = match[4] or ""
+    return time.fromisoformat(f"{hour:02}{match[2]}{'Z' if zone.isalpha() else zone}")

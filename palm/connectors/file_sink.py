@@ -1,0 +1,195 @@
+"""Writes results to files, each of which appears atomically.
+
+If the path contains `{id}`, each batch of results is written to its own file. The file name depends only on the batch,
+so repeating a write is harmless. Without `{id}`, the batches are saved as part files in a hidden directory, and merged
+into one file when the job ends.
+"""
+
+from __future__ import annotations
+
+import io
+import logging
+import os
+import posixpath
+import re
+import zlib
+from contextlib import contextmanager
+from functools import partial
+from typing import BinaryIO, Iterator, Sequence
+from urllib.parse import quote
+
+from palm.connectors.csv_writer import CsvWriter
+from palm.connectors.locations import Location, split_compression
+from palm.connectors.parquet import import_pyarrow
+from palm.connectors.read_options import Format, ReadOptions
+from palm.connectors.readers import format_of
+from palm.connectors.writers import Opener, encode_lines, write_file
+from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
+from palm.named_jobs.connector import JobContext, Output
+from palm.wire.column_types import ColumnType
+
+LINGER_S = 5.0
+"""How long results are collected for one file, so that a slow job does not write thousands of tiny files."""
+
+_MAX_NAME_BYTES = 255
+_BINARY_SUFFIX = re.compile(
+    r"\.(xls[xmb]?|ods|numbers|docx?|pdf|avro|orc|arrows?|feather|ipc|db|sqlite3?|duckdb|mdb|accdb|dbf|h5|hdf5|nc|np[yz]"
+    r"|pkl|pickle|msgpack|bson|sav|dta|sas7bdat|rds|mat|png|jpe?g|gif|tiff?|webp|wav|mp[34]|tar|tgz|7z|rar|br|snappy)$",
+    re.IGNORECASE,
+)
+_UNSAFE_IN_NAME = re.compile(r"[\x00-\x1f%\\]|(?:^|(?<=/))[./]|/$")
+"""Matches the characters in an id that must be escaped in a file name. Without escaping, an id could produce a path
+outside the output directory, a hidden file, or the same file name as another id.
+"""
+
+
+class FileSink:
+    """The implementation of `Files` as a sink."""
+
+    def __init__(self, location: Location, options: ReadOptions, job: JobContext) -> None:
+        self._location = location
+        self._job = job
+        self._target = target = location.pattern
+        self._is_single_file = "{id}" not in target
+        stem = split_compression(target)[0]
+        fallback: Format = "jsonl" if stem.lower().endswith(".json") else "lines"
+        self._format: Format = options.format or format_of(stem) or (fallback if self._is_single_file else "whole")
+        delimiter = options.delimiter or ("\t" if stem.lower().endswith(".tsv") else ",")
+        self._csv = CsvWriter(delimiter, spreadsheet=options.spreadsheet)
+        self._scratch = f".palm-{job.token}-{zlib.crc32(ascii(target).encode()):08x}"
+        self.linger_s = 0.0 if self._format == "whole" else LINGER_S
+        with self._translate_errors():
+            is_special = self._is_single_file and (self._format == "whole" or location.is_special())
+        if "*" in target or is_special:
+            raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
+        if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
+            raise BadRequest(f"{location.url} cannot be written as {suffix[0]}: use .csv, .jsonl or .parquet")
+        for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format"):
+            if getattr(options, option):
+                raise BadRequest(f"{option}= applies only to reading, and not to the sink {location.url}")
+        if options.spreadsheet and self._format != "csv":
+            raise BadRequest(f"spreadsheet=True applies only to CSV files, and not to {location.url}")
+        if self._format == "parquet":
+            import_pyarrow()
+        with self._translate_errors():  # fails before any work is done if the directory is not writable
+            location.check_bucket()
+            with location.open_for_writing(f"{self._scratch}/opened", self._scratch):
+                pass
+
+    def write(self, output: Output) -> None:
+        with self._translate_errors():
+            if self._format == "whole":
+                for name, payload in zip([*map(self._name_for, output.ids)], output.payloads, strict=True):
+                    with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
+                        file.write(payload)
+                return
+            lines = encode_lines(output, self._format)
+            if self._is_single_file:
+                with self._location.open_for_writing(f"{self._scratch}/{output.id}.part", self._scratch) as file:
+                    file.write(lines)
+                return
+            name = self._name_for(f"{self._job.token}-{output.id}")
+            with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
+                self._write_file(file, [lambda: io.BytesIO(lines)], output.types)
+
+    def find_overwritten(self, source: Location) -> str | None:
+        """Return the name of one of the source's files that this sink may write, or None."""
+        location, id_pattern = self._location, ".+" if self._format == "whole" else f"{self._job.token}-.+"
+        if type(source.fs) is not type(location.fs):
+            return None
+        output = re.compile(id_pattern.join(map(re.escape, (location.root + self._target).split("{id}"))))
+        with self._translate_errors():
+            files = source.matches()
+        for file in files:
+            path = source.root + file.name
+            if output.fullmatch(os.path.realpath(path) if source.is_local else path):
+                return path
+        return None
+
+    def finish(self) -> None:
+        with self._translate_errors():
+            if self._is_single_file:
+                self._merge()
+            self._location.remove_directory(self._scratch)
+
+    def _merge(self) -> None:
+        """Merge the new part files into the output file, after any results that this job has already written there.
+
+        The merged output is written to a temporary file that is named after the last part file. The temporary file's
+        name is recorded in the journal before the temporary file replaces the output file. Each part is therefore
+        merged exactly once, even after a crash at any step. A job that has failures and no results keeps the old file.
+        """
+        location, scratch = self._location, self._scratch
+        merged = self._last_merged()
+        names = location.names_in(scratch)
+        if f"{merged}.merged" in names:
+            location.rename(f"{scratch}/{merged}.merged", self._target)
+        ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
+        ids = [part_id for part_id in ids if not merged or part_id > merged]
+        if not ids and (
+            merged is not None or self._has_failures() and location.fs.exists(location.root + self._target)
+        ):
+            return
+        last = ids[-1] if ids else ""
+        parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
+        is_appending = merged is not None and location.fs.exists(location.root + self._target)
+        open_existing = partial(location.open_for_reading, self._target) if is_appending else None
+        with location.open_for_writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
+            self._write_file(file, parts, self._job.types.result() if self._job.types else None, open_existing)
+        self._record_merge(merged, last)
+        location.rename(f"{scratch}/{last}.merged", self._target)
+
+    def _write_file(
+        self, file: BinaryIO, parts: Sequence[Opener], types: ColumnType, open_existing: Opener | None = None
+    ) -> None:
+        has_warned = bool(self._csv.formula)
+        write_file(file, self._format, parts, types=types, csv=self._csv, open_existing=open_existing)
+        if self._csv.formula and not has_warned:
+            logging.getLogger("palm.client").warning(
+                "%s has a cell, %.40r, that a spreadsheet would run as a formula: to keep it text, pass "
+                "spreadsheet=True",
+                self._location.url,
+                self._csv.formula,
+            )
+
+    def _has_failures(self) -> bool:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return bool(
+                tx.execute("SELECT 1 FROM palm_failures WHERE job = ? LIMIT 1", [self._job.id])
+                or tx.execute("SELECT 1 FROM palm_emitted WHERE job = ? AND failures > 0 LIMIT 1", [self._job.id])
+            )
+
+    def _last_merged(self) -> str | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT last_part FROM palm_merged_files JOIN palm_jobs ON id = job WHERE token = ? AND path = ?",
+                [self._job.token, self._location.url],
+            )
+        return rows[0][0] if rows else None
+
+    def _record_merge(self, before: str | None, last: str) -> None:
+        with self._job.journal.transaction() as tx:
+            changed = tx.execute(
+                """INSERT INTO palm_merged_files (job, path, last_part) SELECT id, ?, ? FROM palm_jobs WHERE token = ?
+                ON CONFLICT (job, path) DO UPDATE SET last_part = excluded.last_part
+                WHERE palm_merged_files.last_part = ? RETURNING job""",
+                [self._location.url, last, self._job.token, before],
+            )
+        if not changed:
+            raise ConnectorError(f"another process has written {self._location.url} or deleted the job")
+
+    def _name_for(self, id: str) -> str:
+        safe = _UNSAFE_IN_NAME.sub(lambda match: "%2E" if match[0] == "." else quote(match[0], safe=""), id)
+        name = self._target.replace("{id}", safe)
+        if not safe or max(len(part.encode()) for part in name.split("/")) > _MAX_NAME_BYTES:
+            raise ResultRejected(f"the id {id!r:.80} is empty or too long for a file name")
+        return posixpath.normpath(name)
+
+    @contextmanager
+    def _translate_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except PalmError:
+            raise
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{self._location.url} cannot be written: {error}") from error

@@ -1,0 +1,298 @@
+"""Reads the files that match a glob in the order of their names, and continues from a saved position after a restart.
+
+A position consists of a file name, an offset in that file, and checksums. A later run uses the checksums to detect
+changes to the data that was already read. The size of a position does not depend on the number of files.
+"""
+
+from __future__ import annotations
+
+import csv
+import io
+import zlib
+from contextlib import ExitStack
+from itertools import islice
+from typing import Any, Callable, Iterator, Mapping
+
+import msgspec
+
+from palm.connectors.locations import FileInfo, Location
+from palm.connectors.parquet import ParquetRows
+from palm.connectors.partitions import Partitions, add_columns
+from palm.connectors.read_options import Format, ReadOptions
+from palm.connectors.readers import Reader, open_reader
+from palm.core.text.printable import encodable
+from palm.errors import BadRequest, ConnectorError, JobChanged
+from palm.named_jobs.connector import Batch, RecordBatch
+from palm.named_jobs.job_types import JobTypes
+from palm.named_jobs.row_values import as_text
+from palm.named_jobs.unreadable import Unreadable
+from palm.wire.column_types import Field
+from palm.wire.source_record import Record
+
+BATCH_RECORDS = 4096
+BATCH_FILES = 32
+"""The maximum number of files to open for one batch. Opening a remote file takes tens of milliseconds, and the job
+should not wait long for its first batch.
+"""
+BATCH_BYTES = 4 << 20
+"""A batch or chunk of records ends as soon as its total size reaches this limit."""
+
+
+class _Position(msgspec.Struct):
+    """An offset in one file, and a summary of the files that were read before it.
+
+    Attributes:
+        version: The file's size and modification time, and a hash of the parsing options. If `version` is unchanged,
+            the file offset in `mark` is still valid.
+        checksum: The CRC-32 of the records that have been read from the file.
+        earlier_checksum: The CRC-32 of the names and sizes of the preceding files.
+        listed_at: The newest modification time among the files when they were listed.
+    """
+
+    file: str = ""
+    version: str = ""
+    records: int = 0
+    checksum: int = 0
+    mark: Any = None
+    is_at_end: bool = True
+    earlier_files: int = 0
+    earlier_checksum: int = 0
+    listed_at: float = 0
+
+
+class FileSource:
+    """The implementation of `Files` as a source. It keeps the current file open between calls to `read`."""
+
+    def __init__(
+        self,
+        location: Location,
+        options: ReadOptions,
+        types: JobTypes,
+        hinted_fields: Callable[[], Mapping[str, Field]],
+    ) -> None:
+        self._types = types
+        self._hinted_fields = hinted_fields
+        self._location = location
+        self._options = options
+        self._partitions = Partitions([])
+        self._constants: dict[str, Any] = {}
+        """The partition columns of the current file."""
+        self._stack = ExitStack()
+        self._files: list[FileInfo] = []
+        self._next_file = 0
+        """The index of the next file to open."""
+        self._current = _Position()
+        self._returned_position: Any = ()
+        """The position that `read` last returned. If `read` is called with a different position, the source lists and
+        opens the files again.
+        """
+        self._reader: Reader | None = None
+        self._line_jumps: dict[int, int | None] = {}
+        """The line of each record that was read last, by its index, unless it follows from the record before it."""
+        self._format: Format = "whole"
+
+    def read(self, position: Any) -> Batch | None:
+        returned, self._returned_position = self._returned_position, ()
+        try:
+            batch = self._restore(position) if position != returned else None
+            batch = batch or self._next_batch()
+        except (JobChanged, ConnectorError):
+            raise
+        except Exception as error:  # every filesystem and decompressor has its own exceptions
+            name = f"{self._current.file} in {self._location.url}" if self._current.file else self._location.url
+            name = self._location.url if self._current.file == self._location.pattern else name
+            reason = error if isinstance(error, BadRequest | OSError) else f"{type(error).__name__}: {error}"
+            raise ConnectorError(f"{name} cannot be read: {reason}") from error
+        self._returned_position = batch.position if batch else position
+        return batch
+
+    def close(self) -> None:
+        self._stack.close()
+
+    def _next_batch(self) -> Batch | None:
+        """Read the next batch. With the `chunk` option, the batch bundles several records into one message. Otherwise
+        the batch has one message per record, and may span several files. If a whole file is sent as one message, the
+        file's name is the message id.
+        """
+        payloads: list[bytes | Unreadable] = []
+        ids: list[str] = []
+        origins: dict[int, Record] = {}
+        free_bytes = BATCH_BYTES
+        for _ in range(BATCH_FILES):
+            if self._current.is_at_end and not self._open_next():
+                break
+            is_whole = self._format == "whole"
+            if payloads and is_whole != bool(ids):
+                break
+            if self._options.chunk and not is_whole:
+                chunk = self._as_chunk(self._read_records(self._options.chunk, BATCH_BYTES)[0])
+                return RecordBatch(
+                    chunk, self._position(), records=dict(islice(self._origins(0), 1)) if chunk else None
+                )
+            records, size = (
+                self._read_records(2, 1 << 62)
+                if is_whole
+                else self._read_records(BATCH_RECORDS - len(payloads), free_bytes)
+            )
+            origins.update(self._origins(len(payloads)))
+            payloads += records
+            ids += [encodable(self._current.file)] if is_whole else []
+            free_bytes -= size
+            if free_bytes <= 0 or len(payloads) >= BATCH_RECORDS:
+                break
+        else:
+            return RecordBatch(payloads, self._position(), ids or None, origins)
+        return RecordBatch(payloads, self._position(), ids or None, origins) if payloads else None
+
+    def _read_records(self, count: int, free_bytes: int) -> tuple[list[bytes | Unreadable], int]:
+        """Return up to `count` records of the current file, and their size."""
+        records: list[bytes | Unreadable] = []
+        size, checksum = 0, self._current.checksum
+        reader, next_line, self._line_jumps = self._reader, None, {}
+        assert reader is not None, "a file is open"
+        while len(records) < count and size < free_bytes and not self._current.is_at_end:
+            block = reader.read(count - len(records), free_bytes - size)
+            self._current.is_at_end = not block
+            for line, record in block.items():
+                if line != next_line or line is None:
+                    self._line_jumps[len(records)] = line
+                next_line = line and line + 1
+                records.append(record)
+                payload = record if isinstance(record, bytes) else record.raw
+                size += len(payload)
+                checksum = zlib.crc32(payload, checksum + 1)
+        self._current.records += len(records)
+        self._current.checksum = checksum
+        return (add_columns(records, self._constants) if self._constants else records), size
+
+    def _origins(self, first_index: int) -> Iterator[tuple[int, Record]]:
+        """Yield the entries of `RecordBatch.records` for the records that were read last."""
+        name = encodable(self._current.file)
+        return ((first_index + index, Record(file=name, line=line)) for index, line in self._line_jumps.items())
+
+    def _as_chunk(self, records: list[bytes | Unreadable]) -> list[bytes | Unreadable]:
+        failures: list[bytes | Unreadable] = [record for record in records if isinstance(record, Unreadable)]
+        if len(failures) == len(records):
+            return failures
+        if isinstance(self._reader, ParquetRows):
+            return [self._reader.last_rows(len(records), self._constants)]
+        readable = [record for record in records if isinstance(record, bytes)]
+        if self._format != "csv":
+            return [b"\n".join([*readable, b""]), *failures]
+        rows, text = list(map(msgspec.json.decode, readable)), io.StringIO()
+        names = list({name: None for row in rows for name in row})
+        csv.writer(text).writerows([names, *([as_text(row.get(name)) for name in names] for row in rows)])
+        return [text.getvalue().encode(), *failures]
+
+    def _position(self) -> Any:
+        self._current.mark = None if self._current.is_at_end or self._reader is None else self._reader.tell()
+        return msgspec.structs.asdict(self._current)
+
+    def _open_next(self, *, use_hints: bool = True) -> bool:
+        if self._next_file == len(self._files):
+            return False
+        file, current = self._files[self._next_file], self._current
+        current.earlier_checksum = _files_checksum(
+            self._files[current.earlier_files : self._next_file], current.earlier_checksum
+        )
+        current.earlier_files = self._next_file
+        self._next_file += 1
+        current.file, current.version, current.records, current.checksum, current.is_at_end = (
+            file.name,
+            self._version(file),
+            0,
+            0,
+            False,
+        )
+        self._stack.close()
+        fields = self._hinted_fields if use_hints else dict
+        self._reader, self._format = open_reader(
+            self._location, file.name, self._options, self._types, fields, self._stack
+        )
+        self._constants = {}
+        if self._format in ("csv", "jsonl", "parquet"):
+            self._constants = self._partitions.columns_of(file.name, self._format, self._options, fields)
+        return True
+
+    def _version(self, file: FileInfo) -> str:
+        return f"{file.size} {file.changed_at} {zlib.crc32(ascii(self._options).encode())}"
+
+    def _restore(self, position: Any) -> Batch | None:
+        """List the files and seek to `position`. If the file that `position` points into has been deleted, return a
+        batch with one `Unreadable` record that reports the deletion.
+        """
+        self._current, self._reader = _Position(), None
+        self._files = files = self._location.matches()
+        if position is None and not files:
+            raise ConnectorError(f"no file matches {self._location.url}")
+        self._partitions = Partitions([file.name for file in files])
+        saved = _Position(**position or {})
+        if self._location.is_http:
+            saved.file = saved.file.partition("?")[0]  # positions of 0.3.0 have the query string
+        earlier = [file for file in files if file.name < saved.file]
+        self._check_earlier(earlier, saved)
+        self._next_file = len(earlier)
+        listed_at = max([saved.listed_at, *(file.changed_at for file in files)])
+        self._current = msgspec.structs.replace(
+            saved,
+            is_at_end=True,
+            earlier_files=len(earlier),
+            earlier_checksum=_files_checksum(earlier),
+            listed_at=listed_at,
+        )
+        if self._next_file < len(files) and files[self._next_file].name == saved.file:
+            self._continue_file(saved)
+        elif not saved.is_at_end:
+            removed = Unreadable(f"{saved.file} was removed after its first {saved.records} records had been read")
+            return Batch([removed], self._position())
+        return None
+
+    def _check_earlier(self, earlier: list[FileInfo], saved: _Position) -> None:
+        if _files_checksum(earlier) == saved.earlier_checksum:
+            return
+        newer = [file.name for file in earlier if file.changed_at > saved.listed_at]
+        if newer or len(earlier) >= saved.earlier_files:  # otherwise, finished files were only removed
+            raise JobChanged(
+                f"{', '.join(newer[:3]) or 'a file'} in {self._location.url} was added or changed after the job had "
+                f"read up to {saved.file}: undo that, or give new files names that sort later"
+            )
+
+    def _continue_file(self, saved: _Position) -> None:
+        is_unchanged = saved.version == self._version(self._files[self._next_file])
+        if is_unchanged and saved.is_at_end:
+            self._next_file += 1
+            return
+        self._open_next()
+        if is_unchanged and saved.mark is not None and self._reader is not None:
+            self._reader.seek(saved.mark)
+            self._current.records, self._current.checksum = saved.records, saved.checksum
+            return
+        if not self._skip_to(saved) and not self._matches_without_hints(saved):
+            raise JobChanged(
+                f"the first {saved.records} records of {self._location.root}{saved.file} have changed since the job "
+                f"read them: restore the file, and the options with which it was read"
+            )
+        if self._format == "whole" and saved.records:
+            self._current.is_at_end = True
+
+    def _skip_to(self, saved: _Position) -> bool:
+        """Skip the records that an earlier run has read, and return whether they are the same."""
+        while self._current.records < saved.records and not self._current.is_at_end:
+            self._read_records(min(saved.records - self._current.records, BATCH_RECORDS), BATCH_BYTES)
+        return (self._current.records, self._current.checksum) == (saved.records, saved.checksum)
+
+    def _matches_without_hints(self, saved: _Position) -> bool:
+        """Like `_skip_to`, for records that the earlier run sent as strings, before the function had its type hints."""
+        self._next_file -= 1
+        self._open_next(use_hints=False)
+        is_same = self._skip_to(saved)
+        self._next_file -= 1
+        self._open_next()
+        self._skip_to(saved)
+        return is_same
+
+
+def _files_checksum(files: list[FileInfo], checksum: int = 0) -> int:
+    for file in files:
+        checksum = zlib.crc32(ascii((file.name, file.size)).encode(), checksum)
+    return checksum

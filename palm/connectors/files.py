@@ -1,0 +1,182 @@
+"""`Files`, the source and sink for local and remote files."""
+
+from __future__ import annotations
+
+import logging
+import os
+from functools import cache
+from typing import Any, ClassVar, Mapping, Sequence
+
+from palm.connectors.file_sink import FileSink
+from palm.connectors.file_source import FileSource
+from palm.connectors.locations import Location, absolute_url, without_secrets
+from palm.connectors.read_options import Format, ReadOptions
+from palm.errors import BadRequest
+from palm.named_jobs.connector import Batch, Connector, JobContext, Output, Sink
+from palm.named_jobs.job_types import JobTypes
+from palm.wire.column_types import Field
+
+MAX_CHUNK_RECORDS = 65_536
+"""The maximum value of `chunk`. This limit equals the number of results that a function may yield for one message, so a
+function can always yield one result per record.
+"""
+
+
+class Files(Connector):
+    """Files on a local disk or at an fsspec URL such as `s3://bucket/key`, as the source or sink of a named job.
+
+    As a source, it reads the matching files in the order of their names, and sends each record as a message. Rows of
+    CSV and Parquet files become JSON objects. A record that cannot be parsed is counted as a failed message, and the
+    other records are unaffected. Blank lines are skipped.
+
+    As a sink, it writes one file when the job ends. If the path contains `{id}`, the sink instead writes one file for
+    each batch of results while the job runs. With `{id}` and `format="whole"`, the sink writes one file for each
+    result. A file never appears partly written.
+
+    Files that end in `.gz`, `.bz2`, `.xz`, `.zst`, `.lz4` or `.zip` are decompressed, unless you pass `format="whole"`.
+    For a ZIP archive with several files, use `zip://*.csv::archive.zip`. Folders such as `country=DE` add their column
+    to each row. Hidden files, S3 folder markers and Spark's `_SUCCESS` and `_temporary` are skipped.
+
+    In text files, a byte order mark overrules `encoding`, and so does evident Unicode, with a warning. Quoted fields
+    may contain line breaks, unless the lines look like rows of their own: then the first row fails, or with tabs, the
+    quote marks are text. An empty cell becomes `None` in an optional field, and otherwise the default of a field that
+    is not a string. A pydantic field with a `before` validator gets the cell's text.
+
+    Spellings such as `1.234,5`, `20240102`, `2.1.2024` (day first) and `Jan 2, 2024 3:04 PM` need no option. For
+    `1,250` and `01/02/2024`, PALM reads the file once more to see whether the rest of the column settles the meaning;
+    if not, the row fails. `1.250` fails only in a column that also has decimal commas.
+
+    Args:
+        path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
+            compression.
+        format: `"csv"`, `"jsonl"`, `"parquet"`, `"lines"`, or `"whole"` for one message per file. By default, each
+            file's suffix selects the format, and files with an unknown suffix are read whole. A `.json` file is read
+            whole unless it contains JSON Lines.
+        chunk: Send up to this many records in each message, as a small file of the same format. If `chunk` is set,
+            files with an unknown suffix are split into lines instead of being read whole.
+        encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
+        skip_lines: The number of lines to ignore at the start of each text file.
+        delimiter: The character between CSV fields. By default it is detected in each file that is read.
+        columns: The column names for CSV files that have no header.
+        types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
+            unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
+            of the route's first function. Columns without a hint are strings.
+        decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
+            numbers that can be read in two ways, such as `1,250`.
+        date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
+            that can be read in two ways, or have an uncommon format.
+        spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
+            such as `=1+1`. A source removes these apostrophes.
+        storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
+
+    Raises:
+        BadRequest: An argument is invalid.
+    """
+
+    _UNKNOWN_SUFFIX: ClassVar[Format] = "whole"
+
+    def __init__(
+        self,
+        path: str | os.PathLike[str],
+        format: Format | None = None,
+        *,
+        chunk: int | None = None,
+        encoding: str | None = None,
+        skip_lines: int = 0,
+        delimiter: str | None = None,
+        columns: Sequence[str] | None = None,
+        types: Mapping[str, Any] | None = None,
+        decimal: str | None = None,
+        date_format: str | None = None,
+        spreadsheet: bool = False,
+        storage_options: Mapping[str, Any] | None = None,
+    ) -> None:
+        if not isinstance(path, str | os.PathLike) or not os.fspath(path):
+            raise BadRequest(f"path is {path!r:.80}: use one file, directory, glob or URL, such as 'in/*.csv'")
+        if chunk is not None and not (isinstance(chunk, int) and 1 <= chunk <= MAX_CHUNK_RECORDS):
+            raise BadRequest(f"chunk is {chunk!r}: use a number of records from 1 to {MAX_CHUNK_RECORDS}")
+        if chunk and format == "whole":
+            raise BadRequest(
+                "chunk= cannot be used with format='whole', which does not split files: use another format"
+            )
+        self._url = absolute_url(os.fspath(path))
+        self._is_directory = os.fspath(path).endswith("/")
+        self._options = ReadOptions(
+            format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
+            types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX, decimal=decimal,
+            date_format=date_format, spreadsheet=spreadsheet, chunk=chunk,
+        )  # fmt: skip
+        self._storage_options = dict(storage_options or {})
+        self._types = JobTypes()
+        self._sinks: Sequence[Sink] = ()
+        self._source: FileSource | None = None
+        self._sink: FileSink | None = None
+
+    @property
+    def is_one_file(self) -> bool:
+        """Internal: whether this sink writes all results to a single file. Two jobs cannot share such a sink."""
+        return "{id}" not in self._url
+
+    def __repr__(self) -> str:
+        return self.describe()
+
+    def describe(self) -> str:
+        """Internal: identify the files. The description omits the parsing options, so that the user can correct these
+        options and still resume the job.
+        """
+        options = {"format": self._options.format, "chunk": self._options.chunk}
+        arguments = "".join(f", {name}={value!r}" for name, value in options.items() if value)
+        return f"Files({without_secrets(self._url)!r}{arguments})"
+
+    def open(self, job: JobContext) -> None:
+        """Internal: prepare for a run of the job. A sink checks its output path."""
+        self._types, self._sinks = job.types or JobTypes(), job.sinks
+        if job.is_sink:
+            if self._is_directory or self._options.chunk:
+                raise BadRequest(
+                    f"{self} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl', without chunk="
+                )
+            self._sink = FileSink(Location(self._url, self._storage_options, is_output=True), self._options, job)
+            self.linger_s = self._sink.linger_s
+
+    def close(self) -> None:
+        """Internal: close the file that is being read, if any."""
+        if self._source is not None:
+            self._source.close()
+        self._source = self._sink = None
+
+    def read(self, position: Any) -> Batch | None:
+        """Internal: return the next batch of records after `position`, or None after the last file."""
+        if self._source is None:
+            location = Location(self._url, self._storage_options)
+            self._source = FileSource(location, self._options, self._types, cache(self._hinted_fields))
+            self._check_sinks(location)
+        return self._source.read(position)
+
+    def _check_sinks(self, location: Location) -> None:
+        for sink in self._sinks:
+            if isinstance(sink, Files) and sink._sink and (path := sink._sink.find_overwritten(location)):
+                raise BadRequest(f"{path} is both an input and an output of the job: choose another output path")
+
+    def _hinted_fields(self) -> Mapping[str, Field]:
+        hinted = self._types.payload()
+        if hinted is None and not (self._options.types or self._options.chunk):
+            logging.getLogger("palm.client").warning(
+                "the CSV values of %s are sent as strings, because the server does not report its function's types: "
+                "if the function expects numbers, pass types=, as in types={'amount': float}",
+                self,
+            )
+        return hinted or {}
+
+    def ack(self, position: Any) -> None:
+        """Internal: do nothing, because files need no acknowledgement."""
+
+    def write(self, output: Output) -> None:
+        """Internal: write a batch of results to a file."""
+        assert self._sink is not None, "open() must be called first"
+        self._sink.write(output)
+
+    def finish(self) -> None:
+        """Internal: complete the output file, and remove the temporary files."""
+        assert self._sink is not None, "open() must be called first"
+        self._sink.finish()

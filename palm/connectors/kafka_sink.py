@@ -1,0 +1,121 @@
+"""Writes a named job's results to a Kafka topic."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import msgspec
+
+from palm.connectors.kafka_topic import Topic, library, log
+from palm.errors import ResultRejected
+from palm.named_jobs.connector import Output
+from palm.named_jobs.row_values import as_text, decode_result
+from palm.wire.declared import StringForm
+
+ID_HEADER = "palm-id"
+
+RECORD_PREFIX = b"\xc1palm-kafka-record\n"
+"""The prefix of a result that `Kafka.record` has built. Its first byte is invalid in both UTF-8 and MessagePack."""
+
+_DEFAULT_MAX_MESSAGE_BYTES = 1_000_000
+_MIN_MAX_MESSAGE_BYTES = 1000
+_RECORD_OVERHEAD_BYTES = 128
+
+
+class OutgoingRecord(msgspec.Struct, array_like=True):
+    value: bytes | None
+    key: bytes | None
+    headers: list[tuple[str, bytes | None]] = []
+    timestamp_ms: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        headers_bytes = sum(len(name.encode()) + len(value or b"") + 8 for name, value in self.headers)
+        return len(self.value or b"") + len(self.key or b"") + headers_bytes + _RECORD_OVERHEAD_BYTES
+
+
+class KafkaSink:
+    """The implementation of `Kafka` as a sink."""
+
+    def __init__(self, topic: Topic, key_field: str | None) -> None:
+        self._topic = topic
+        self._key_field = key_field
+        admin = topic.admin()
+        topic.partitions(admin)
+        self._limit_bytes = int(topic.config.get("message.max.bytes") or self._fetch_limit_bytes(admin))
+        # "murmur2_random" puts a key in the same partition as Java producers do.
+        defaults = {"enable.idempotence": True, "partitioner": "murmur2_random", "message.timeout.ms": 60_000}
+        self._producer = library().Producer(defaults | topic.producer_config | {"message.max.bytes": self._limit_bytes})
+        self._written: set[str] = set()
+        """The results that reached the topic although their output was rejected. The job sends them again."""
+
+    def write(self, output: Output) -> None:
+        """Send the results to the topic, and wait until the brokers have acknowledged them."""
+        records = {id: self._record_of(id, payload, output.form) for id, payload in output}
+        for record in records.values():
+            if record.size_bytes > self._limit_bytes:
+                raise ResultRejected(
+                    f"a record of {record.size_bytes} bytes exceeds the topic's limit of {self._limit_bytes} "
+                    "(max.message.bytes of the topic, or message.max.bytes in config)"
+                )
+        errors: list[Any] = []
+
+        def on_delivery(id: str, error: Any, _: Any) -> None:
+            if error is None:
+                self._written.add(id)
+            else:
+                errors.append(error)
+
+        for id, record in records.items():
+            if id not in self._written:
+                self._produce(record, partial(on_delivery, id))
+        self._producer.flush()  # ends after `message.timeout.ms` at the latest
+        for error in errors:
+            if error.code() in (error.MSG_SIZE_TOO_LARGE, error.INVALID_RECORD, error.INVALID_TIMESTAMP):
+                raise ResultRejected(f"the topic {self._topic.name!r} rejected the result: {error.str()}")
+            raise library().KafkaException(error)
+        self._written -= records.keys()
+
+    def _fetch_limit_bytes(self, admin: Any) -> int:
+        resource = library().admin.ConfigResource("topic", self._topic.name)
+        try:
+            settings = admin.describe_configs([resource], request_timeout=self._topic.timeout_s)[resource].result()
+        except library().KafkaException as error:  # this request needs a permission of its own
+            log.info("the size limit of the topic %r is unknown: %s", self._topic.name, error.args[0].str())
+            return _DEFAULT_MAX_MESSAGE_BYTES
+        limit = (
+            int(settings["max.message.bytes"].value) if "max.message.bytes" in settings else _DEFAULT_MAX_MESSAGE_BYTES
+        )
+        return min(max(limit, _MIN_MAX_MESSAGE_BYTES), 1_000_000_000)  # the range that librdkafka accepts
+
+    def _record_of(self, id: str, payload: bytes, form: StringForm) -> OutgoingRecord:
+        if payload.startswith(RECORD_PREFIX):
+            try:
+                record = msgspec.msgpack.decode(payload.removeprefix(RECORD_PREFIX), type=OutgoingRecord)
+            except msgspec.DecodeError as error:
+                raise ResultRejected(f"the result only begins like a result of Kafka.record: {error}") from error
+        else:
+            record = OutgoingRecord(payload, id.encode() if self._key_field is None else self._key_in(payload, form))
+        record.headers = [*(header for header in record.headers if header[0] != ID_HEADER), (ID_HEADER, id.encode())]
+        return record
+
+    def _key_in(self, payload: bytes, form: StringForm) -> bytes:
+        result = decode_result(payload, form)
+        fields = result if isinstance(result, dict) else {}
+        if fields.get(self._key_field) is None:
+            known = f" (it has {', '.join(fields):.200})" if fields else ""
+            raise ResultRejected(
+                f"the result has no value in the field {self._key_field!r} for its record's key{known}"
+            )
+        return (as_text(fields[self._key_field]) or "").encode()
+
+    def _produce(self, record: OutgoingRecord, on_delivery: Any) -> None:
+        produce = partial(self._producer.produce, self._topic.name, record.value, record.key, on_delivery=on_delivery)
+        options: dict[str, Any] = {"headers": record.headers, "timestamp": record.timestamp_ms}
+        options |= {} if self._topic.partition is None else {"partition": self._topic.partition}
+        try:
+            produce(**options)
+        except BufferError:
+            self._producer.flush()
+            produce(**options)

@@ -1,0 +1,277 @@
+"""`Table`, a sink that writes each result as a row of an SQL table."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from itertools import groupby
+from typing import Any, NamedTuple, Sequence
+
+from palm.connectors.column_mapping import for_postgres, for_sqlite, postgres_type_for, sqlite_type_for
+from palm.connectors.row_order import RowOrder
+from palm.connectors.sql import UserDatabase, column_names, database_error_text, quoted
+from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
+from palm.named_jobs.connector import Connector, JobContext, Output
+from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
+from palm.ports.journal import Dialect, Journal, Transaction
+from palm.wire.column_types import ColumnType
+
+ID_COLUMN = "palm_id"
+INFERRED = "PALM inferred this type from the first results, and may widen it"
+"""The comment on the PostgreSQL columns whose type PALM may change."""
+
+_WIDENINGS = ("bigint", "double precision", "numeric")
+_COLUMNS = {
+    "sqlite": "SELECT name, upper(type), pk > 0, NULL FROM pragma_table_info(?)",
+    "postgresql": """SELECT attname::text, format_type(atttypid, atttypmod), coalesce(attnum = ANY (indkey), false),
+        col_description(attrelid, attnum)
+        FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary
+        WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
+}
+
+
+class _Column(NamedTuple):
+    name: str
+    type: str
+    is_primary_key: bool
+    comment: str | None
+
+
+class Table(Connector):
+    """A table in SQLite or PostgreSQL, as the sink of a named job.
+
+    Each result becomes a row, and the fields of a JSON object go into the columns of the same names. A result that the
+    table rejects fails only its own message. If the table does not exist, it is created with a column for each field of
+    the first results, using the column types of the source and of the function's type hints.
+
+    If the table is in the journal's database, rows are written in the journal's own transaction, so each result is
+    written exactly once. A table in another database is written by an upsert, so that a repeated write changes nothing.
+    The upsert matches rows on the `key` columns. Without `key`, it matches on a unique text column named `palm_id`,
+    which PALM fills. If the table has no such column, it matches on the primary key.
+
+    Args:
+        name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
+        url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's
+            database.
+        key: A column or columns with a unique constraint. A result replaces the row that has the same key, unless
+            that row came from a later message of the job.
+
+    Raises:
+        BadRequest: An argument is invalid.
+    """
+
+    def __init__(self, name: str, *, url: str | None = None, key: str | Sequence[str] | None = None) -> None:
+        if not isinstance(name, str) or not name or "\0" in name or "://" in name:
+            raise BadRequest("the first argument of Table must be a table's name; pass the database as url=")
+        if name.lower().startswith("palm_"):
+            raise BadRequest(f"the table name {name!r} starts with palm_, which is reserved for the journal")
+        self._name = name
+        self._key = column_names(key)
+        self._database = UserDatabase(url) if url else None
+        self._dialect: Dialect = "sqlite"
+        self._job: JobContext | None = None
+        self._has_seen_key = False
+
+    def __repr__(self) -> str:
+        return self.describe()
+
+    def describe(self) -> str:
+        """Internal: identify the table. The description omits the `key` argument, so that the user can correct `key`
+        and still resume the job.
+        """
+        return f"Table({self._name!r}{f', url={self._database.url!r}' if self._database else ''})"
+
+    def open(self, job: JobContext) -> None:
+        """Internal: remember the SQL dialect and the job."""
+        if self._database is not None:
+            self._database = self._database.unconnected()  # copies of this sink in other jobs must not share it
+        self._dialect, self._job = (self._database or job.journal).dialect, job
+
+    def close(self) -> None:
+        """Internal: close the database connection."""
+        if self._database is not None:
+            self._database.close()
+
+    def is_in(self, journal: Journal) -> bool:
+        """Internal: return whether the table is in the same database as the journal."""
+        return self._database is None or self._database.url == journal.url
+
+    def write_in(self, tx: Transaction, output: Output) -> None:
+        """Internal: insert a batch of results as part of the journal's transaction."""
+        self._insert(tx, output, journal_tx=tx).save(tx)
+
+    def write(self, output: Output) -> None:
+        """Internal: upsert a batch of results into a table outside the journal's database."""
+        assert self._database is not None, "write_in writes to the journal's database"
+        try:
+            with self._database.transaction() as tx:
+                order = self._insert(tx, output, journal_tx=None)
+        except JournalError as error:
+            error_class = ResultRejected if error.reason == "data" else ConnectorError
+            raise error_class(f"the table {self._name!r} cannot be written: {database_error_text(error)}") from error
+        order.save(None)  # if the process dies first, the job repeats this output before it writes another
+
+    @property
+    def _sql_name(self) -> str:
+        return ".".join(map(quoted, self._name.split(".", 1) if self._dialect == "postgresql" else [self._name]))
+
+    def _insert(self, tx: Transaction, output: Output, *, journal_tx: Transaction | None) -> RowOrder:
+        """Write the rows, and return their order, which the caller must save."""
+        assert self._job is not None, "open() must be called first"
+        order, may_repeat = RowOrder(self._job, self.describe()), journal_tx is None
+        results = [decode_result(payload, output.form, output.types) for payload in output.payloads]
+        values = [typed_value(result, output.types) for result in results]
+        columns = self._columns(tx) or self._create(tx, values, output.types, with_id=may_repeat and not self._key)
+        raw_rows, rows = ([self._as_row(value, columns) for value in group] for group in (results, values))
+        columns = self._widen(tx, columns, rows, output.types)
+        if ID_COLUMN in columns:
+            # A source's own ids are unique only within one job, and several jobs may share the table.
+            for id, raw_row, row in zip(output.ids, raw_rows, rows, strict=True):
+                raw_row[ID_COLUMN] = row[ID_COLUMN] = id if self._job.token in id else f"{self._job.token}:{id}"
+        key = self._upsert_key(columns, rows) if may_repeat or self._key else []
+        cells = self._cells(raw_rows, rows, columns, key)
+        if key and key != [ID_COLUMN] and output.sequences:
+            updates = order.arrange(journal_tx, cells, output.sequences, key)
+        else:
+            updates = [(row, ()) for row in cells]
+        for (names, kept), group in groupby(updates, key=lambda update: (tuple(update[0]), update[1])):
+            try:
+                tx.executemany(self._statement(names, kept, key, columns), [list(row.values()) for row, _ in group])
+            except JournalError as error:
+                if number := re.search(r"portal parameter \$(\d+)", str(error)):
+                    error.args = (f"{error}, which is column {names[int(number[1]) - 1]!r}",)
+                raise
+        return order
+
+    def _cells(
+        self, raw_rows: list[dict[str, Any]], rows: list[dict[str, Any]], columns: dict[str, _Column], key: list[str]
+    ) -> list[dict[str, Any]]:
+        """Convert each row to the parameters of its statement, by column name."""
+        convert = for_sqlite if self._dialect == "sqlite" else for_postgres
+        targets = {field: self._column(field, columns) for field in {field for row in rows for field in row}}
+        converted = []
+        for raw_row, row in zip(raw_rows, rows, strict=True):
+            cells = {}
+            for field, raw in raw_row.items():
+                column = targets[field]
+                try:
+                    cells[column.name] = convert(raw, row[field], column.type)
+                except (ValueError, ArithmeticError):
+                    raise ResultRejected(
+                        f"the column {column.name!r} {column.type} of the table {self._name!r} cannot hold "
+                        f"{as_text(raw)!r:.60} without changing it"
+                    ) from None
+            if len(cells) < len(row):
+                raise ResultRejected(f"several of the fields {tuple(row)} belong in the same column of {self._name!r}")
+            for name in key:
+                if cells.get(name) is None:  # repeating the upsert would insert the row twice
+                    raise ResultRejected(f"the result has no value for {name!r}, the key of the table {self._name!r}")
+            converted.append(cells)
+        return converted
+
+    def _columns(self, tx: Transaction) -> dict[str, _Column]:
+        rows = tx.execute(_COLUMNS[self._dialect], [self._name if self._dialect == "sqlite" else self._sql_name])
+        return {row[0]: _Column(*row) for row in rows}
+
+    def _create(self, tx: Transaction, values: list[Any], types: ColumnType, *, with_id: bool) -> dict[str, _Column]:
+        rows = [value for value in values if isinstance(value, dict)]
+        if not rows or not isinstance(types, dict):
+            rows, types = rows or [{"value": value} for value in values], {"value": None if rows else types}
+        cells: dict[str, list[Any]] = {}
+        spellings: dict[str, str] = {}
+        for row in rows:
+            for field, cell in row.items():
+                if field == ID_COLUMN:  # a row from another job's table
+                    with_id = True
+                elif field and "\0" not in field:
+                    cells.setdefault(spellings.setdefault(field.lower(), field), []).append(cell)
+        if not cells or not {name.lower() for name in self._key} <= set(spellings):
+            raise ResultRejected(
+                f"the table {self._name!r} cannot be created: the results have no fields, or lack a key column"
+            )
+        type_for = sqlite_type_for if self._dialect == "sqlite" else postgres_type_for
+        definitions = [f"{quoted(name)} {type_for(group, types.get(name))}" for name, group in cells.items()]
+        definitions += [f"{ID_COLUMN} TEXT UNIQUE"] if with_id else []
+        definitions += (
+            [f"UNIQUE ({', '.join(quoted(spellings[value.lower()]) for value in self._key)})"] if self._key else []
+        )
+        if self._dialect == "postgresql":  # concurrent CREATE statements would fail despite IF NOT EXISTS
+            tx.execute("SELECT pg_advisory_xact_lock(hashtext(?))", [self._name])
+        tx.execute(f"CREATE TABLE IF NOT EXISTS {self._sql_name} ({', '.join(definitions)})")
+        for name, column in self._columns(tx).items() if self._dialect == "postgresql" else ():
+            if column.type in _WIDENINGS[:-1] or all(cell is None for cell in cells.get(name, [""])):
+                tx.execute(f"COMMENT ON COLUMN {self._sql_name}.{quoted(name)} IS '{INFERRED}'")
+        return self._columns(tx)
+
+    def _widen(
+        self, tx: Transaction, columns: dict[str, _Column], rows: list[dict[str, Any]], types: ColumnType
+    ) -> dict[str, _Column]:
+        """Change an inferred column type if the column has no values yet, or if a number needs a wider type."""
+        for name, column in columns.items():
+            values = [row[name] for row in rows if row.get(name) is not None] if column.comment == INFERRED else []
+            needed = values and postgres_type_for(values, types.get(name) if isinstance(types, dict) else None)
+            is_number = needed in _WIDENINGS and column.type in _WIDENINGS
+            if not needed or needed == column.type:
+                continue
+            if is_number and _WIDENINGS.index(needed) < _WIDENINGS.index(column.type):
+                if column.type == "numeric" or all(map(fits_float, values)):
+                    continue
+                needed = "numeric"
+            target, any_row = quoted(name), f"SELECT 1 FROM {self._sql_name} WHERE"
+            if not is_number and tx.execute(f"{any_row} {target} IS NOT NULL LIMIT 1"):
+                continue
+            if is_number and needed != "numeric" and tx.execute(f"{any_row} abs({target} / 2) > 2 ^ 52 LIMIT 1"):
+                needed = "numeric"
+            tx.execute(f"ALTER TABLE {self._sql_name} ALTER {target} TYPE {needed} USING {target}::text::{needed}")
+            columns = columns | {name: column._replace(type=needed)}
+        return columns
+
+    def _as_row(self, value: Any, columns: dict[str, _Column]) -> dict[str, Any]:
+        if isinstance(value, dict) and value:
+            return value
+        names = [name for name in columns if name != ID_COLUMN]
+        if isinstance(value, list) and len(value) == len(names) > 1:
+            return dict(zip(names, value, strict=True))
+        if len(names) > 1 and "value" not in names:
+            raise ResultRejected(
+                f"the result {value!r:.60} is not a row of the table {self._name!r}: return an object with its columns"
+            )
+        return {names[0] if len(names) == 1 else "value": value}
+
+    def _column(self, field: str, columns: dict[str, _Column]) -> _Column:
+        """Return the column whose name matches `field` exactly, or failing that, regardless of case and padding."""
+        similar = (columns[name] for name in columns if name.lower() == field.strip().lower())
+        column = columns.get(field) or next(similar, None)
+        if column is None:
+            raise ResultRejected(f"the table {self._name!r} has no column {field!r:.80}{did_you_mean(field, columns)}")
+        return column
+
+    def _upsert_key(self, columns: dict[str, _Column], rows: list[dict[str, Any]]) -> list[str]:
+        if self._key:
+            try:
+                return [self._column(name, columns).name for name in self._key]
+            except ResultRejected as error:
+                raise BadRequest(f"invalid key=: {error}") from None
+        if ID_COLUMN in columns:
+            return [ID_COLUMN]
+        key = [name for name, column in columns.items() if column.is_primary_key]
+        wanted = {name.lower() for name in key}
+        self._has_seen_key = self._has_seen_key or any(wanted <= set(map(str.lower, row)) for row in rows)
+        if not key or not self._has_seen_key:
+            raise BadRequest(
+                f"the table {self._name!r} is not in the journal's database, so PALM needs a key to avoid duplicate "
+                f"rows: pass key=, return the primary key in each result, or add a unique text column {ID_COLUMN}"
+            )
+        return key
+
+    def _statement(self, names: Sequence[str], kept: Sequence[str], key: list[str], columns: dict[str, _Column]) -> str:
+        """Return the statement that inserts the columns `names`. An update leaves the columns `kept` unchanged."""
+        # PostgreSQL fixes the parameter types of a prepared statement, so other column types need another text.
+        version = zlib.crc32(repr(columns).encode())
+        sql = f"INSERT /* {version} */ INTO {self._sql_name} ({', '.join(map(quoted, names))})"
+        sql += f" VALUES ({', '.join('?' * len(names))})"
+        if not key:
+            return sql
+        updates = [f"{quoted(name)} = excluded.{quoted(name)}" for name in names if name not in (*key, *kept)]
+        action = f"UPDATE SET {', '.join(updates)}" if updates and key != [ID_COLUMN] else "NOTHING"
+        return f"{sql} ON CONFLICT ({', '.join(map(quoted, key))}) DO {action}"

@@ -1,0 +1,117 @@
+"""Serializes results as CSV, JSON Lines, Parquet or plain lines, and writes them to an open file."""
+
+from __future__ import annotations
+
+import shutil
+from collections import deque
+from itertools import chain
+from typing import BinaryIO, Callable, ContextManager, Iterator, Sequence
+
+import msgspec
+
+from palm.connectors.csv_writer import CsvWriter, Rows, decode_rows
+from palm.connectors.parquet import read_parquet, write_parquet
+from palm.connectors.read_options import Format
+from palm.errors import ResultRejected
+from palm.named_jobs.connector import Output
+from palm.named_jobs.row_values import decode_result, recode_row
+from palm.wire.column_types import ColumnType, scalars_in
+from palm.wire.declared import StringForm
+from palm.wire.marks import remove_marks
+
+Opener = Callable[[], ContextManager[BinaryIO]]
+
+_BATCH_BYTES = 1 << 20
+_FOREIGN_ENCODINGS = {
+    "binary[postgres]",
+    "binary[utf8]",
+    "binary[hex]",
+    "duration[postgres]",
+    "bool[int]",
+    "json[text]",
+}
+"""The types that are rewritten, so that a file has the same encoding whatever the job's source and function."""
+
+_decode_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [])).decode
+
+
+def encode_lines(output: Output, format: Format) -> bytes:
+    """Encode results as one line each, for `write_file`. Raises ResultRejected if a result does not fit the format."""
+    payloads = output.payloads
+    if format == "lines":
+        return b"\n".join([*payloads, b""])
+    try:
+        deque(map(_decode_object, payloads), maxlen=0)
+        b"".join(payloads).decode()
+    except (ValueError, RecursionError):
+        payloads = [_as_json(payload, output.form, format) for payload in payloads]
+    types = output.types if isinstance(output.types, dict) and format != "parquet" else {}
+    if foreign := {name: (one, None) for name, one in types.items() if scalars_in(one) & _FOREIGN_ENCODINGS}:
+        payloads = [recode_row(payload, foreign) for payload in payloads]
+    lines = b"\n".join([*payloads, b""])
+    if b"\r" in lines or b"\t" in lines or lines.count(b"\n") > len(payloads):
+        # Line breaks in JSON can only be whitespace, so delete them. Encoding the value again could round numbers.
+        return b"".join(remove_marks(payload).translate(None, b"\r\n") + b"\n" for payload in payloads)
+    return lines
+
+
+def _as_json(payload: bytes, form: StringForm, format: Format) -> bytes:
+    value = decode_result(payload, form)
+    if isinstance(value, bytes):
+        raise ResultRejected(f"a {format} file cannot hold the result {payload!r:.60}, which is neither JSON nor text")
+    payload = msgspec.json.encode(value) if isinstance(value, str) else payload
+    return payload if format == "jsonl" or isinstance(value, dict) else b'{"value":%b}' % payload
+
+
+def write_file(
+    file: BinaryIO,
+    format: Format,
+    parts: Sequence[Opener],
+    *,
+    types: ColumnType,
+    csv: CsvWriter,
+    open_existing: Opener | None = None,
+) -> None:
+    """Write an output file that contains the records of an existing file (if `open_existing` is given), followed by the
+    records in `parts`.
+
+    `open_existing` must be in the output format, and each part must contain lines from `encode_lines`. CSV and Parquet
+    files get a column for every field that occurs in any record.
+    """
+
+    def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
+        if open_existing is not None:
+            with open_existing() as existing:
+                yield from (
+                    (_decode_exactly(lines, old_types), old_types) for lines, old_types in read_parquet(existing)
+                )
+        yield from ((_decode_exactly(lines, types), types) for lines in _batches_of_lines(parts))
+
+    def csv_batches() -> Iterator[Rows]:
+        if open_existing is not None:
+            with open_existing() as existing:
+                yield from csv.read_back(existing)
+        yield from map(decode_rows, _batches_of_lines(parts))
+
+    if format == "parquet":
+        write_parquet(file, parquet_batches)
+    elif format != "csv":
+        for part in [open_existing, *parts] if open_existing else parts:
+            with part() as lines:
+                shutil.copyfileobj(lines, file)
+    elif names := list(dict.fromkeys(chain.from_iterable(chain.from_iterable(csv_batches())))):
+        file.write(csv.format_header(names).encode())
+        for rows in csv_batches():
+            file.write(csv.format_rows(names, rows).encode())
+
+
+def _batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
+    for part in parts:
+        with part() as file:
+            while lines := file.read(_BATCH_BYTES):
+                yield lines + file.readline()
+
+
+def _decode_exactly(lines: bytes, types: ColumnType) -> Rows:
+    rows: Rows = decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER, [types])
+    return rows

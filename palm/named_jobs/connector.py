@@ -1,0 +1,219 @@
+"""The interfaces of the sources that named jobs read and the sinks that they write.
+
+Each source or sink is called from only one thread of the job, and its methods may block.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
+
+from palm.ports.journal import Journal, Transaction
+from palm.wire.column_types import ColumnType
+from palm.wire.declared import StringForm
+from palm.wire.source_record import Record
+
+if TYPE_CHECKING:
+    from palm.named_jobs.job_types import JobTypes
+
+
+class Source(Protocol):
+    """The input of a named job. Any object with `read` and `ack` methods is a source.
+
+    A *position* is any JSON value that tells the source where to continue reading. The job stores the position in the
+    journal. To read from the beginning, the job passes None as the position.
+    """
+
+    def read(self, position: Any) -> Batch | Sequence[tuple[Any, Any]] | None:
+        """Return the next records after `position`, as `(id, payload)` pairs or as a `Batch`.
+
+        The id of the last pair becomes the next position, so ids must be unique JSON values. If no records are
+        available, wait for up to a second and then return an empty list. Return None if the source is finished.
+        """
+        ...
+
+    def ack(self, position: Any) -> None:
+        """Acknowledge that the outcomes of all records up to `position` are stored in the journal.
+
+        The job does not acknowledge every position, and may acknowledge the same one again after a restart.
+        """
+        ...
+
+
+class Batch(NamedTuple):
+    """A batch of records that a source's `read` method returns. Use this class if the position at which reading
+    continues is not simply the id of the last record.
+
+    Attributes:
+        payloads: Bytes or values, as for `Client.job`. A payload that is an `Unreadable` object is counted as a failed
+            message and is not sent.
+        position: The position of the next `read`. A batch without payloads can still advance the position.
+        ids: A unique id for each payload. By default the job numbers the messages, which is faster.
+    """
+
+    payloads: Sequence[Any]
+    position: Any
+    ids: Sequence[str] | None = None
+
+
+class RecordBatch(Batch):
+    """A `Batch` that also says where its payloads came from. A source with partitions needs it to feed time windows.
+
+    Args:
+        payloads: As for `Batch`.
+        position: As for `Batch`.
+        ids: As for `Batch`.
+        records: The `Record` of each payload, by the payload's index in ascending order. A payload without an entry has
+            the record of the one before it, one line later.
+        partitions: All partitions of the source, each with whether it has now been read to its end.
+        source_id: A string that changes if the source is replaced by another of the same name. The job then stops.
+    """
+
+    records: Mapping[int, Record] = {}
+    partitions: Mapping[int, bool] = {}
+    source_id = ""
+
+    def __new__(
+        cls,
+        payloads: Sequence[Any],
+        position: Any,
+        ids: Sequence[str] | None = None,
+        records: Mapping[int, Record] | None = None,
+        partitions: Mapping[int, bool] | None = None,
+        source_id: str = "",
+    ) -> Self:
+        # The fields of `Batch` cannot grow, because programs unpack it.
+        batch = super().__new__(cls, payloads, position, ids)
+        batch.records, batch.partitions, batch.source_id = records or {}, partitions or {}, source_id
+        return batch
+
+
+class Sink(Protocol):
+    """A destination for the results of a named job. Any object with a `write` method is a sink."""
+
+    def write(self, output: Output) -> None:
+        """Store a batch of results, and return once they are durable.
+
+        The results are already committed to the journal, so the job may write the same output again after a crash. If a
+        result can never be stored, write nothing and raise `ResultRejected`. The job then splits the batch and writes
+        the parts separately, so that only the messages whose results are rejected fail.
+        """
+        ...
+
+
+@dataclass(frozen=True, slots=True)
+class Output:
+    """A batch of results to write to a sink. Iterating over an `Output` yields `(id, payload)` pairs.
+
+    Attributes:
+        id: A string that identifies this output within the job. A repeated write of the output has the same id. The id
+            is safe in a file name, and later outputs have ids that sort later.
+        ids: A stable id for each result, which is the id of the result's message. If a message has several results,
+            `/0`, `/1` and so on are appended.
+        payloads: The encoded results. The results of one message are never split between outputs.
+        form: How string results are encoded. `StringForm.TEXT` means that the route's last function returns `str` and
+            the payloads are plain text.
+        types: Internal: the column types of the results.
+        sequences: Internal: the position in the source of each result's message. It is empty if the results already
+            have the order in which they must be applied.
+    """
+
+    id: str
+    ids: Sequence[str]
+    payloads: Sequence[bytes]
+    form: StringForm = StringForm.OTHER
+    types: ColumnType = None
+    sequences: Sequence[int] = ()
+
+    def __iter__(self) -> Iterator[tuple[str, bytes]]:
+        return zip(self.ids, self.payloads, strict=True)
+
+    def __len__(self) -> int:
+        return len(self.payloads)
+
+
+class JobContext(NamedTuple):
+    """The named job that a source or sink belongs to.
+
+    Attributes:
+        name: The job's name.
+        token: Random characters that stay the same across restarts, and change if the job is deleted and run again.
+        journal: The job's journal.
+        is_sink: Whether the connector is being opened as a sink. A class that can be either a source or a sink needs
+            this flag.
+        types: Internal: the job's column types. A source reads and adds to them.
+        sinks: Internal: the job's sinks, so that a source can check that none of them overwrites it.
+        id: Internal: the job's key in the journal's tables.
+    """
+
+    name: str
+    token: str
+    journal: Journal
+    is_sink: bool = False
+    types: JobTypes | None = None
+    sinks: Sequence[Sink] = ()
+    id: int = 0
+
+
+class Connector:
+    """An optional base class for sources and sinks that need more than `read` and `ack`, or `write`.
+
+    Attributes:
+        linger_s: How long results may wait in the journal's outbox table before they are written to this sink. A longer
+            wait gives the sink fewer and larger writes.
+    """
+
+    linger_s: float = 0.0
+
+    def describe(self) -> str:
+        """Return a description of the data that this connector reads or writes. A job refuses to continue if the
+        description of its source or of a sink has changed.
+
+        Returns:
+            Text such as a path or a query, without passwords. By default it is the name of the class.
+        """
+        return type(self).__name__
+
+    def open(self, job: JobContext) -> None:
+        """Prepare for a run of the job, for example by connecting. This method is not called if the job has already
+        finished.
+
+        Args:
+            job: The job's name, token and journal.
+        """
+
+    def close(self) -> None:
+        """Release the resources that `open` acquired. The connector may be opened again."""
+
+    def is_in(self, journal: Journal) -> bool:
+        """Choose between `write` and `write_in` for a sink. This is called before `open`.
+
+        Args:
+            journal: The job's journal.
+
+        Returns:
+            True if the sink is in the journal's database, so that the job calls `write_in`.
+        """
+        return False
+
+    def write_in(self, tx: Transaction, output: Output) -> None:
+        """Write results exactly once, by using the transaction that records their messages as finished.
+
+        The transaction may be rolled back after this method returns, so do not cache any data that the transaction
+        changed. If this method raises `ResultRejected`, or a `JournalError` for an invalid value, only the messages
+        that caused the error fail.
+
+        Args:
+            tx: The open transaction.
+            output: The results to write.
+
+        Raises:
+            TypeError: The subclass has overridden `is_in` but not this method.
+        """
+        raise TypeError(f"{self.describe()} is not in the journal's database")
+
+    def finish(self) -> None:
+        """Complete a sink after its last write, for example by merging files.
+
+        The job may call `finish` again after a crash, or after failed messages were retried.
+        """

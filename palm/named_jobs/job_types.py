@@ -1,0 +1,266 @@
+"""`JobTypes` collects the column types of a named job, from its source and from the type hints of its functions."""
+
+from __future__ import annotations
+
+import math
+import re
+from contextlib import suppress
+from typing import Any, Callable, Mapping, Sequence
+
+import msgspec
+
+from palm.client_core.core import ClientCore
+from palm.client_core.options import CallSpec
+from palm.core.route import Route, Stage, branches_after, stage_after
+from palm.core.text.names import SCHEMAS_REQUEST
+from palm.errors import MessageFailed, NoSuchFunction
+from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
+from palm.named_jobs.streams.tables import StateTable
+from palm.named_jobs.unreadable import Unreadable
+from palm.ports.journal import Transaction
+from palm.wire import marks
+from palm.wire.column_types import (
+    MIXED,
+    NAIVE_TIMESTAMP,
+    UTC_TIMESTAMP,
+    ColumnType,
+    Field,
+    FunctionColumns,
+    common_type,
+    kind_of,
+    override_type,
+    scalars_in,
+    type_of_values,
+    with_base64,
+)
+from palm.wire.values import check_finite
+
+SOURCE_TYPES_STAGE, ROW_ORDER_STAGE = -100, -101
+"""The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
+these records ignore them, and delete them with the job.
+"""
+
+_SOURCE_TYPES_KEY = (0, b"")
+_UNIFORM_TYPES = {
+    "bool", "int64", "double", "decimal", "string", "date32", "time64", "uuid", "json", NAIVE_TIMESTAMP, UTC_TIMESTAMP,
+    MIXED,
+}  # fmt: skip
+"""The types of source columns whose JSON encoding suits every function."""
+_MARKED_NAME = re.compile(rb'"([^"]*)":\[?"[\w+/=]*"' + marks.BASE64)
+_UNMARKED_BASE64 = re.compile(rb'"([^"]*)": ?("(?:[\w+/-]{4})*[\w+/-]{2}[\w+/=-]{2}")(?!\t)')
+_LONG_FRACTION = re.compile(rb'\.\d{7,}+["ZzS+-]')
+_JSON_SCHEMA_TYPES = {"number": "double", "integer": "int64", "boolean": "bool"}
+
+# pyarrow returns nanosecond timestamps as pandas objects, which msgspec cannot encode by itself.
+_encode_row = msgspec.json.Encoder(enc_hook=lambda value: value.isoformat()).encode
+
+
+class JobTypes:
+    """The column types of one job.
+
+    Attributes:
+        source: The types that the source has reported, in this run or an earlier one.
+        marked: The types of the columns that the functions' encoders have marked as bytes.
+        saved: The JSON of `source` and `marked` that is in the journal.
+    """
+
+    def __init__(self, route: Route = (), describe: Callable[[Stage], FunctionColumns | None] = lambda stage: None):
+        self.source: ColumnType = None
+        self.marked: ColumnType = None
+        self.saved = self.dump()
+        self._route = route
+        self._describe = describe
+        self._columns: dict[int, FunctionColumns | None] = {}
+        self._hinted: ColumnType = None
+        self._declared: ColumnType = None
+        self._has_sinks = False
+        self._marked_names: set[bytes] = set()
+        self._replaced_names: set[bytes] = set()
+
+    def add_source(self, columns: ColumnType) -> None:
+        """Report the column types of rows that the source is about to return."""
+        self.source = common_type(self.source, columns)
+
+    def payload(self) -> dict[str, Field] | None:
+        """Return the fields that the route's first function expects, or None if its server does not report them."""
+        columns = self._columns_of(0) if self._route else FunctionColumns()
+        return None if columns is None else columns.payload
+
+    def result(self) -> ColumnType:
+        """Return the type of the job's results. Columns that the last function does not declare keep the type that
+        they had earlier on the route, or in the source.
+        """
+        return override_type(_merge(_merge(self.source, self._hinted), self.marked), self._declared)
+
+    def has_untyped_results(self) -> bool:
+        """Whether the results may have columns whose types the last function does not declare."""
+        return _is_untyped(self._declared)
+
+    def is_untyped_stage(self, index: int, *, is_windowed: bool) -> bool:
+        """Whether the job has sinks, and the function at `index` does not declare the types of all its columns."""
+        result = (self._columns.get(index) or FunctionColumns()).result
+        return self._has_sinks and _is_untyped(result and result["value"] if is_windowed else result)
+
+    def may_lose_digits(self, payload: bytes) -> bool:
+        """Whether the payload may have a number that a float would round, or a decimal with trailing zeros."""
+        return has_long_number(payload) or bool(TRAILING_ZERO.search(payload) and "decimal" in scalars_in(self.source))
+
+    def fetch_result(self) -> None:
+        """Ask the route's servers for the types that `result` needs. Only a job with sinks calls this."""
+        self._has_sinks = True
+        self._hinted = with_base64({name: field.type for name, field in (self.payload() or {}).items()}) or None
+        for index in range(len(self._route)):
+            result = (self._columns_of(index) or FunctionColumns()).result
+            if stage_after(self._route, index) == len(self._route) and not branches_after(self._route, index):
+                self._declared = common_type(self._declared, result)
+            else:
+                self._hinted = _merge(self._hinted, result)
+
+    def add_results(self, results: list[bytes]) -> None:
+        """Find the bytes in results that have no field types."""
+        if marks.BASE64 not in (joined := b"\n".join(results)):
+            return
+        if not (names := set(_MARKED_NAME.findall(joined))) <= self._marked_names:
+            self._marked_names |= names
+            for result in results:
+                with suppress(ValueError, RecursionError):  # not JSON
+                    self.marked = _merge(self.marked, _marked_types(marks.parse_marked(result)))
+
+    def inherited_bytes(self) -> set[bytes]:
+        """Return the names of the columns that sinks take for bytes, although the last function does not say so."""
+        result, declared = self.result(), self._declared if isinstance(self._declared, dict) else {}
+        columns = result.items() if isinstance(result, dict) else ()
+        return {name.encode() for name, found in columns if kind_of(found) == "binary" and not declared.get(name)}
+
+    def find_replaced_bytes(self, names: set[bytes], result: bytes, payload: bytes) -> list[str]:
+        """Return those of the columns `names` in which a result has new text that is also valid base64. Each column is
+        returned only once.
+        """
+        found = {name for name, text in _UNMARKED_BASE64.findall(result) if name in names and text not in payload}
+        found -= self._replaced_names
+        self._replaced_names |= found
+        return [name.decode() for name in sorted(found)]
+
+    def encode_row(self, row: dict[str, Any]) -> bytes | Unreadable:
+        """Encode a source's row as JSON. A row with NaN or infinity in a column that the function reads is
+        unreadable.
+        """
+        payload = _encode_row(row)
+        for name, value in row.items() if b"null" in payload else ():
+            if isinstance(value, list | dict) or isinstance(value, float) and not math.isfinite(value):
+                try:
+                    check_finite(value, str)
+                except ValueError as error:
+                    if name in (self.payload() or row):
+                        return Unreadable(f"column {name!r} cannot be sent: {error}", payload)
+        return payload
+
+    def adapt(self, values: Sequence[Any], payloads: list[bytes]) -> dict[int, str]:
+        """Rewrite the columns of `payloads` that the first function would misread, such as bytes in hexadecimal.
+
+        `values` are the source's records before they were encoded. Returns the reason for each payload, by index, that
+        has a value which the function cannot receive.
+        """
+        if not set(map(type, values)) <= {bytes, Unreadable}:
+            with suppress(RecursionError):  # a value that contains itself has already failed
+                records = [one for one in values if not isinstance(one, bytes | Unreadable)] if self._has_sinks else []
+                self.add_source(type_of_values(records))
+            return {}
+        source = self.source if isinstance(self.source, dict) else {}
+        if scalars_in(source) <= _UNIFORM_TYPES:
+            return {}
+        columns = {
+            name: (source.get(name), field.type)
+            for name, field in (self.payload() or {}).items()
+            if field.type not in (None, "string", source.get(name))
+            and not scalars_in(source.get(name)) <= _UNIFORM_TYPES
+        }
+        return _recode_rows(payloads, columns)
+
+    def find_nanoseconds(self, payloads: list[bytes]) -> dict[int, str]:
+        """Return the reason for each payload, by index, that has a time which the first function would shorten."""
+        if not _LONG_FRACTION.search(b" ".join(payloads)):
+            return {}
+        columns = {
+            name: (None, field.type)
+            for name, field in (self.payload() or {}).items()
+            if not TIME_KINDS.isdisjoint(map(kind_of, scalars_in(field.type)))
+        }
+        return _recode_rows(list(payloads), columns)
+
+    def load(self, tx: Transaction, job: int) -> None:
+        stored = StateTable(job, SOURCE_TYPES_STAGE).load(tx, [_SOURCE_TYPES_KEY]).get(_SOURCE_TYPES_KEY)
+        self.saved = stored or self.saved
+        self.source, self.marked = msgspec.json.decode(self.saved)
+
+    def dump(self) -> bytes:
+        return msgspec.json.encode([self.source, self.marked])
+
+    def save(self, tx: Transaction, job: int, dumped: bytes) -> None:
+        if dumped != self.saved:
+            StateTable(job, SOURCE_TYPES_STAGE).save(tx, [(*_SOURCE_TYPES_KEY, dumped)])
+
+    def _columns_of(self, index: int) -> FunctionColumns | None:
+        if index not in self._columns:
+            self._columns[index] = self._describe(self._route[index])
+        return self._columns[index]
+
+
+def fetch_columns(core: ClientCore, stage: Stage) -> FunctionColumns | None:
+    """Ask a server for the column types of a function. Returns None if the server does not describe its functions, for
+    example because it is not written in Python.
+    """
+    with suppress(MessageFailed, NoSuchFunction):
+        answer = core.run_steps(lambda wake: core.call(wake, f"{stage.server}._stats", SCHEMAS_REQUEST, CallSpec()))
+        function = msgspec.json.decode(answer).get("schemas", {}).get(stage.function)
+        if function is not None:
+            return msgspec.convert(function.get("columns") or _columns_in_schema(function), FunctionColumns)
+    return None
+
+
+def _columns_in_schema(function: dict[str, Any]) -> dict[str, Any]:
+    """Find the numbers and booleans of a payload in its JSON schema, which is all that a server of 0.3.0 reports."""
+
+    def alternatives(schema: dict[str, Any]) -> list[dict[str, Any]]:
+        members = schema.get("anyOf", [schema])
+        return [function["schemas"][one["$ref"].rpartition("/")[2]] if "$ref" in one else one for one in members]
+
+    fields = {}
+    for record in alternatives(function["payload"].get("application/json", {}).get("schema", {})):
+        for name, field in record.get("properties", {}).items():
+            schemas = alternatives(field)
+            names = {schema.get("type") for schema in schemas}
+            names |= {"integer" for schema in schemas if set(map(type, schema.get("enum", ()))) == {int}}
+            found = next((_JSON_SCHEMA_TYPES[one] for one in _JSON_SCHEMA_TYPES if one in names), "string")
+            # Only pydantic gives its fields titles. It parses strings itself, possibly with its own validators.
+            fields[name] = Field("string" if "title" in field or "string" in names else found, "null" in names)
+    return {"payload": fields}
+
+
+def _recode_rows(payloads: list[bytes], columns: Mapping[str, tuple[ColumnType, ColumnType]]) -> dict[int, str]:
+    """Apply `recode_row` to the payloads in place. Returns the reason for each one that fails, by index."""
+    reasons = {}
+    for index, payload in enumerate(payloads if columns else ()):
+        try:
+            payloads[index] = recode_row(payload, columns)
+        except ValueError as error:
+            reasons[index] = str(error)
+    return reasons
+
+
+def _is_untyped(declared: ColumnType) -> bool:
+    return not isinstance(declared, dict) or None in declared.values() or "json" in scalars_in(declared)
+
+
+def _merge(earlier: ColumnType, later: ColumnType) -> ColumnType:
+    """Like `override_type`, but keep the columns that only the earlier type has."""
+    merged = override_type(earlier, later)
+    return earlier | merged if isinstance(earlier, dict) and isinstance(merged, dict) else merged
+
+
+def _marked_types(value: Any) -> ColumnType:
+    if isinstance(value, dict):
+        return {str(name): found for name, item in value.items() if (found := _marked_types(item))} or None
+    if isinstance(value, list):
+        return [found] if (found := next(filter(None, map(_marked_types, value)), None)) else None
+    return "binary" if marks.mark_of(value) == marks.BASE64 else None

@@ -1,0 +1,322 @@
+"""`NamedJobs` lists, reads, retries and deletes the named jobs in a journal, without connecting to the cluster."""
+
+from __future__ import annotations
+
+import json
+import math
+import operator
+from collections import Counter
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Any, Callable, Iterator, Literal, Sequence
+
+from palm.client_core.jobs.message_outcomes import Outcome, decode_outcome
+from palm.client_core.payloads import ResultDecoder
+from palm.core.route import RouteText, parse_route
+from palm.errors import NoSuchJob, did_you_mean
+from palm.named_jobs.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
+from palm.named_jobs.rejections import load_rejected_results, queue_rejected_results
+from palm.named_jobs.streams.reading import StreamState
+from palm.observe.ledger import Ledger
+from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
+from palm.wire.declared import StringForm
+
+HEARTBEAT_INTERVAL_S = 5.0
+"""The longest interval between the commits of a running job. Each commit serves as the job's heartbeat. During a
+commit, the job also checks whether a user has requested a retry, and whether another process has taken the job over.
+"""
+
+_COLUMNS = (
+    "name, state, route, source, sinks, error, created_at, updated_at, id, token, form, "
+    "sent, delivered, failed, expired, dead_lettered"
+)
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """The state of a named job, as of its last commit.
+
+    Attributes:
+        name: The job's name.
+        state: `"running"`, `"finished"` or `"stopped"`. If the process that runs a job is killed, the job's state
+            becomes `"stopped"` after 15 s.
+        route: The job's route.
+        source: A description of the source.
+        sinks: A description of each sink.
+        error: The error that stopped the last run, or `""`.
+        created_at: The Unix time of the first run.
+        updated_at: The Unix time of the last commit.
+        id: Internal: the job's key in the journal's tables.
+        token: Internal: random characters that distinguish the job from earlier jobs with the same name.
+        form: Internal: whether string results are encoded as plain text or as JSON.
+        ledger: The message counts over all runs. Messages that were read but have no outcome count as in flight.
+    """
+
+    name: str
+    state: Literal["running", "stopped", "finished"]
+    route: RouteText
+    source: str
+    sinks: list[str]
+    error: str
+    created_at: float
+    updated_at: float
+    id: int
+    token: str
+    form: StringForm
+    ledger: Ledger
+
+    @property
+    def prefix(self) -> str:
+        """The prefix of generated message ids. The job generates ids if its source does not supply them."""
+        return f"{self.name}:{self.token}:"
+
+
+class NamedJobs:
+    """Lists, inspects, retries and deletes the named jobs of one namespace. Get it from `Client.named_jobs`.
+
+    The methods block, and raise `JournalError` if the journal cannot be used. They can be called from any process, even
+    while a job is running.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        namespace: str = "palm",
+        shield: Callable[..., Any] = operator.call,
+        timeout: float | None = None,
+    ) -> None:
+        self._journal, self._timeout_s = journal, timeout
+        self._transaction = partial(timed_transaction, journal, timeout)
+        self._shield = shield  # a signal handler that used the journal during a write would deadlock with SQLite
+        self._namespace = namespace
+
+    def list(self) -> Sequence[JobInfo]:
+        """List the jobs.
+
+        Returns:
+            One record per job, ordered by name.
+        """
+        with self._transaction(read_only=True) as tx:
+            rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ?", [self._namespace])
+        return [_info_of(row, self._journal.now()) for row in sorted(rows)]
+
+    def info(self, name: str) -> JobInfo:
+        """Get a job's state and message counts.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            The job's record.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        with self._transaction(read_only=True) as tx:
+            return self._get(tx, name)
+
+    def outcomes(self, name: str, *, returns: Any = None) -> Iterator[Outcome]:
+        """Read the outcomes of the messages that have ended, in source order and in constant memory.
+
+        Args:
+            name: The job's name.
+            returns: The type to decode results as. By default they are bytes.
+
+        Returns:
+            An iterator of outcomes. The results of reductions and windows come last, with `sequence` None.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return chain.from_iterable(self.pages(self.info(name), returns))
+
+    def failures(self, name: str) -> Iterator[Outcome]:
+        """Read only the outcomes that have an error. This is much faster than filtering `outcomes`.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            An iterator of outcomes, in source order.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return chain.from_iterable(self.pages(self.info(name), None, only_failures=True))
+
+    def stream(self, name: str) -> StreamState:
+        """Get access to the keyed state and the late events of a job.
+
+        Args:
+            name: The job's name.
+
+        Returns:
+            A reader, which always sees the job's last commit.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return self.stream_of(self.info(name))
+
+    def retry(self, name: str, *, late: bool = False) -> int:
+        """Queue a job's failed messages to be sent again, with the same ids.
+
+        A running job sends them within a few seconds. If the job is not running, the next `Client.run` sends the queued
+        messages. Messages that failed because their source record was unreadable are not retried. Results of windows
+        and reductions that a sink has rejected are written to that sink again.
+
+        Args:
+            name: The job's name.
+            late: Also add late events to their windows. Each such window gives a second, corrected result.
+
+        Returns:
+            The number of messages and results that were queued.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        return int(self._shield(lambda: self._retry(name, late)))
+
+    def _retry(self, name: str, late: bool) -> int:
+        with self._locked(name) as (tx, job):
+            retriable = "job = ? AND state = 'failed'"
+            counts = Counter[str](
+                dict(tx.execute(f"SELECT ledger, count(*) FROM palm_failures WHERE {retriable} GROUP BY 1", [job.id]))
+            )
+            results = queue_rejected_results(tx, job.id)
+            if late:
+                tx.execute("UPDATE palm_stream_failures SET is_queued = 1 WHERE job = ? AND is_late = 1", [job.id])
+            if counts or results:
+                tx.execute(f"UPDATE palm_failures SET state = 'queued' WHERE {retriable}", [job.id])
+                tx.execute(
+                    "UPDATE palm_jobs SET failed = failed - ?, expired = expired - ?, "
+                    "dead_lettered = dead_lettered - ?, "
+                    "state = CASE state WHEN 'finished' THEN 'stopped' ELSE state END WHERE id = ?",
+                    [counts["failed"], counts["expired"], counts["dead_lettered"], job.id],
+                )
+        return counts.total() + results
+
+    def delete(self, name: str) -> None:
+        """Delete a job with its outcomes and state. A later job with the same name starts from the beginning.
+
+        A process that is running the job stops with `JobTakenOver`. Results that were written to sinks stay there.
+
+        Args:
+            name: The job's name.
+
+        Raises:
+            NoSuchJob: There is no job with this name.
+        """
+        self._shield(lambda: self._delete(name))
+
+    def _delete(self, name: str) -> None:
+        with self._locked(name) as (tx, job):
+            tx.execute("DELETE FROM palm_jobs WHERE id = ?", [job.id])
+
+    @contextmanager
+    def _locked(self, name: str) -> Iterator[tuple[Transaction, JobInfo]]:
+        """Lock a job for a change. The block has no timeout, because its statements take longer the larger the job."""
+        with self._transaction() as tx:
+            job = self._get(tx, name)
+            tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [job.id])
+            with journal_timeout(math.inf):
+                yield tx, job
+
+    def stream_of(self, job: JobInfo) -> StreamState:
+        """Internal: like `stream`, but without reading the journal."""
+        return StreamState(self._journal, job.id, parse_route(job.route), self._shield, self._timeout_s)
+
+    def pages(self, job: JobInfo, returns: Any, *, only_failures: bool = False) -> Iterator[Sequence[Outcome]]:
+        """Internal: yield the job's outcomes in pages, reading each page in its own short transaction."""
+        decoder, stage = None if returns is None else ResultDecoder(returns), parse_route(job.route)[-1]
+        if decoder is not None:
+            decoder.source_form = job.form
+        for page in chain(self._message_pages(job, only_failures), self._emitted_pages(job, only_failures)):
+            yield page if decoder is None else [decode_outcome(outcome, decoder, stage) for outcome in page]
+
+    def _message_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
+        table, column = ("palm_failures", "sequence") if only_failures else ("palm_inputs", "start")
+        next_sequence = 0
+        while True:
+            with self._transaction(read_only=True) as tx:
+                [(first,)] = tx.execute(
+                    f"SELECT min({column}) FROM {table} WHERE job = ? AND {column} >= ?", [job.id, next_sequence]
+                )
+                if first is None:
+                    return
+                chunk = load_chunk(tx, job.id, job.prefix, first)
+                results = {} if only_failures else load_results(tx, job.id, chunk.start)
+                failures = tx.execute(
+                    "SELECT sequence, state, error FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
+                    [job.id, chunk.start, next_sequence := chunk.sequences.stop],
+                )
+            yield _outcomes_of(chunk, results, failures)
+
+    def _emitted_pages(self, job: JobInfo, only_failures: bool) -> Iterator[Sequence[Outcome]]:
+        """Yield the results that belong to no single message, followed by those that a sink has rejected."""
+        number = 0
+        with self._transaction(read_only=True) as tx:
+            rejected = load_rejected_results(tx, job.id)
+        rejected_ids = {id for id, _, _ in rejected}
+        while True:
+            with self._transaction(read_only=True) as tx:
+                rows = tx.execute(
+                    "SELECT number, data FROM palm_emitted WHERE job = ? AND number > ? AND failures >= ? "
+                    "ORDER BY number LIMIT 1",
+                    [job.id, number, int(only_failures)],
+                )
+            if not rows:
+                break
+            [(number, data)] = rows
+            yield [
+                Outcome(None, None, [] if is_error else [value], unpack_error(value) if is_error else None, id)
+                for id, value, is_error in unpack(data)
+                if is_error or not (only_failures or id in rejected_ids)
+            ]
+        yield [Outcome(None, result, [], error, id) for id, result, error in rejected if error is not None]
+
+    def _get(self, tx: Transaction, name: str) -> JobInfo:
+        job = find_job(tx, self._namespace, name, self._journal.now()) if name.isprintable() else None
+        if job is None:
+            known = [
+                job_name
+                for (job_name,) in tx.execute("SELECT name FROM palm_jobs WHERE namespace = ?", [self._namespace])
+            ]
+            raise NoSuchJob(f"the journal {self._journal.url} has no job {name!r}{did_you_mean(name, known)}")
+        return job
+
+
+def find_job(tx: Transaction, namespace: str, name: str, now: float) -> JobInfo | None:
+    rows = tx.execute(f"SELECT {_COLUMNS} FROM palm_jobs WHERE namespace = ? AND name = ?", [namespace, name])
+    return _info_of(rows[0], now) if rows else None
+
+
+def _info_of(row: Row, now: float) -> JobInfo:
+    name, state, route, source, sinks, error, created_at, updated_at, id, token, form, sent, *ended = row
+    if state == "running" and now - updated_at > 3 * HEARTBEAT_INTERVAL_S:
+        state = "stopped"
+    ledger = Ledger._make((sent, *ended, sent - sum(ended)))
+    route, sinks = json.loads(route), json.loads(sinks)
+    return JobInfo(
+        name, state, route, source, sinks, error, created_at, updated_at, id, token, StringForm(form), ledger
+    )
+
+
+def _outcomes_of(chunk: Chunk, results: dict[int, bytes | list[bytes]], failures: list[Row]) -> list[Outcome]:
+    errors = {}
+    for sequence, state, error in failures:
+        results.pop(sequence, None)  # A failed message has stored results only if a sink rejected them.
+        if state != "queued":
+            errors[sequence] = unpack_error(error)
+    return [
+        Outcome(
+            sequence,
+            chunk.value(sequence),
+            list(results_of(results.get(sequence, ()))),
+            errors.get(sequence),
+            chunk.ids[sequence - chunk.start],
+        )
+        for sequence in sorted([*results, *errors])
+    ]

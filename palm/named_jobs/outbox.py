@@ -1,0 +1,180 @@
+"""Writes a named job's results to its sinks, and finds the messages whose results a sink rejects."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any, Callable, Sequence
+
+import msgspec
+
+from palm.errors import ResultRejected
+from palm.named_jobs.connector import Connector, JobContext, Output, Sink
+from palm.named_jobs.iterable_sources import description_of
+from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.progress import Progress
+from palm.named_jobs.records import pack_error
+from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
+from palm.named_jobs.shared_state import SharedState
+from palm.ports.journal import Row, Transaction
+from palm.wire.declared import StringForm
+
+MAX_OUTPUT_BYTES = 2 << 20
+MAX_OUTPUT_COMMITS = 10_000
+"""Two limits on a single write to a sink. One limits the total size of the results in the write. The other limits the
+number of journal commits that the write covers.
+"""
+
+_unpack_messages = msgspec.msgpack.Decoder(list[MessageResults]).decode
+
+
+def write_isolating_rejections(
+    write: Callable[[Output], None], id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState
+) -> list[Rejection]:
+    """Write the messages' results to a sink. If the sink rejects the batch, split the batch in half repeatedly to find
+    the messages that cause the rejection, and return them with their errors.
+    """
+    try:
+        write(_output_of(id, messages, form, shared))
+        return []
+    except ResultRejected as error:
+        if len(messages) == 1:
+            error.sequence = messages[0].sequence
+            if error.sequence is None:  # no ledger counts such a result
+                shared.warn(f"{error}; to write {messages[0].id} later, use `palm jobs retry`")
+            return [(messages[0], error)]
+    half = len(messages) // 2
+    first = write_isolating_rejections(write, f"{id}a", messages[:half], form, shared)
+    return first + write_isolating_rejections(write, f"{id}b", messages[half:], form, shared)
+
+
+def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, shared: SharedState) -> Output:
+    ids: list[str] = []
+    payloads: list[bytes] = []
+    sequences: list[Any] = []
+    for message in messages:
+        if isinstance(results := message.results, bytes):
+            ids.append(message.id)
+            payloads.append(results)
+            sequences.append(message.sequence)
+        else:
+            ids += [message.id] if len(results) == 1 else [f"{message.id}/{i}" for i in range(len(results))]
+            payloads += results
+            sequences += [message.sequence] * len(results)
+    is_ordered = shared.is_stateful or None in sequences
+    return Output(id, ids, payloads, form, shared.types.result(), () if is_ordered else sequences)
+
+
+def output_id(commit: int) -> str:
+    return f"{commit:012d}"
+
+
+class OutboxWriter:
+    """Copies committed results from the journal's outbox table to one external sink, on a thread of its own.
+
+    Each write contains all of the sink's outbox rows up to a chosen commit number. That number is stored in the journal
+    (*sealed*) before the write begins. A write that is repeated after a crash uses the stored commit number, and
+    therefore has the same id and contents as the original write.
+    """
+
+    def __init__(self, shared: SharedState, job: JobInfo, index: int, sink: Sink) -> None:
+        self._shared = shared
+        self._job = job
+        self._index = index
+        self._key = [job.id, index]
+        self._sink = sink
+
+    def run(self, context: JobContext) -> None:
+        shared, sink = self._shared, self._sink
+        if isinstance(sink, Connector):
+            sink.open(context)
+        try:
+            shared.mark_opened()
+            shared.wait(lambda: not shared.pending_opens)  # until the types of the results are known
+            self._write_all(sink.linger_s if isinstance(sink, Connector) else 0.0)
+            if isinstance(sink, Connector):
+                sink.finish()
+        finally:
+            if isinstance(sink, Connector):
+                sink.close()
+
+    def _write_all(self, linger_s: float) -> None:
+        shared, outbox_bytes, index = self._shared, self._shared.outbox_bytes, self._index
+        written_commit = self._write(0, shared.transact(self._load_seal, read_only=True))
+        while True:
+            shared.wait(lambda: outbox_bytes[index] or shared.is_draining)
+            if not outbox_bytes[index]:
+                shared.flush()
+                return
+            shared.wait(lambda: outbox_bytes[index] >= MAX_OUTPUT_BYTES or shared.is_draining, linger_s)
+            last_commit = shared.transact(partial(self._choose_last_commit, written_commit), read_only=True)
+            shared.record(Progress(write=partial(self._seal, last_commit)))
+            shared.flush()
+            written_commit = self._write(written_commit, last_commit)
+
+    def _write(self, written_commit: int, last_commit: int) -> int:
+        shared = self._shared
+        rows = shared.transact(partial(self._load_rows, written_commit, last_commit), read_only=True)
+        if rows:
+            messages = [message for _, data in rows for message in _unpack_messages(data)]
+            rejected = write_isolating_rejections(
+                self._write_output, output_id(last_commit), messages, StringForm(rows[-1][0]), shared
+            )
+            shared.record(Progress(write=partial(self._remove, last_commit, rejected)))
+            with shared.changed:
+                shared.outbox_bytes[self._index] -= sum(len(data) for _, data in rows)
+                shared.changed.notify_all()
+        return last_commit
+
+    def _write_output(self, output: Output) -> None:
+        try:
+            self._sink.write(output)
+        except ResultRejected as error:
+            raise ResultRejected(f"{description_of(self._sink)} rejected a result: {error}") from error
+
+    def _load_seal(self, tx: Transaction) -> int:
+        rows = tx.execute("SELECT sealed FROM palm_sinks WHERE job = ? AND sink = ?", self._key)
+        return int(rows[0][0]) if rows else 0
+
+    def _choose_last_commit(self, written_commit: int, tx: Transaction) -> int:
+        rows = tx.execute(
+            "SELECT number, length(data) FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
+            f"ORDER BY number LIMIT {MAX_OUTPUT_COMMITS}",
+            [*self._key, written_commit, self._shared.commits],
+        )
+        last_commit, total = written_commit, 0
+        for number, size in rows:
+            if total < MAX_OUTPUT_BYTES:
+                last_commit, total = number, total + size
+        return last_commit
+
+    def _load_rows(self, written_commit: int, last_commit: int, tx: Transaction) -> list[Row]:
+        return tx.execute(
+            "SELECT form, data FROM palm_outbox WHERE job = ? AND sink = ? AND number > ? AND number <= ? "
+            "ORDER BY number",
+            [*self._key, written_commit, last_commit],
+        )
+
+    def _seal(self, last_commit: int, tx: Transaction) -> None:
+        tx.execute(
+            "INSERT INTO palm_sinks VALUES (?, ?, ?) ON CONFLICT (job, sink) DO UPDATE SET sealed = excluded.sealed",
+            [*self._key, last_commit],
+        )
+
+    def _remove(self, last_commit: int, rejections: list[Rejection], tx: Transaction) -> None:
+        rejected = save_rejections(tx, self._job.id, self._index, rejections, self._shared.is_stateful)
+        tx.execute("DELETE FROM palm_outbox WHERE job = ? AND sink = ? AND number <= ?", [*self._key, last_commit])
+        rows = [(self._job.id, sequence, self._index) for sequence in rejected]
+        tx.executemany("INSERT INTO palm_rejections VALUES (?, ?, ?) ON CONFLICT DO NOTHING", rows)
+        failed = 0
+        for sequence, error in rejected.items():
+            failed += len(
+                tx.execute(
+                    "INSERT INTO palm_failures VALUES (?, ?, 'failed', 'failed', ?) ON CONFLICT DO NOTHING RETURNING 1",
+                    [self._job.id, sequence, pack_error(error)],
+                )
+            )
+        if failed:
+            tx.execute(
+                "UPDATE palm_jobs SET delivered = delivered - ?, failed = failed + ? WHERE id = ?",
+                [failed, failed, self._job.id],
+            )

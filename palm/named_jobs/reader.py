@@ -1,0 +1,295 @@
+"""The thread of a named job that supplies its inputs: unfinished messages, retries, and new records of the source."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections import deque
+from contextlib import contextmanager
+from functools import partial
+from typing import Any, Iterator, Sequence
+
+from palm.core.backoff import Backoff
+from palm.errors import BadRequest, JobChanged
+from palm.named_jobs.connector import Batch, Connector, JobContext, RecordBatch, Source
+from palm.named_jobs.iterable_sources import IterableSource
+from palm.named_jobs.jobs import JobInfo
+from palm.named_jobs.progress import CaughtUp, Inputs
+from palm.named_jobs.records import Chunk, encode_payloads, load_chunk, load_results, unpack
+from palm.named_jobs.shared_state import Retry, SharedState, UnsavedInputs
+from palm.named_jobs.source_records import records_of
+from palm.ports.journal import Transaction
+from palm.wire.metadata import MAX_ID_BYTES
+from palm.wire.source_record import NO_RECORD
+
+IDLE_BACKOFF = Backoff(first_ns=1_000_000, max_ns=50_000_000)
+"""The pause after a read that returned nothing. The pause doubles after each further empty read."""
+
+MAX_REMEMBERED_IDS = 65_536
+"""The number of acknowledged record ids that the job remembers, so that it can detect duplicates if the source delivers
+these records again.
+"""
+
+
+class Reader:
+    """Reads a named job's source on a thread of its own, and acknowledges records once their outcomes are committed.
+
+    The reader first queues the messages that an earlier run left unfinished. It then reads ahead of the servers, and
+    pauses whenever the backlog of unsent inputs is full.
+    """
+
+    def __init__(self, shared: SharedState, job: JobInfo, source: Source, position: Any, is_read: bool) -> None:
+        self.is_stream = False
+        """Whether a read has ever come back empty although the source was not finished. Such empty reads are typical of
+        an endless stream.
+        """
+        self._shared = shared
+        self._job = job
+        self._source = source
+        self._position = position
+        self._is_read = is_read
+        self._next_sequence = job.ledger.sent
+        self._acked: tuple[int, Any] | None = None
+        self._retries: int | None = None
+        self._source_id = ""
+        self._known_ids: set[str] = set()
+        self._id_batches: deque[tuple[int, Sequence[str]]] = deque()
+        """The ids in `_known_ids`, grouped in batches, oldest first. Each batch is stored with the sequence number of
+        its last message plus one.
+        """
+
+    def run(self, context: JobContext) -> None:
+        source, shared = self._source, self._shared
+        if isinstance(source, IterableSource):
+            source.skip_to(self._position, self._is_read)
+        if isinstance(source, Connector):
+            source.open(context)
+        try:
+            shared.wait(lambda: not shared.pending_opens)
+            self._resume()
+            self._read_all()
+            while not shared.is_draining:
+                self._ack()
+                shared.wait(lambda: shared.is_draining or self._can_ack())
+            self._ack()
+        finally:
+            if isinstance(source, Connector):
+                source.close()
+
+    # -- messages that are already in the journal ---------------------------------------------------------------------
+
+    def _resume(self) -> None:
+        shared = self._shared
+        for start, open_chunk in list(shared.open_chunks.items()):
+            chunk, sequences = shared.transact(partial(self._load_unfinished, start), read_only=True)
+            open_chunk.ids, open_chunk.remaining = chunk.ids, len(sequences)
+            self._queue_inputs(chunk.inputs(sequences))
+        for stop, ids in shared.transact(self._load_ids, read_only=True):
+            self._remember_ids(stop, unpack(ids))
+
+    def _load_unfinished(self, start: int, tx: Transaction) -> tuple[Chunk, list[int]]:
+        chunk = load_chunk(tx, self._job.id, self._job.prefix, start)
+        failures = tx.execute(
+            "SELECT sequence FROM palm_failures WHERE job = ? AND sequence >= ? AND sequence < ?",
+            [self._job.id, start, chunk.sequences.stop],
+        )
+        ended = {*load_results(tx, self._job.id, start), *(sequence for (sequence,) in failures)}
+        return chunk, [sequence for sequence in chunk.sequences if sequence not in ended]
+
+    def _load_ids(self, tx: Transaction) -> list[Any]:
+        return tx.execute(
+            "SELECT stop, ids FROM palm_inputs WHERE job = ? AND start >= ? AND ids IS NOT NULL ORDER BY start",
+            [self._job.id, self._shared.acked - MAX_REMEMBERED_IDS],
+        )
+
+    def _queue_retries(self) -> None:
+        shared, next_sequence = self._shared, 0
+        self._retries = shared.retries
+        while True:
+            with shared.changed:
+                # Copy the set before the query. Otherwise a retry that finishes during the query would be sent twice.
+                running = set(shared.retrying)
+            retry_chunk = shared.transact(partial(self._load_retries, next_sequence), read_only=True)
+            if retry_chunk is None:
+                return
+            chunk, queued, had_results = retry_chunk
+            retries = {
+                sequence: Retry(chunk.ids[sequence - chunk.start], chunk.start, sequence in had_results)
+                for sequence in queued
+                if sequence not in running
+            }
+            with shared.changed:
+                shared.retrying.update(retries)
+            self._queue_inputs(chunk.inputs(list(retries)))
+            next_sequence = chunk.sequences.stop
+
+    def _load_retries(self, next_sequence: int, tx: Transaction) -> tuple[Chunk, list[int], set[int]] | None:
+        job, queued = self._job, "FROM palm_failures WHERE job = ? AND state = 'queued' AND sequence >= ?"
+        [(first,)] = tx.execute(f"SELECT min(sequence) {queued}", [job.id, next_sequence])
+        if first is None:
+            return None
+        chunk = load_chunk(tx, job.id, job.prefix, first)
+        rows = tx.execute(f"SELECT sequence {queued} AND sequence < ?", [job.id, first, chunk.sequences.stop])
+        return chunk, sorted(sequence for (sequence,) in rows), set(load_results(tx, job.id, chunk.start))
+
+    def _queue_inputs(self, inputs: Inputs) -> None:
+        shared = self._shared
+        if inputs.sequences:
+            with shared.changed:
+                shared.wait(lambda: shared.can_read_more)
+                shared.ready.append(inputs)
+                shared.add_backlog(inputs.payloads)
+                shared.changed.notify_all()
+
+    # -- the source ---------------------------------------------------------------------------------------------------
+
+    def _read_all(self) -> None:
+        shared, empty_reads = self._shared, 0
+        while True:
+            if self._retries != shared.retries:
+                self._queue_retries()
+            self._ack()
+            shared.wait(lambda: shared.can_read_more or self._can_ack())
+            if not shared.can_read_more:
+                continue
+            batch = None if self._is_read else self._read()
+            if batch is None:
+                self._queue_batch(RecordBatch((), self._position), is_last=True)
+                return
+            if self._queue_batch(batch):
+                empty_reads = 0
+            else:
+                self.is_stream = True
+                empty_reads += 1
+                with self._waiting_for_source():
+                    shared.wait(self._can_ack, IDLE_BACKOFF.delay_ns(empty_reads) / 1e9)
+
+    def _read(self) -> RecordBatch | None:
+        try:
+            with self._waiting_for_source():
+                batch = _batch_of(self._source.read(self._position), self._position, type(self._source).__name__)
+            if batch is not None and batch.source_id not in ("", self._source_id):
+                self._shared.transact(partial(self._check_source_id, batch.source_id))
+                self._source_id = batch.source_id
+            return batch
+        except Exception as error:  # raised again once the records that were read before it have been processed
+            shared = self._shared
+            if shared.backlog or shared.open_chunks:
+                shared.warn(f"stopping after the messages in flight, because the source raised {error!r}")
+            while shared.backlog or (shared.open_chunks and not shared.is_reducing):
+                self._ack()
+                shared.wait(self._can_ack, IDLE_BACKOFF.max_ns / 1e9)
+            self._ack()
+            raise
+
+    def _check_source_id(self, id: str, tx: Transaction) -> None:
+        update = "UPDATE palm_jobs SET source_id = COALESCE(source_id, ?) WHERE id = ? RETURNING source_id"
+        if any(stored != id for (stored,) in tx.execute(update, [id, self._job.id])):
+            raise JobChanged(f"its source {self._job.source} was deleted and created again, so its position is void")
+
+    @contextmanager
+    def _waiting_for_source(self) -> Iterator[None]:
+        total_s, since = self._shared.source_wait[0], time.monotonic()
+        self._shared.source_wait = total_s, since
+        try:
+            yield
+        finally:
+            self._shared.source_wait = total_s + time.monotonic() - since, None
+
+    def _queue_batch(self, batch: RecordBatch, is_last: bool = False) -> bool:
+        """Queue a batch for the next commit. Returns False if the batch has neither new records nor a new position."""
+        shared = self._shared
+        values, position, ids = batch = self._without_duplicates(batch)
+        if not (len(values) or is_last) and position == self._position:
+            self._note_partitions(batch)
+            return False
+        payloads, kinds, unreadable = encode_payloads(values, shared.core.max_payload_bytes)
+        unreadable = shared.types.find_nanoseconds(payloads) | shared.types.adapt(values, payloads) | unreadable
+        first, self._next_sequence, self._position = self._next_sequence, self._next_sequence + len(payloads), position
+        with shared.changed:
+            if shared.unsaved is None:
+                shared.unsaved = UnsavedInputs()
+                shared.changed.notify_all()
+            unsaved = shared.unsaved
+            unsaved.payloads += payloads
+            unsaved.type_codes.append(kinds)
+            unsaved.ids.update(enumerate(ids or (), first))
+            if payloads and (batch.records or unsaved.records):
+                unsaved.records[first] = NO_RECORD
+                unsaved.records.update((first + index, record) for index, record in batch.records.items())
+            unsaved.unreadable.update((first + index, reason) for index, reason in unreadable.items())
+            unsaved.position, unsaved.is_last = position, is_last
+            shared.add_backlog(payloads)
+            self._note_partitions(batch)
+        return True
+
+    def _note_partitions(self, batch: RecordBatch) -> None:
+        active = {record.partition for record in batch.records.values() if record.partition is not None}
+        if are_at_end := dict.fromkeys(active, True) | dict(batch.partitions):
+            known, now = self._shared.partitions, CaughtUp(self._next_sequence, time.monotonic())
+            self._shared.partitions = known | {
+                partition: (partition not in active and known.get(partition) or now) if is_at_end else None
+                for partition, is_at_end in are_at_end.items()
+            }
+
+    def _without_duplicates(self, batch: RecordBatch) -> RecordBatch:
+        ids = batch.ids or ()
+        if len(set(ids)) < len(ids) or not self._known_ids.isdisjoint(ids):
+            first_indexes: dict[str, int] = {}
+            for index, id in enumerate(ids):
+                if id not in self._known_ids:
+                    first_indexes.setdefault(id, index)
+            ids, indexes = list(first_indexes), list(first_indexes.values())
+            records = dict(enumerate(records_of(batch.records, indexes))) if batch.records else None
+            batch = RecordBatch([batch.payloads[i] for i in indexes], batch.position, ids, records, batch.partitions)
+        if ids:
+            self._remember_ids(self._next_sequence + len(ids), ids)
+        return batch
+
+    def _remember_ids(self, stop: int, ids: Sequence[str]) -> None:
+        self._known_ids.update(ids)
+        self._id_batches.append((stop, ids))
+        while self._id_batches[0][0] < self._shared.acked - MAX_REMEMBERED_IDS:
+            self._known_ids.difference_update(self._id_batches.popleft()[1])
+
+    def _can_ack(self) -> bool:
+        return self._shared.ackable != self._acked
+
+    def _ack(self) -> None:
+        if self._can_ack():
+            self._acked = sequence, position = self._shared.ackable
+            if position is not None:
+                self._source.ack(position)
+            self._shared.acked = sequence
+
+
+def _batch_of(records: Any, position: Any, source: str) -> RecordBatch | None:
+    """Check and convert the value that a source's `read` has returned."""
+    if records is None:
+        return None
+    if not isinstance(records, Batch):
+        pairs = list(records.items() if isinstance(records, dict) else records)
+        if not all(isinstance(pair, tuple | list) and len(pair) == 2 for pair in pairs):
+            raise TypeError(f"{source}.read returned {pairs!r:.80}; it must return (id, payload) pairs, or None")
+        last = pairs[-1][0] if pairs else position
+        records = Batch([payload for _, payload in pairs], _text_if_bytes(last), [id for id, _ in pairs])
+    try:
+        # Round-trip the position through JSON, so that it has the same types as after a restart.
+        position = json.loads(json.dumps(records.position, allow_nan=False))
+        ids = None if records.ids is None else [id if type(id) is str else _id_text(id) for id in records.ids]
+        max_id_bytes = max((len(id.encode()) for id in ids or ()), default=0)
+    except (TypeError, ValueError) as error:
+        raise TypeError(f"{source}.read returned an id or a position that is not a JSON value: {error}") from error
+    if ids is not None and (len(ids) != len(records.payloads) or "" in ids or max_id_bytes > MAX_ID_BYTES):
+        raise BadRequest(f"{source}.read must return one id of 1 to {MAX_ID_BYTES} bytes for each payload")
+    if isinstance(records, RecordBatch):
+        return RecordBatch(records.payloads, position, ids, records.records, records.partitions, records.source_id)
+    return RecordBatch(records.payloads, position, ids)
+
+
+def _text_if_bytes(id: Any) -> Any:
+    return id.decode(errors="backslashreplace") if isinstance(id, bytes) else id
+
+
+def _id_text(id: Any) -> str:
+    return str(_text_if_bytes(id)) if isinstance(id, str | bytes) else json.dumps(id, separators=(",", ":"))

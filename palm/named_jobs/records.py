@@ -1,0 +1,198 @@
+"""The format in which the journal stores a named job's inputs and errors. A change to this format is a change to the
+journal's schema.
+
+Consecutive inputs are stored together in a *chunk*, which is one MessagePack value. Chunks are used because writing a
+database row for each message would take longer than sending the message.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Iterator, NamedTuple, Sequence, overload
+
+import msgspec
+
+from palm import errors
+from palm.client_core.message_errors import rebuild_error
+from palm.client_core.payloads import encoded_payload
+from palm.core.text.printable import encodable
+from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarge
+from palm.named_jobs.progress import Ending, Inputs
+from palm.named_jobs.source_records import Records, select_records
+from palm.named_jobs.unreadable import Unreadable
+from palm.ports.journal import Transaction
+from palm.wire.declared import StringForm
+from palm.wire.payloads import form_of_value
+from palm.wire.source_record import Record
+
+pack = msgspec.msgpack.encode
+unpack = msgspec.msgpack.decode
+
+BYTES, VALUE = "-", "v"
+"""The one-character codes that mark a stored payload as raw bytes or as an encoded value. The type code of a string
+payload is its `StringForm`, which says whether the string is plain text or JSON.
+"""
+
+
+class NumberedIds(Sequence[str]):
+    """Generated message ids for a source that supplies none. Each id is a prefix followed by the sequence number."""
+
+    def __init__(self, prefix: str, sequences: Sequence[int]) -> None:
+        self.prefix = prefix
+        self.sequences = sequences
+
+    def __len__(self) -> int:
+        return len(self.sequences)
+
+    def __iter__(self) -> Iterator[str]:
+        prefix = self.prefix
+        return iter([f"{prefix}{sequence}" for sequence in self.sequences])
+
+    @overload
+    def __getitem__(self, index: int) -> str: ...
+    @overload
+    def __getitem__(self, index: slice) -> NumberedIds: ...
+    def __getitem__(self, index: int | slice) -> str | NumberedIds:
+        if isinstance(index, slice):
+            return NumberedIds(self.prefix, self.sequences[index])
+        return f"{self.prefix}{self.sequences[index]}"
+
+
+class Chunk(NamedTuple):
+    """Consecutive inputs that are stored together, beginning at the sequence number `start`.
+
+    `type_codes` has a one-character type code for each payload, or is empty if all the payloads are bytes.
+    """
+
+    start: int
+    ids: Sequence[str]
+    payloads: Sequence[bytes]
+    type_codes: str
+    records: Records = {}
+
+    @property
+    def sequences(self) -> range:
+        return range(self.start, self.start + len(self.payloads))
+
+    def inputs(self, sequences: Sequence[int]) -> Inputs:
+        """Return the chunk's messages that have the given sequence numbers, which must be in ascending order."""
+        forms = self.type_codes.replace(VALUE, StringForm.OTHER)
+        forms = forms if forms.strip(StringForm.OTHER) else ""
+        if len(sequences) == len(self.payloads):
+            return Inputs(self.sequences, self.ids, self.payloads, forms, self.records)
+        indexes = [sequence - self.start for sequence in sequences]
+        return Inputs(
+            sequences,
+            select_ids(self.ids, self.start, sequences),
+            [self.payloads[i] for i in indexes],
+            forms and "".join(forms[i] for i in indexes),
+            select_records(self.records, sequences),
+        )
+
+    def value(self, sequence: int) -> Any:
+        """Decode a message's payload back to the original string or JSON value. Other payloads stay bytes."""
+        payload, type_code = (
+            self.payloads[sequence - self.start],
+            self.type_codes and self.type_codes[sequence - self.start],
+        )
+        if type_code in ("", BYTES):
+            return payload
+        try:
+            return payload.decode() if type_code == StringForm.TEXT else msgspec.json.decode(payload)
+        except (msgspec.DecodeError, UnicodeDecodeError):  # a protobuf message, an array or a table
+            return payload
+
+
+def select_ids(ids: Sequence[str], start: int, sequences: Sequence[int]) -> Sequence[str]:
+    """Return the ids of some messages of the chunk that begins at `start`."""
+    if isinstance(ids, NumberedIds):
+        return NumberedIds(ids.prefix, sequences)
+    return [ids[sequence - start] for sequence in sequences]
+
+
+def load_chunk(tx: Transaction, job: int, prefix: str, sequence: int) -> Chunk:
+    """Read the stored chunk of inputs that contains the message with the given sequence number."""
+    [(start, ids, data)] = tx.execute(
+        "SELECT start, ids, data FROM palm_inputs WHERE job = ? AND start <= ? ORDER BY start DESC LIMIT 1",
+        [job, sequence],
+    )
+    type_codes, payloads = unpack(data)
+    numbered = NumberedIds(prefix, range(start, start + len(payloads)))
+    rows = tx.execute("SELECT data FROM palm_input_records WHERE job = ? AND start = ?", [job, start])
+    records = msgspec.msgpack.decode(rows[0][0], type=dict[int, Record]) if rows else {}
+    return Chunk(start, numbered if ids is None else unpack(ids), payloads, type_codes, records)
+
+
+def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | list[bytes]]:
+    """Read the results for the chunk of inputs that begins at `start`, keyed by sequence number. If a message was
+    retried, the results of the retry replace its earlier results.
+    """
+    results: dict[int, bytes | list[bytes]] = {}
+    for (data,) in tx.execute(
+        "SELECT data FROM palm_results WHERE job = ? AND start = ? ORDER BY number", [job, start]
+    ):
+        results.update(zip(*unpack(data), strict=True))
+    return results
+
+
+def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes], str, dict[int, str]]:
+    """Encode source records as payloads.
+
+    Returns the payloads, a string with one type code per payload, and a dict that maps the index of each unsendable
+    record to the reason.
+    """
+    if set(map(type, values)) <= {bytes} and max(map(len, values), default=0) <= limit_bytes:
+        return list(values), BYTES * len(values), {}
+    payloads, type_codes, reasons = [], [], {}
+    for index, value in enumerate(values):
+        payload, type_code = b"", BYTES
+        if isinstance(value, Unreadable):
+            payload, reasons[index] = value.raw[:limit_bytes], value.reason
+        else:
+            try:
+                payload = encoded_payload(value, limit_bytes, "the record")
+            except (TypeError, PayloadTooLarge) as error:
+                reasons[index] = str(error)
+            else:
+                form = form_of_value(value, payload)
+                type_code = BYTES if isinstance(value, bytes) else VALUE if form is StringForm.OTHER else form
+        payloads.append(payload)
+        type_codes.append(type_code)
+    return payloads, "".join(type_codes), reasons
+
+
+def results_of(ending: Ending | list[bytes]) -> Sequence[bytes]:
+    if isinstance(ending, bytes):
+        return (ending,)
+    return () if isinstance(ending, PalmError) else ending
+
+
+def pack_error(error: PalmError) -> bytes:
+    """Encode an error's class, message and simple attributes.
+
+    Pickle is avoided because anyone who can write to the database could then run code in the processes that read it.
+    """
+    error_class = next(
+        error_class for error_class in type(error).__mro__ if getattr(errors, error_class.__name__, None) is error_class
+    )
+    attributes = {
+        name: escape_for_storage(value) if isinstance(value, str) else value
+        for name, value in vars(error).items()
+        if isinstance(value, str | int | float)
+    }
+    return pack((error_class.__name__, escape_for_storage(str(error)), attributes))
+
+
+def unpack_error(data: bytes) -> PalmError:
+    return rebuild_error(*unpack(data))
+
+
+def ledger_column_for(error: PalmError) -> str:
+    """Return the name of the counter column in `palm_jobs` that counts messages with this error."""
+    if isinstance(error, DeadlineExpired):
+        return "expired"
+    return "dead_lettered" if isinstance(error, DeadLettered) else "failed"
+
+
+def escape_for_storage(text: str) -> str:
+    """Escape the characters that a database cannot store."""
+    return encodable(text).replace("\0", "\\0")

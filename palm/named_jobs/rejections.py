@@ -1,0 +1,80 @@
+"""Keeps the rejected results that a named job cannot compute again, so that an operator can have them written later.
+
+These are the results of windows and reductions, which have no sequence number, and those of messages that have changed
+a stream's state. The column `sink` is the index of the sink that rejected the result. It is NULL if a sink in the
+journal's database did, and then no sink has the result.
+"""
+
+from __future__ import annotations
+
+from typing import Sequence
+
+import msgspec
+
+from palm.errors import PalmError, ResultRejected
+from palm.named_jobs.records import pack, pack_error, results_of, unpack, unpack_error
+from palm.ports.journal import Transaction
+
+
+class MessageResults(msgspec.Struct, array_like=True, gc=False):
+    """A message's results, as the outbox stores them. `sequence` is None for the result of a window or reduction."""
+
+    sequence: int | None
+    id: str
+    results: bytes | tuple[bytes, ...]
+
+
+Rejection = tuple[MessageResults, ResultRejected]
+
+
+def save_rejections(
+    tx: Transaction, job: int, sink: int | None, rejections: Sequence[Rejection], is_stateful: bool
+) -> dict[int, ResultRejected]:
+    """Keep the results that need it. Returns the errors of the messages, by sequence number."""
+    rows = [
+        (job, message.sequence, message.id.encode(), sink, pack(message.results), pack_error(error))
+        for message, error in rejections
+        if message.sequence is None or is_stateful
+    ]
+    if rows:
+        columns = "job, sequence, id, sink, results, error"
+        tx.executemany(f"INSERT INTO palm_rejected_results ({columns}) VALUES (?, ?, ?, ?, ?, ?)", rows)
+    return {message.sequence: error for message, error in rejections if message.sequence is not None}
+
+
+# -- the results of windows and reductions ----------------------------------------------------------------------------
+
+
+def load_rejected_results(tx: Transaction, job: int) -> list[tuple[str, bytes, PalmError | None]]:
+    """Return the id, value and error of each result. The error is None if the result is queued for a retry."""
+    query = "SELECT id, results, error, is_queued FROM palm_rejected_results WHERE job = ? AND sequence IS NULL"
+    return [
+        (id.decode(), unpack(result), None if is_queued else unpack_error(error))
+        for id, result, error, is_queued in tx.execute(f"{query} ORDER BY number", [job])
+    ]
+
+
+def queue_rejected_results(tx: Transaction, job: int) -> int:
+    update = "UPDATE palm_rejected_results SET is_queued = 1 WHERE job = ? AND sequence IS NULL AND is_queued = 0"
+    return len(tx.execute(f"{update} RETURNING 1", [job]))
+
+
+def take_queued_results(tx: Transaction, job: int) -> list[tuple[int | None, MessageResults]]:
+    """Delete the results that are queued for a retry, and return each with its sink, oldest first."""
+    delete = "DELETE FROM palm_rejected_results WHERE job = ? AND sequence IS NULL AND is_queued = 1"
+    rows = sorted(tx.execute(f"{delete} RETURNING number, sink, id, results", [job]))
+    return [(sink, MessageResults(None, id.decode(), unpack(result))) for _, sink, id, result in rows]
+
+
+# -- the results of a stream's messages -------------------------------------------------------------------------------
+
+
+def load_rejected_messages(job: int, sequences: Sequence[int], tx: Transaction) -> dict[int, Sequence[bytes]]:
+    query = "SELECT sequence, results FROM palm_rejected_results WHERE job = ? AND sequence >= ? AND sequence <= ?"
+    stored = dict[int, bytes](tx.execute(query, [job, min(sequences), max(sequences)]))
+    return {sequence: results_of(unpack(stored[sequence])) for sequence in sequences if sequence in stored}
+
+
+def forget_rejected_messages(job: int, sequences: Sequence[int], tx: Transaction) -> None:
+    rows = [(job, sequence) for sequence in sequences]
+    tx.executemany("DELETE FROM palm_rejected_results WHERE job = ? AND sequence = ?", rows)

@@ -1,0 +1,129 @@
+"""`Run`, the result of `Client.run`, and the code that `Client` and `AsyncClient` share to start a named job."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from itertools import chain
+from typing import Any, AsyncIterator, Iterator
+
+from palm.client_core.core import ClientCore
+from palm.client_core.jobs.message_outcomes import Outcome
+from palm.client_core.middleware import Headers
+from palm.client_core.options import check_seconds
+from palm.client_core.payloads import ResultDecoder
+from palm.client_core.remote import resolve
+from palm.client_core.steps import Steps, Wake
+from palm.core.route import parse_route
+from palm.errors import BadRequest
+from palm.named_jobs.iterable_sources import sinks_of, source_of
+from palm.named_jobs.jobs import JobInfo, NamedJobs
+from palm.named_jobs.runner import STOP_WAIT_S, JobSpec, NamedJobRunner
+from palm.named_jobs.sender import SendOptions
+from palm.named_jobs.streams.reading import StreamState
+from palm.observe.ledger import Ledger
+
+MAX_NAME_LENGTH = 200
+
+
+class _FinishedJob:
+    def __init__(self, jobs: NamedJobs, job: JobInfo, returns: Any) -> None:
+        self.name: str = job.name
+        self.ledger: Ledger = job.ledger
+        self.stream: StreamState = jobs.stream_of(job)
+        self._jobs = jobs
+        self._job = job
+        self._returns = returns
+
+    def __repr__(self) -> str:
+        return f"<run of {self.name!r}: {self.ledger}>"
+
+
+class Run(_FinishedJob):
+    """A finished named job, as returned by `Client.run`. This object reads the job's outcomes from the journal, and
+    keeps working after the client is closed.
+
+    Attributes:
+        name: The job's name.
+        ledger: The job's message counts, summed over all of the job's runs. The counts were read from the journal when
+            this run ended.
+        stream: The keyed state and the late events, if the route has a `KeyedServer` or a `WindowedServer`.
+    """
+
+    def outcomes(self) -> Iterator[Outcome]:
+        """Read the outcome of every message, in source order and in constant memory.
+
+        Returns:
+            An iterator of outcomes. The results of reductions and windows come last, with `sequence` None.
+        """
+        return chain.from_iterable(self._jobs.pages(self._job, self._returns))
+
+    def failures(self) -> Iterator[Outcome]:
+        """Read only the outcomes that have an error. This is much faster than filtering `outcomes`.
+
+        Returns:
+            An iterator of outcomes, in source order.
+        """
+        return chain.from_iterable(self._jobs.pages(self._job, None, only_failures=True))
+
+
+class AsyncRun(_FinishedJob):
+    """A finished named job, as returned by `AsyncClient.run`. Its methods return async iterators."""
+
+    def outcomes(self) -> AsyncIterator[Outcome]:
+        """Read the outcome of every message. See `Run.outcomes`."""
+        return self._read(only_failures=False)
+
+    def failures(self) -> AsyncIterator[Outcome]:
+        """Read only the outcomes that have an error. See `Run.failures`."""
+        return self._read(only_failures=True)
+
+    async def _read(self, only_failures: bool) -> AsyncIterator[Outcome]:
+        pages = self._jobs.pages(self._job, self._returns, only_failures=only_failures)
+        while (page := await asyncio.to_thread(next, pages, None)) is not None:
+            for outcome in page:
+                yield outcome
+
+
+class RunRequest:
+    """Validates the arguments of one call to `Client.run` or `AsyncClient.run`, and starts or cancels the job."""
+
+    def __init__(
+        self,
+        core: ClientCore,
+        name: str,
+        source: Any,
+        route: Any,
+        into: Any,
+        returns: Any,
+        keep: float | None,
+        options: SendOptions,
+    ) -> None:
+        if not isinstance(name, str) or not name.isprintable() or not 1 <= len(name) <= MAX_NAME_LENGTH:
+            raise BadRequest(
+                f"the name of a job is {name!r:.80}; it must be 1 to {MAX_NAME_LENGTH} printable characters, as in "
+                'client.run("nightly", source, route)'
+            )
+        source, sinks = source_of(source), sinks_of(into)
+        route, self.returns = resolve(route, returns)
+        options.create_runner(core, (), parse_route(route))  # checks the options
+        if self.returns is not None:
+            ResultDecoder(self.returns)  # checks the type
+        keep_s = keep if keep == float("inf") else check_seconds("keep", keep)
+        self.spec = JobSpec(name=name, source=source, route=route, sinks=sinks, options=options, keep_s=keep_s)
+        self._core = core
+        self._runner: NamedJobRunner | None = None
+
+    def run(self, headers: Headers, wake: Wake) -> Steps[JobInfo]:
+        """Run the job with the headers that the client's middleware has chosen."""
+        spec = replace(self.spec, options=replace(self.spec.options, headers=headers))
+        self._runner = NamedJobRunner(self._core, spec)
+        return self._core.offload(wake, self._runner.run)
+
+    def cancel(self, wake: Wake) -> Steps[None]:
+        """Stop the job if it is still running, and wait briefly for its last commit."""
+        if self._runner is not None:
+            self._runner.is_cancelled = True
+            for _ in range(100):
+                if self._runner.is_running:
+                    yield STOP_WAIT_S / 100

@@ -1,0 +1,328 @@
+"""`NamedJobRunner` takes ownership of a named job, starts its threads, and commits their work until the job ends."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Sequence
+
+from palm.client_core.core import ClientCore
+from palm.client_core.steps import client_closed_error
+from palm.core.kinds import kind_named
+from palm.core.route import Route, RouteText, parse_route
+from palm.errors import JobChanged, JobTakenOver, JournalError, format_exception_line
+from palm.named_jobs.commit import Claim, Commit, TransactionLost, ackable_position, takeover_error
+from palm.named_jobs.connector import Connector, JobContext, Sink, Source
+from palm.named_jobs.iterable_sources import IterableSource, description_of
+from palm.named_jobs.job_types import JobTypes, fetch_columns
+from palm.named_jobs.jobs import HEARTBEAT_INTERVAL_S, JobInfo, find_job
+from palm.named_jobs.outbox import OutboxWriter
+from palm.named_jobs.progress import JobStopped
+from palm.named_jobs.reader import Reader
+from palm.named_jobs.records import escape_for_storage
+from palm.named_jobs.sender import SendOptions, reduce_all, send_all
+from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.shared_state import OpenChunk, SharedState
+from palm.named_jobs.streams.sender import StreamSender
+from palm.ports.journal import Transaction
+
+STREAM_KEEP_S = 7 * 86_400.0
+"""How long the outcomes of an endless stream are kept by default. Keeping them forever would fill the disk."""
+
+START_JOURNAL_RETRY_S = 5.0
+"""How long to retry an unavailable journal at the start of a run. The limit is short because the likely cause at that
+time is a wrong address.
+"""
+
+STOP_CHECK_INTERVAL_S = 0.25
+"""How often the thread that commits checks whether the run was cancelled or the client was closed."""
+STOP_WAIT_S = 2.0
+"""How long a run that is stopping waits for its threads. The wait is limited because a thread may stay blocked in a
+source or sink for much longer.
+"""
+
+MIN_COMMIT_INTERVAL_S, MAX_COMMIT_INTERVAL_S = 0.005, 0.025
+"""The shortest and longest interval between the commits of a busy job. The job commits after the shortest interval if
+another thread is blocked until that commit. Otherwise the job waits for the longest interval, because each commit costs
+CPU time.
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobSpec:
+    """The validated arguments of `Client.run`."""
+
+    name: str
+    source: Source
+    route: RouteText
+    sinks: Sequence[Sink]
+    options: SendOptions
+    keep_s: float | None
+
+
+class NamedJobRunner:
+    """Runs a named job until it is finished. `run` blocks, and must be called on a thread from `ClientWorld.spawn`."""
+
+    def __init__(self, core: ClientCore, spec: JobSpec) -> None:
+        self.is_running = False
+        self.is_cancelled = False
+        """A flag that any thread can set to stop the run. The run makes one final commit before it stops."""
+        self._core = core
+        self._spec = spec
+        self._route = parse_route(spec.route)
+
+    def run(self) -> JobInfo:
+        self._source = description_of(self._spec.source)
+        self._sinks = [description_of(sink) for sink in self._spec.sinks]
+        self.is_running = True
+        try:
+            return self._run_until_finished()
+        except JobChanged as error:
+            name = self._spec.name
+            raise JobChanged(
+                f"cannot continue the job {name!r} in {self._core.journal.url}: {error}. To start over, use another "
+                f"name, or delete the job with `palm jobs delete` or client.named_jobs.delete({name!r})"
+            ) from None
+        finally:
+            self.is_running = False
+
+    def _run_until_finished(self) -> JobInfo:
+        core, source = self._core, self._spec.source
+        while True:  # repeats if failures were queued for a retry after the source had ended
+            shared = SharedState(core, self._spec.name)
+            job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_JOURNAL_RETRY_S)
+            if job is not None and job.state == "finished":
+                if isinstance(source, IterableSource):
+                    source.skip_to(position, is_end=True)
+                return job
+            core.run_steps(core.connect)
+            claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
+            shared.prefix = claim.job.prefix
+            try:
+                self._run_threads(shared, claim)
+            except Exception as error:  # re-raised
+                self._stop(shared, claim, error)
+                raise
+
+    # -- claiming the job ---------------------------------------------------------------------------------------------
+
+    def _find_job(self, tx: Transaction) -> tuple[JobInfo | None, Any]:
+        """Return the job's record from the journal, and the saved position in its source. The record is None if the job
+        must be created.
+
+        If the source, route or sinks have changed since the job was stored, this method raises `JobChanged`. However,
+        if the stored job has not read any input yet, no error is raised and the job is created again with the new
+        settings.
+        """
+        job = find_job(tx, self._core.namespace, self._spec.name, time.time())
+        if job is None:
+            return None, None
+        changes = [
+            f"its {setting} was {before!s:.300}, but is now {now!s:.300}"
+            for setting, before, now, is_same in (
+                ("source", job.source, self._source, job.source == self._source),
+                ("route", job.route, self._spec.route, parse_route(job.route) == self._route),
+                ("list of sinks", job.sinks, self._sinks, job.sinks == self._sinks),
+            )
+            if not is_same
+        ]
+        if changes and job.ledger.sent:
+            raise JobChanged(", and ".join(changes))
+        [(position,)] = tx.execute("SELECT position FROM palm_jobs WHERE id = ?", [job.id])
+        return None if changes else job, json.loads(position)
+
+    def _claim(self, shared: SharedState, owner: str, tx: Transaction) -> Claim:
+        key, now = [self._core.namespace, self._spec.name], time.time()
+        insert = partial(
+            tx.execute,
+            "INSERT INTO palm_jobs "
+            "(namespace, name, token, source, route, sinks, owner, state, created_at, updated_at) "
+            "VALUES (?, ?, ?, ?, ?, ?, ?, 'running', ?, ?) ON CONFLICT (namespace, name) DO UPDATE "
+            "SET owner = excluded.owner, state = 'running', error = '', updated_at = excluded.updated_at "
+            "RETURNING is_read, commits, retries, acked",
+            [*key, owner[:8], self._source, json.dumps(self._spec.route), json.dumps(self._sinks), owner, now, now],
+        )
+        # Write the row before reading it. The write waits for any commit by the previous owner, and prevents further
+        # ones.
+        row = insert()
+        job, position = self._find_job(tx)
+        if job is None:
+            tx.execute("DELETE FROM palm_jobs WHERE namespace = ? AND name = ?", key)
+            row = insert()
+            job, position = self._find_job(tx)
+        assert job is not None, "the job has just been inserted"
+        [(is_read, shared.commits, shared.retries, shared.acked)] = row
+        chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
+        shared.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
+        for sink, size in tx.execute(
+            "SELECT sink, sum(length(data)) FROM palm_outbox WHERE job = ? GROUP BY 1", [job.id]
+        ):
+            shared.outbox_bytes[sink] = int(size)
+        shared.types = JobTypes(self._route, partial(fetch_columns, self._core))
+        shared.types.load(tx, job.id)
+        claim = Claim(job, owner, job.ledger.sent, position, bool(is_read), job.form)
+        shared.ackable = ackable_position(shared, claim)
+        return claim
+
+    # -- running the job ----------------------------------------------------------------------------------------------
+
+    def _run_threads(self, shared: SharedState, claim: Claim) -> None:
+        job, journal, sinks = claim.job, self._core.journal, self._spec.sinks
+        journal_sinks = {i: sink for i, sink in enumerate(sinks) if isinstance(sink, Connector) and sink.is_in(journal)}
+        claim.journal_sinks, claim.external_sinks = (
+            list(journal_sinks.values()),
+            [i for i in range(len(sinks)) if i not in journal_sinks],
+        )
+        context = JobContext(job.name, job.token, journal, types=shared.types, sinks=sinks, id=job.id)
+        sink_context = context._replace(is_sink=True)
+        with ExitStack() as stack:
+            for sink in claim.journal_sinks:
+                sink.open(sink_context)
+                stack.callback(sink.close)
+            shared.pending_opens += len(claim.external_sinks)
+            for index in claim.external_sinks:
+                shared.spawn("outbox", partial(OutboxWriter(shared, job, index, sinks[index]).run, sink_context))
+            reader = Reader(shared, job, self._spec.source, claim.position, claim.is_read)
+            shared.spawn("reader", partial(reader.run, context))
+            shared.spawn("sender", partial(_run_sender, shared, job, self._route, self._spec))
+            self._commit_until_drained(shared, claim, reader)
+            for sink in claim.journal_sinks:
+                sink.finish()
+        shared.transact(partial(_record_end, claim, "finished", ""))
+        if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
+            shared.warn(
+                f"nothing was written, because none of its {claim.sent} messages had a result. "
+                "Check run.failures(), and the payloads in run.outcomes()"
+            )
+
+    def _commit_until_drained(self, shared: SharedState, claim: Claim, reader: Reader) -> None:
+        threads = shared.threads
+        committed_at = pruned_at = time.monotonic()
+
+        def has_work() -> bool:
+            return bool(shared.unsaved or shared.progress)
+
+        def has_phase_ended() -> bool:
+            return not (threads.total() if shared.is_draining else threads["sender"])
+
+        while not (self.is_cancelled or self._core.is_closed):
+            with shared.changed:
+                shared.changed.wait_for(
+                    lambda: shared.is_stopping or has_work() or has_phase_ended(), STOP_CHECK_INTERVAL_S
+                )
+                if not shared.is_stopping and not has_work() and has_phase_ended():
+                    if shared.is_draining:
+                        return
+                    shared.is_draining = True
+                    shared.changed.notify_all()
+            if shared.is_stopping:
+                break
+            if has_work() or time.monotonic() - committed_at >= HEARTBEAT_INTERVAL_S:
+                _wait_for_more_work(shared, committed_at)
+                committed_at = time.monotonic()
+                _commit(shared, claim)
+            keep_s = self._spec.keep_s or (STREAM_KEEP_S if reader.is_stream else None)
+            if keep_s is not None and committed_at - pruned_at >= HEARTBEAT_INTERVAL_S:
+                pruned_at = committed_at
+                shared.transact(partial(_prune, claim.job, shared.acked, time.time() - keep_s))
+        shared.stop(client_closed_error() if self._core.is_closed else JobStopped("interrupted"))
+        if not isinstance(shared.error, JournalError):
+            with suppress(JournalError, JobTakenOver):
+                _commit(shared, claim)  # saves the outcomes that have already arrived
+        raise shared.error or JobStopped()
+
+    def _stop(self, shared: SharedState, claim: Claim, error: BaseException) -> None:
+        shared.stop(error)
+        if not isinstance(error, JobTakenOver):
+            text = (
+                "interrupted"
+                if isinstance(error, JobStopped)
+                else format_exception_line(type(error).__name__, str(error))
+            )
+            with suppress(JournalError, JobTakenOver):
+                shared.transact(partial(_record_end, claim, "stopped", escape_for_storage(text)))
+        with shared.changed:
+            shared.changed.wait_for(lambda: not shared.threads.total(), STOP_WAIT_S)
+
+
+def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) -> None:
+    """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
+    independent messages.
+    """
+    context = SenderContext(shared, job.id, route, spec.options)
+    kinds = [kind_named(instance.kind) for instance in context.find_instances()]
+    shared.is_reducing = any(kind.reduces for kind in kinds)
+    shared.is_stateful = any(kind.stateful for kind in kinds)
+    stream = StreamSender(context, kinds) if shared.is_stateful else None
+    if any(isinstance(sink, Connector) for sink in spec.sinks):
+        shared.types.fetch_result()
+    shared.mark_opened()
+    if stream is not None:
+        stream.run()
+    elif shared.is_reducing:
+        reduce_all(shared, spec.options, route)
+    else:
+        # Use only one underlying job if the caller set `window` or a stage collects results in order. With several
+        # jobs, the total in flight would exceed `window`, and their messages would not be ordered.
+        can_rotate = spec.options.window is None and not any(kind.is_sink for kind in kinds)
+        keeps_digits = bool(spec.sinks) and shared.types.has_untyped_results()
+        send_all(shared, spec.options, route, can_rotate, keeps_digits)
+
+
+def _wait_for_more_work(shared: SharedState, committed_at: float) -> None:
+    time.sleep(max(0.0, committed_at + MIN_COMMIT_INTERVAL_S - time.monotonic()))
+    with shared.changed:
+        remaining_s = committed_at + MAX_COMMIT_INTERVAL_S - time.monotonic()
+        shared.changed.wait_for(lambda: shared.is_commit_awaited, max(0.0, remaining_s))
+        shared.changed.wait_for(lambda: shared.is_stopping or not shared.is_preparing, STOP_CHECK_INTERVAL_S)
+
+
+def _commit(shared: SharedState, claim: Claim) -> None:
+    commit = Commit(shared, claim)
+    while True:  # each repetition knows of one more rejected output
+        try:
+            shared.transact(commit.write)
+            break
+        except TransactionLost:
+            continue
+        except JournalError as error:  # SQLite checks deferred foreign keys only when it commits
+            if error.reason != "data" or shared.core.journal.dialect != "sqlite" or commit.checks_foreign_keys:
+                raise
+            commit.checks_foreign_keys = True
+    commit.publish()
+
+
+def _record_end(claim: Claim, state: str, error: str, tx: Transaction) -> None:
+    key = claim.job.id
+    if not tx.execute(
+        "UPDATE palm_jobs SET state = ?, error = ?, updated_at = ? WHERE id = ? AND owner = ? RETURNING 1",
+        [state, error, time.time(), key, claim.owner],
+    ):
+        raise takeover_error(tx, claim.job)
+    if tx.execute(
+        "SELECT 1 FROM palm_failures WHERE job = ? AND state = 'queued' "
+        "UNION ALL SELECT 1 FROM palm_rejected_results WHERE job = ? AND is_queued = 1 LIMIT 1",
+        [key, key],
+    ):
+        tx.execute("UPDATE palm_jobs SET state = 'stopped' WHERE id = ?", [key])
+
+
+def _prune(job: JobInfo, acked: int, before: float, tx: Transaction) -> None:
+    """Delete inputs and results that are older than `before`.
+
+    A chunk of inputs is kept if any message in the chunk has failed, or if a sink may still reject the results of any
+    message in the chunk.
+    """
+    [(lowest,)] = tx.execute("SELECT min(lowest) FROM palm_outbox WHERE job = ?", [job.id])
+    tx.execute(
+        "DELETE FROM palm_inputs WHERE job = ? AND read_at < ? AND stop <= ? AND NOT EXISTS ("
+        "SELECT 1 FROM palm_failures "
+        "WHERE job = palm_inputs.job AND sequence >= palm_inputs.start AND sequence < palm_inputs.stop)",
+        [job.id, before, acked if lowest is None else min(acked, lowest)],
+    )
+    tx.execute("DELETE FROM palm_emitted WHERE job = ? AND emitted_at < ? AND failures = 0", [job.id, before])
+    tx.execute("DELETE FROM palm_closed_windows WHERE job = ? AND closed_at < ?", [job.id, before])

@@ -1,0 +1,319 @@
+"""Sends the inputs of a named (durable) job to the servers by submitting ordinary in-memory jobs, and collects the
+outcomes. Each message keeps the same id across restarts.
+"""
+
+from __future__ import annotations
+
+import sys
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count, pairwise
+from typing import Any, Callable, Iterator, Mapping, Sequence
+
+from palm.client_core.core import ClientCore
+from palm.client_core.jobs.result_buffer import Chunk, ReducedIndexes, endings_of
+from palm.client_core.jobs.result_wait import ResultWait
+from palm.client_core.jobs.runner import JobRunner, MessageMetadata
+from palm.client_core.payloads import form_of_results
+from palm.client_core.steps import client_closed_error, run_steps
+from palm.core.message import Status
+from palm.core.route import Route
+from palm.errors import ClientClosed, PalmError
+from palm.named_jobs.progress import Ending, Inputs, JobStopped, Progress
+from palm.named_jobs.records import NumberedIds, results_of
+from palm.named_jobs.row_values import restore_numbers
+from palm.named_jobs.shared_state import SharedState
+from palm.named_jobs.source_records import records_of
+from palm.runtime.user_code.scope import complete, raise_if
+from palm.wire.declared import StringForm
+from palm.wire.metadata import encode_metadata
+from palm.wire.source_record import NO_RECORD, encode_record
+
+ROTATE_AFTER_MESSAGES = 16_384
+"""A named job sends its messages through ordinary in-memory jobs. The named job starts a new in-memory job when the
+current one is this many messages ahead of its oldest unfinished message.
+
+An in-memory job stops sending when it is 32,768 messages ahead of its oldest unfinished message. Switching to a new job
+at half that distance prevents one slow message from leaving the workers idle.
+"""
+MAX_SEGMENTS = 16
+"""A named job sends its messages through ordinary in-memory jobs. This value limits how many of those in-memory jobs
+run at a time. Each ordinary job needs two threads.
+"""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SendOptions:
+    """The options of `Client.run` that apply to sending."""
+
+    window: int | None
+    deadline: float | None
+    session: str
+    priority: int
+    headers: Mapping[str, str] | None
+
+    def create_runner(
+        self, core: ClientCore, payloads: Any, route: Route, metadata: MessageMetadata | None = None
+    ) -> JobRunner:
+        """Create an ordinary job with these options. Raises BadRequest if an option is invalid."""
+        spec = core.job_spec(
+            route,
+            deadline=self.deadline,
+            window=self.window,
+            priority=self.priority,
+            session=self.session,
+            headers=self.headers,
+        )
+        runner = core.new_runner(JobRunner, payloads, route, spec, message_metadata=metadata)
+        runner.is_part_of_named_job = True
+        return runner
+
+
+class Segment:
+    """An ordinary in-memory job that sends a part of a named job's inputs.
+
+    The job sends the inputs in `first`, and then calls `next_inputs` for further inputs until `next_inputs` returns
+    None. `sends_records` is false if their sequence numbers are not those of the named job.
+    """
+
+    def __init__(
+        self,
+        shared: SharedState,
+        route: Route,
+        options: SendOptions,
+        first: Inputs,
+        next_inputs: Callable[[], Inputs | None],
+        *,
+        sends_records: bool = True,
+    ) -> None:
+        self._sends_records = sends_records
+        self.form = StringForm.OTHER
+        self.emitted: list[Ending] = []
+        """The results of the route's reduction, if it has one."""
+        self.explicit_id_count = 0
+        """The number of messages that had to be sent with an explicit id. Servers normally compute each id from the
+        message's index, but they cannot do so after a gap in the sequence numbers.
+        """
+        self._shared = shared
+        self._queued = 0
+        self._sequences: dict[int, int] = {}
+        """Maps the index of each unfinished message in this segment to its sequence number in the named job. The keys
+        are in ascending order.
+        """
+        self._metadata: dict[int, bytes] = {}
+        self._runner = runner = options.create_runner(
+            shared.core, self._payloads(first, next_inputs), route, self._pop_metadata
+        )
+        numbering = _numbering(first, 0)
+        record = b"" if numbering is None else encode_record(first.records.get(first.sequences[0], NO_RECORD), 0)
+        self._common = numbering, record
+        """The numbering and the record that are sent once for the whole job, instead of with each message."""
+        id, id_offset = numbering or ("", None)
+        runner.spec.metadata = encode_metadata(
+            options.headers, id=id, id_offset=id_offset, origin=shared.prefix, record=record
+        )
+
+    @property
+    def window_span(self) -> int:
+        """The number of messages from the oldest unfinished message to the most recently queued message, inclusive."""
+        with self._shared.changed:
+            return self._queued - next(iter(self._sequences), self._queued)
+
+    def run(self, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
+        """Run this segment's in-memory job until it ends, and report finished messages to the callback `on_endings`.
+
+        `on_endings` receives three things for each finished message: its index in this segment, its sequence number in
+        the named job, and its results or error.
+        """
+        shared, runner, core = self._shared, self._runner, self._shared.core
+        signal, wait = core.world.create_signal(), ResultWait(core, runner, None)
+        wait.timeout = None  # a source may be quiet for any length of time
+        with shared.changed:
+            shared.on_stop.append(signal.set)
+        try:
+            # Start reading the results now, so that closing the client cancels the job instead of waiting for it.
+            runner.pop_chunk()
+            core.start_job(runner, signal.set)
+            while chunk := self._pop() or run_steps(wait.wait_for(signal.set, self._pop), signal):
+                self._deliver(chunk, on_endings)
+            if (error := runner.take_error()) is not None:
+                raise error
+            if core.is_closed:
+                raise client_closed_error()
+        finally:
+            with shared.changed:
+                shared.on_stop.remove(signal.set)
+            with suppress(ClientClosed):
+                runner.stop()
+            if scope := runner.take_scope():
+                error = sys.exception()
+                raise_if(complete(scope.leave, None if isinstance(error, JobStopped) else error))
+
+    def _pop(self) -> Chunk | None:
+        if self._shared.is_stopping:
+            raise JobStopped
+        return self._runner.pop_chunk()
+
+    def _deliver(self, chunk: Chunk, on_endings: Callable[[Sequence[int], list[int], list[Ending]], None]) -> None:
+        indexes, payloads, statuses = chunk
+        if statuses is not None and Status.CANCELLED in statuses:
+            raise client_closed_error()  # these messages stay unfinished
+        if isinstance(indexes, ReducedIndexes):
+            self.emitted += endings_of(chunk, self._runner.route)
+        else:
+            with self._shared.changed:
+                sequences = list(map(self._sequences.pop, indexes))
+            on_endings(indexes, sequences, endings_of((sequences, payloads, statuses), self._runner.route))
+        self._runner.report_chunk(chunk)
+
+    def _payloads(self, inputs: Inputs | None, next_inputs: Callable[[], Inputs | None]) -> Iterator[bytes]:
+        engine, route = self._runner.engine, self._runner.route
+        assert engine is not None, "only open jobs are read"
+        payload_form, self.form = engine.directory.declared(route[0]).argument, form_of_results(engine.directory, route)
+        while inputs is not None:
+            self._add_metadata(inputs)
+            with self._shared.changed:
+                self._sequences.update(zip(count(self._queued), inputs.sequences))
+                self._queued += len(inputs.sequences)
+            yield from inputs.payloads_as(payload_form)
+            inputs = next_inputs()
+
+    def _add_metadata(self, inputs: Inputs) -> None:
+        """Give metadata to each of the next messages whose id or record does not follow from the job's metadata."""
+        numbering, first = _numbering(inputs, self._queued), self._queued
+        if numbering is None:
+            records = records_of(inputs.records, inputs.sequences)
+            for index, id, sequence, record in zip(count(first), inputs.ids, inputs.sequences, records):
+                self._metadata[index] = self._own_metadata(id, sequence, encode_record(record, index))
+            return
+        records_by_index = {first: NO_RECORD} | {
+            first + sequence - inputs.sequences[0]: record for sequence, record in inputs.records.items()
+        }
+        for start, stop in pairwise([*records_by_index, first + len(inputs.ids)]):
+            encoded = encode_record(records_by_index[start], start)
+            if (numbering, encoded) != self._common:
+                metadata = encode_metadata(id=numbering[0], id_offset=numbering[1], record=encoded)
+                self._metadata.update(dict.fromkeys(range(start, stop), metadata))
+                self.explicit_id_count += stop - start
+
+    def _own_metadata(self, id: str, sequence: int, record: bytes) -> bytes:
+        """Encode a message's id and record. A source may reuse its ids, so the sequence number goes along."""
+        prefix = self._shared.prefix
+        is_reusable = self._sends_records and not id.startswith(prefix)
+        return encode_metadata(id=id, origin=f"{prefix}{sequence}" if is_reusable else "", record=record)
+
+    def _pop_metadata(self, indexes: range) -> list[bytes] | None:
+        metadata = self._metadata
+        return [metadata.pop(index, b"") for index in indexes] if metadata else None
+
+
+def _numbering(inputs: Inputs, index: int) -> tuple[str, int] | None:
+    """Return a prefix and an offset that let servers compute the id of each message. Returns None if the ids are not
+    numbered consecutively.
+
+    Each id is the prefix followed by the sum of the offset and the message's index in the job. The argument `index` is
+    the index that the first message of `inputs` has in the job.
+    """
+    ids = inputs.ids
+    if isinstance(ids, NumberedIds) and isinstance(ids.sequences, range):
+        return ids.prefix, ids.sequences.start - index
+    return None
+
+
+def send(shared: SharedState, options: SendOptions, route: Route, inputs: Inputs) -> tuple[list[Ending], StringForm]:
+    """Send messages through `route`, which may be a part of the job's route, and wait for them to finish.
+
+    Returns each message's results or error, in the order of the messages, and the encoding of string results. Several
+    threads may call this function at the same time.
+    """
+    by_index: dict[int, Ending] = {}
+    segment = Segment(shared, route, options, inputs, lambda: None, sends_records=False)
+    segment.run(lambda indexes, _, endings: by_index.update(zip(indexes, endings, strict=True)))
+    return [by_index.get(index, ()) for index in range(len(inputs.payloads))], segment.form
+
+
+def send_all(shared: SharedState, options: SendOptions, route: Route, can_rotate: bool, keeps_digits: bool) -> None:
+    """Send each input of a named job as soon as the input is available, and record each outcome immediately. The job's
+    route must have only stateless stages.
+
+    With `keeps_digits`, a long number that a function has passed on as a float gets its digits back, and text that has
+    replaced bytes is reported.
+    """
+    originals: dict[int, bytes] = {}
+
+    def read_inputs() -> Inputs | None:
+        inputs = shared.next_inputs()
+        if not keeps_digits or inputs is None:
+            return inputs
+        if shared.types.inherited_bytes() or shared.types.may_lose_digits(b" ".join(inputs.payloads)):
+            originals.update(zip(inputs.sequences, inputs.payloads, strict=True))
+        return inputs
+
+    def next_inputs() -> Inputs | None:
+        is_due = max(segment.window_span, segment.explicit_id_count) >= ROTATE_AFTER_MESSAGES
+        if not (can_rotate and is_due and shared.threads["sender"] < MAX_SEGMENTS):
+            return read_inputs()
+        shared.spawn("sender", partial(send_all, shared, options, route, can_rotate, keeps_digits))
+        return None
+
+    def record(_: Sequence[int], sequences: list[int], endings: list[Ending]) -> None:
+        if originals:
+            payloads = [originals.pop(number, b"") for number in sequences]
+            _warn_of_replaced_bytes(shared, endings, payloads)
+            endings = list(map(partial(_with_digits, shared), endings, payloads))
+        shared.record(Progress(sequences, endings, form=segment.form))
+
+    if (inputs := read_inputs()) is not None:
+        segment = Segment(shared, route, options, inputs, next_inputs)
+        segment.run(record)
+
+
+def _warn_of_replaced_bytes(shared: SharedState, endings: list[Ending], payloads: list[bytes]) -> None:
+    names = shared.types.inherited_bytes()
+    for ending, payload in zip(endings, payloads, strict=True) if names else ():
+        for name in shared.types.find_replaced_bytes(names, b"\n".join(results_of(ending)), payload) if payload else ():
+            shared.warn(
+                f"the function returned new text in the bytes column {name!r}, which tables and Parquet files decode "
+                "as base64: to keep it as text, rename the column or give it the type str in the return hint"
+            )
+
+
+def _with_digits(shared: SharedState, ending: Ending, payload: bytes) -> Ending:
+    if (
+        isinstance(ending, PalmError)
+        or ending == payload
+        or not (payload.startswith(b"{") and shared.types.may_lose_digits(payload))
+    ):
+        return ending
+    if isinstance(ending, bytes):
+        return restore_numbers(ending, payload)
+    return tuple(restore_numbers(result, payload) for result in ending)
+
+
+def reduce_all(shared: SharedState, options: SendOptions, route: Route) -> None:
+    """Send a named job's inputs along a route that has a `ReduceServer`.
+
+    The partial results of the reduction exist only in memory. No message is therefore recorded as finished until the
+    whole reduction has finished, and a restart sends all the messages again.
+    """
+    inputs = shared.next_inputs()
+    if inputs is None:
+        return
+    input_sequences = [inputs.sequences]
+    ended: dict[int, Ending] = {}
+
+    def next_inputs() -> Inputs | None:
+        later_inputs = shared.next_inputs()
+        input_sequences.append(() if later_inputs is None else later_inputs.sequences)
+        return later_inputs
+
+    segment = Segment(shared, route, options, inputs, next_inputs)
+    segment.run(lambda _, sequences, endings: ended.update(zip(sequences, endings, strict=True)))
+    for ending in segment.emitted:
+        if isinstance(ending, PalmError):
+            raise ending
+    results = [result for ending in segment.emitted for result in results_of(ending)]
+    emitted = [(f"{shared.prefix}reduced.{shared.commits}.{index}", result) for index, result in enumerate(results)]
+    sequences = [sequence for group in input_sequences for sequence in group]
+    shared.record(Progress(sequences, [ended.get(number, ()) for number in sequences], emitted, segment.form))

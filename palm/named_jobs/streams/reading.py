@@ -1,0 +1,219 @@
+"""`StreamState`: reads the keyed state, watermarks and failed events of a named job from its journal."""
+
+from __future__ import annotations
+
+import operator
+from dataclasses import dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any, Callable, Iterator, Literal
+
+import msgspec
+
+from palm.core.route import Route
+from palm.core.windows import US_PER_S, microseconds_of
+from palm.errors import BadRequest, PalmError
+from palm.named_jobs.records import unpack_error
+from palm.named_jobs.streams.stages import NO_WINDOW
+from palm.named_jobs.streams.tables import BEFORE_ALL, StateKey, StateTable
+from palm.named_jobs.streams.watermarks import NO_WATERMARK
+from palm.ports.journal import Journal, Transaction, timed_transaction
+from palm.wire.json_payloads import encode_json
+from palm.wire.payloads import BadPayload, codec_of
+
+PAGE_ROWS = 1000
+
+
+@dataclass(frozen=True, slots=True)
+class FailedEvent:
+    """An event that failed or was late at one stage of a stream.
+
+    Attributes:
+        id: The event's id.
+        sequence: The index of the source message that produced the event, or None if the event is the result of a
+            window.
+        stage: The stage that received the event. If the event failed in a series of consecutive stateless stages,
+            `stage` is the first stage of the series.
+        payload: The event as that stage received it.
+        error: The reason for the failure. For a late event, the error is a `LateEvent`.
+    """
+
+    id: str
+    sequence: int | None
+    stage: str
+    payload: bytes
+    error: PalmError
+
+
+class StreamState:
+    """The state of a named job whose route has a `KeyedServer` or a `WindowedServer`, as of its last commit.
+
+    Get it from `Run.stream`, or from `client.named_jobs.stream(name)` in any process, even while the job is running.
+    The methods block, and raise `JournalError` if the journal cannot be used.
+
+    Args:
+        journal: The journal that holds the job.
+        job: The job's id in the journal.
+        route: The job's route.
+        shield: Internal: runs a write to the journal where no signal handler can interrupt it.
+        timeout: The seconds to wait for each answer from the journal; 60 by default.
+    """
+
+    def __init__(
+        self,
+        journal: Journal,
+        job: int,
+        route: Route,
+        shield: Callable[..., Any] = operator.call,
+        timeout: float | None = None,
+    ) -> None:
+        self._transaction = partial(timed_transaction, journal, timeout)
+        self._shield = shield
+        self._job = job
+        self._route = route
+
+    def state(self, key: Any, *, returns: Any = None, stage: str | int | None = None) -> Any:
+        """Read the state of one key.
+
+        Args:
+            key: The key, as the server's `key` method returns it.
+            returns: The type to decode the state as. By default it is bytes.
+            stage: The keyed stage to read, given as `"server.function"` or as an index in the route. Needed only if
+                there are several keyed stages.
+
+        Returns:
+            The state, or None if the key has none.
+
+        Raises:
+            palm.errors.BadRequest: The stage is unknown or ambiguous, or the state does not have the type `returns`.
+        """
+        state_key = (0, encode_json(key))
+        with self._transaction(read_only=True) as tx:
+            table = self._table(tx, stage)
+            state = None if table is None else table.load(tx, [state_key]).get(state_key)
+        return None if state is None else _decode_state(state, returns)
+
+    def states(self, *, returns: Any = None, stage: str | int | None = None) -> Iterator[tuple[Any, Any]]:
+        """Read the states of all keys, in constant memory.
+
+        Args:
+            returns: The type to decode the states as. By default they are bytes.
+            stage: The keyed stage to read, given as `"server.function"` or as an index in the route. Needed only if
+                there are several keyed stages.
+
+        Returns:
+            An iterator of `(key, state)` pairs. Keys are decoded from JSON, with arrays as tuples.
+
+        Raises:
+            palm.errors.BadRequest: The stage is unknown or ambiguous, or a state does not have the type `returns`.
+        """
+        after: StateKey = BEFORE_ALL
+        while True:
+            with self._transaction(read_only=True) as tx:
+                table = self._table(tx, stage)
+                rows = [] if table is None else table.page(tx, PAGE_ROWS, after=after)
+            if not rows:
+                return
+            yield from ((_hashable(msgspec.json.decode(key)), _decode_state(state, returns)) for _, key, state in rows)
+            after = rows[-1][:2]
+
+    @property
+    def late(self) -> int:
+        """The number of late events."""
+        with self._transaction(read_only=True) as tx:
+            [(count,)] = tx.execute(
+                "SELECT count(*) FROM palm_stream_failures WHERE job = ? AND is_late = 1", [self._job]
+            )
+        return int(count)
+
+    def watermark(self, *, stage: str | int | None = None) -> float | None:
+        """Read the event time up to which windows have closed.
+
+        Args:
+            stage: The windowed stage, as for `state`. Needed only if there are several windowed stages.
+
+        Returns:
+            The time in seconds, or None if there is no watermark yet.
+
+        Raises:
+            palm.errors.BadRequest: The stage is unknown or ambiguous.
+        """
+        with self._transaction(read_only=True) as tx:
+            key = [self._job, self._index_of(tx, stage, "windowed")]
+            rows = tx.execute("SELECT watermark FROM palm_stream_stages WHERE job = ? AND stage = ?", key)
+        return rows[0][0] / US_PER_S if rows and rows[0][0] != NO_WATERMARK else None
+
+    def reset_watermark(self, to: float | datetime | None = None, *, stage: str | int | None = None) -> None:
+        """Move the watermark back, after an event with a wrong time has advanced it. No state is lost.
+
+        A running job applies the reset within a few seconds, and a stopped job when it next runs.
+
+        Args:
+            to: The new watermark, as an event time. By default, the watermark starts again with the next event.
+            stage: The windowed stage, as for `state`. Needed only if there are several windowed stages.
+
+        Raises:
+            palm.errors.BadRequest: `to` is not a time, or the stage is unknown, is ambiguous or has had no event.
+        """
+        try:
+            reset_to = NO_WATERMARK if to is None else microseconds_of(to)
+        except ValueError as error:
+            raise BadRequest(f"to is {to!r:.80}; it must be {error}") from None
+        self._shield(lambda: self._request_reset(reset_to, stage))
+
+    def _request_reset(self, reset_to: int, stage: str | int | None) -> None:
+        with self._transaction() as tx:
+            tx.execute("UPDATE palm_jobs SET retries = retries + 1 WHERE id = ?", [self._job])  # also locks the job
+            if (index := self._index_of(tx, stage, "windowed")) is None:
+                raise BadRequest("the job has no watermark to reset: no such windowed stage has received an event")
+            update = "UPDATE palm_stream_stages SET reset_to = ? WHERE job = ? AND stage = ?"
+            tx.execute(update, [reset_to, self._job, index])
+
+    def failed_events(self) -> Iterator[FailedEvent]:
+        """Read the events that failed or were late, in constant memory.
+
+        Returns:
+            An iterator of events, oldest first.
+        """
+        number = 0
+        while True:
+            with self._transaction(read_only=True) as tx:
+                rows = tx.execute(
+                    "SELECT number, id, sequence, stage, payload, error FROM palm_stream_failures "
+                    "WHERE job = ? AND number > ? ORDER BY number LIMIT ?",
+                    [self._job, number, PAGE_ROWS],
+                )
+            if not rows:
+                return
+            number = rows[-1][0]
+            for _, id, sequence, stage, payload, error in rows:
+                yield FailedEvent(id, sequence, str(self._route[stage]), payload, unpack_error(error))
+
+    def _table(self, tx: Transaction, stage: str | int | None) -> StateTable | None:
+        index = self._index_of(tx, stage, "keyed")
+        return None if index is None else StateTable(self._job, index)
+
+    def _index_of(self, tx: Transaction, stage: str | int | None, kind: Literal["keyed", "windowed"]) -> int | None:
+        """Return the index of the chosen stage, or None if the stage has not received an event yet."""
+        names = list(map(str, self._route))
+        if stage is not None and stage not in (*names, *range(len(names))):
+            raise BadRequest(f"the job's route has no stage {stage!r}; it has {', '.join(names)}")
+        query = f"SELECT stage FROM palm_stream_stages WHERE job = ? AND shape {'=' if kind == 'keyed' else '<>'} ?"
+        rows = tx.execute(query, [self._job, NO_WINDOW])
+        indexes = sorted(index for (index,) in rows if stage in (None, index, names[index]))
+        if len(indexes) > 1:
+            choices = ", ".join(f"{names[index]!r} (index {index})" for index in indexes)
+            raise BadRequest(f"the job has several {kind} stages: choose one with stage=, from {choices}")
+        return indexes[0] if indexes else None
+
+
+def _decode_state(state: bytes, returns: Any) -> Any:
+    codec = codec_of(returns)
+    try:
+        return state if codec is None else codec.decode(state)
+    except BadPayload as error:
+        raise BadRequest(f"the state {state!r:.80} does not have the type in `returns`: {error}") from error
+
+
+def _hashable(key: Any) -> Any:
+    return tuple(map(_hashable, key)) if isinstance(key, list) else key

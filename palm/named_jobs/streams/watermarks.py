@@ -1,0 +1,68 @@
+"""Tracks how far event time has progressed in each partition of a stream's source, and in the stream as a whole."""
+
+from __future__ import annotations
+
+from typing import Mapping
+
+from palm.named_jobs.progress import CaughtUp
+
+NO_WATERMARK = -(2**63)
+
+PARTITION_IDLE_S = 5.0
+"""How long a partition that has been read to its end holds the stream back, if the window has no `idle` or the
+partition has never had an event. It covers the time for which producers and brokers batch records.
+"""
+
+
+class Watermarks:
+    """The watermarks of one windowed stage, in microseconds.
+
+    A partition's watermark is its newest event time minus the allowed lateness. The events of a source without
+    partitions belong to the partition None. The `combined` watermark closes windows. It is the lowest watermark of the
+    partitions that are not idle, and it never goes back by itself.
+    """
+
+    def __init__(self, combined: int, by_partition: dict[int | None, int], idle_s: float | None) -> None:
+        self.combined = combined
+        self.by_partition = by_partition
+        self._idle_s = idle_s or PARTITION_IDLE_S
+        self._last_event_at = self._woke_at = float("-inf")
+
+    @property
+    def highest(self) -> int:
+        return max([self.combined, *self.by_partition.values()])
+
+    @property
+    def has_partitions(self) -> bool:
+        return not self.by_partition.keys() <= {None}
+
+    def on_events(self, now: float) -> None:
+        """Note that events have arrived. If the whole source was quiet before, no partition counts as idle at first,
+        because a burst that is spread over all partitions reaches the job one partition at a time.
+        """
+        if now - self._last_event_at >= min(self._idle_s, PARTITION_IDLE_S):
+            self._woke_at = now
+        self._last_event_at = now
+
+    def reachable(self, partitions: Mapping[int, CaughtUp | None], processed: float, now: float) -> int:
+        """Return the value to which `combined` can advance.
+
+        `partitions` is as in `SharedState.partitions`, and `processed` is the number of messages that the stage has
+        seen.
+        """
+        if not partitions:  # the source has none, or this run has not read the source yet
+            return self.combined if self.has_partitions else self.highest
+        holding = [
+            self.by_partition.get(partition, NO_WATERMARK)
+            for partition, caught_up in partitions.items()
+            if caught_up is None or caught_up.sequence > processed or not self._is_idle(partition, caught_up.since, now)
+        ]
+        return max(self.combined, min(holding, default=self.highest))
+
+    def reset(self, watermark: int) -> None:
+        self.combined = min(self.combined, watermark)
+        self.by_partition = {partition: min(own, watermark) for partition, own in self.by_partition.items()}
+
+    def _is_idle(self, partition: int, quiet_since: float, now: float) -> bool:
+        idle_s = self._idle_s if partition in self.by_partition else min(self._idle_s, PARTITION_IDLE_S)
+        return now - max(quiet_since, self._woke_at) >= idle_s

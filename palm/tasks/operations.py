@@ -1,0 +1,281 @@
+"""The task operations that `Client` and `AsyncClient` share.
+
+The operations are generators that yield when they must wait, as described in `palm.client_core.steps`.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import time
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from datetime import tzinfo
+from functools import partial
+from itertools import repeat
+from typing import Any, NamedTuple, TypeVar
+
+from palm.client_core.calls.caller import CALL_TIMEOUT_S
+from palm.client_core.core import ClientCore
+from palm.client_core.missing_servers import WAIT_WARNING_S
+from palm.client_core.options import check_seconds
+from palm.client_core.payloads import ResultDecoder
+from palm.client_core.remote import resolve
+from palm.client_core.steps import Steps, Wake
+from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean
+from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
+from palm.runtime.client.route_text import route_text
+from palm.tasks.checks import checked_tasks
+from palm.tasks.notices import FINISHED_CHANNEL
+from palm.tasks.requests import NewTask, Request, TaskId, TaskOptions, check_id, in_chunks, request_for
+from palm.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
+from palm.tasks.table import StoredTask, TaskTable, server_of
+from palm.wire.marks import remove_marks, tidy_if_json
+
+POLL_INTERVAL_S = 1.0
+"""How often a caller that is waiting for a task polls the journal, in case a notification was lost."""
+
+MAX_THREADS = 4
+"""How many journal operations of one `AsyncClient` run at once. Each running operation uses one thread and one database
+connection.
+"""
+
+Value = TypeVar("Value")
+
+
+class PreparedTasks(NamedTuple):
+    """The validated arguments of `enqueue` or `enqueue_many`. Iterating over `chunks` encodes the payloads."""
+
+    request: Request
+    chunks: Iterator[list[NewTask]]
+    returns: Any
+    connection: Any
+
+
+class TaskOperations:
+    """One client's operations on the tasks in its journal. The operations do not need a connection to the cluster."""
+
+    def __init__(self, core: ClientCore, *, is_async: bool) -> None:
+        self._core = core
+        self._is_async = is_async
+        self._threads = 0
+        self._answered_at = 0.0
+        self._has_listened = self._has_warned = False
+        self._waiting_for_thread: deque[Wake] = deque()
+        self._unnamed_schedules: dict[str, tuple[str, str, str]] = {}
+        self.has_tables = False
+        """Whether this client has made sure that the journal's tables exist."""
+
+    @property
+    def table(self) -> TaskTable:
+        return TaskTable(self._core.journal, self._core.namespace)
+
+    @property
+    def schedules(self) -> Schedules:
+        return Schedules(self._core.journal, self._core.namespace)
+
+    def run(self, work: Callable[[], Value], wake: Wake, timeout_s: float | None = None) -> Steps[Value]:
+        """Call a blocking function in the client's process. If the caller must not block, the function runs on another
+        thread. Raises JournalError if the journal does not answer for `timeout_s`, by default the client's timeout.
+        """
+        core = self._core
+        timeout_s = max(MIN_TIMEOUT_S, (core.timeout or CALL_TIMEOUT_S) if timeout_s is None else timeout_s)
+        work = partial(_call_with_timeout, work, timeout_s)
+        if not self._is_async:
+            if core.world.can_block and not core.is_closed:
+                return core.world.shield(work, from_ctrl_c=False)
+            return (yield from core.offload(wake, work))
+        queued_at = time.monotonic()
+        try:
+            while self._threads >= MAX_THREADS:
+                if time.monotonic() - max(queued_at, self._answered_at) >= timeout_s:
+                    message = f"the journal {core.journal.url} has been busy for {timeout_s:.3g} s"
+                    raise JournalError(message, "unavailable")
+                self._waiting_for_thread.append(wake)
+                try:
+                    yield timeout_s
+                finally:
+                    if wake in self._waiting_for_thread:
+                        self._waiting_for_thread.remove(wake)
+            self._threads += 1
+            try:
+                value = yield from core.offload(wake, work)
+                self._answered_at = time.monotonic()
+                return value
+            finally:
+                self._threads -= 1
+        finally:  # Wake the next waiter even if this caller was cancelled just after being woken.
+            if self._waiting_for_thread and self._threads < MAX_THREADS:
+                self._waiting_for_thread.popleft()()
+
+    # -- enqueueing ---------------------------------------------------------------------------------------------------
+
+    def prepare(
+        self,
+        route: Any,
+        payloads: Iterable[Any],
+        ids: Iterable[TaskId | None] | None,
+        /,
+        connection: Any = None,
+        **options: Any,
+    ) -> PreparedTasks:
+        if isinstance(payloads, (str, bytes)) or isinstance(ids, (str, bytes)):
+            raise TypeError("enqueue_many takes a list of payloads and a list of ids: use enqueue for a single task")
+        if unknown := sorted(options.keys() - TaskOptions.__optional_keys__):
+            hint = did_you_mean(unknown[0], ["ids", *TaskOptions.__annotations__])
+            raise TypeError(f"enqueue_many() got an unexpected keyword argument {unknown[0]!r}{hint}")
+        names, returns = resolve(route, None)
+        request = request_for(names, **options)
+        pairs = zip(repeat(None), payloads) if ids is None else _zip_ids(ids, payloads)
+        self._warn_if_no_journal()
+        chunks = in_chunks(checked_tasks(route, request.queue, pairs, self._core.max_payload_bytes))
+        if isinstance(payloads, Sequence):  # already in memory, so reject a bad payload before anything is committed
+            chunks = iter(list(chunks))
+        return PreparedTasks(request, chunks, returns, connection)
+
+    def enqueue(self, prepared: PreparedTasks, wake: Wake) -> Steps[list[str]]:
+        ids: list[str] = []
+        for chunk in prepared.chunks:
+            ids += yield from self.run(partial(self.table.add, prepared.request, chunk), wake)
+        return ids
+
+    def every(
+        self,
+        cron: str,
+        route: Any,
+        payload: object,
+        name: str | None,
+        timezone: str | tzinfo,
+        options: dict[str, Any],
+        wake: Wake,
+    ) -> Steps[Schedule]:
+        if not isinstance(overlap := options.pop("overlap", True), bool):
+            raise BadRequest(f"overlap is {overlap!r:.80}; it must be True or False")
+        request, zone = request_for(resolve(route, None)[0], **options), timezone_name(timezone)
+        [task] = checked_tasks(route, request.queue, [(None, payload)], self._core.max_payload_bytes)
+        self._warn_if_no_journal()
+        is_unnamed = name is None
+        if name is None:  # from the cut text, so that the names of stored schedules stay the same
+            name = route_text(request.queue.route).replace(" -> ", ",")
+            name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
+        name = check_id(name, "schedule name")
+        if len(name) > MAX_NAME_LENGTH:
+            raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
+        schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task, overlap), wake)
+        if is_unnamed:
+            before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone, schedule.route)
+            if before not in (None, (cron, zone, schedule.route)) and self._core.world.warn is not None:
+                self._core.world.warn(f"the schedule {name!r} is replaced by {cron!r}: to keep both, give each a name")
+        return schedule
+
+    def _warn_if_no_journal(self) -> None:
+        core = self._core
+        if not (core.journal_url or self._has_warned) and core.journal.url.startswith("sqlite:") and core.world.warn:
+            self._has_warned = True
+            core.world.warn(no_journal_message(core.journal))
+
+    # -- waiting ------------------------------------------------------------------------------------------------------
+
+    def results(self, id: str, returns: Any, timeout: float | None, wake: Wake) -> Steps[list[Any]]:
+        """Wait for a task, and return its decoded results or raise its error."""
+        decoder = None if returns is None else ResultDecoder(returns)
+        stored = yield from self.wait(id, timeout, wake)
+        if stored.info.error is not None:
+            raise stored.info.error
+        if decoder is None:
+            return list(map(tidy_if_json, stored.results))
+        decoder.source_form = stored.form
+        return [decoder.decode(0, result, f"task {id!r}") for result in stored.results]
+
+    def result(self, id: str, returns: Any, timeout: float | None, wake: Wake) -> Steps[Any]:
+        results = yield from self.results(id, returns, timeout, wake)
+        if len(results) > 1:
+            raise MessageFailed(f"task {id!r} has {len(results)} results: use results() to get them all")
+        return results[0] if results else None
+
+    def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[StoredTask]:
+        """Wait until a task has finished, and return it. If the journal is unavailable, retry until the timeout."""
+        timeout_s = 0 if timeout == 0 else check_seconds("timeout", timeout) or self._core.timeout or CALL_TIMEOUT_S
+        table, warn = self.table, self._core.world.warn
+        number: int | None = None
+        is_stale = False
+
+        def on_finished(text: str) -> None:
+            nonlocal is_stale
+            first, _, last = text.partition(" ")
+            if number is None or not (first.isdecimal() and last.isdecimal()) or int(first) <= number <= int(last):
+                is_stale = True
+                wake()
+
+        # Subscribing costs a thread and a connection, so do not subscribe until this client has had to wait for a task.
+        unsubscribe = table.journal.subscribe(FINISHED_CHANNEL, on_finished) if self._has_listened else None
+        started_at: float | None = None
+        remaining_s = timeout_s
+        try:
+            while True:
+                is_stale = False
+                read_at, stored, now = yield from self.run(partial(_try_read, table, id), wake, remaining_s)
+                started_at = read_at if started_at is None else started_at
+                remaining_s = started_at + timeout_s - now
+                if isinstance(stored, JournalError):
+                    if remaining_s <= 0:
+                        raise stored
+                elif stored.info.finished_at is not None:
+                    return stored
+                elif remaining_s <= 0:
+                    reason = yield from self.run(partial(table.explain, stored.info), wake, 0)
+                    raise WaitTimeout(f"task {id!r} has no result after {timeout_s:g} s: {reason}")
+                else:
+                    number = stored.number
+                    if warn is not None and now - started_at >= WAIT_WARNING_S:
+                        yield from self.run(partial(_warn_if_stranded, table, stored, warn), wake, 0)
+                        warn = None
+                # After subscribing, read the task again, because it may have finished in the meantime.
+                if unsubscribe is None:
+                    unsubscribe, self._has_listened = table.journal.subscribe(FINISHED_CHANNEL, on_finished), True
+                elif not is_stale:
+                    yield min(POLL_INTERVAL_S, remaining_s)
+        finally:
+            if unsubscribe is not None:
+                unsubscribe()
+
+
+def no_journal_message(journal: Journal) -> str:
+    return (
+        f"no journal is configured, so tasks go to {journal.url}, which servers do not read by default: "
+        "give the sender and `palm run` the same journal, with journal=, --journal or PALM_JOURNAL"
+    )
+
+
+def _call_with_timeout(work: Callable[[], Value], timeout_s: float) -> Value:
+    with journal_timeout(timeout_s):
+        return work()
+
+
+def _try_read(table: TaskTable, id: str) -> tuple[float, StoredTask | JournalError, float]:
+    """Return the task, or the error if the journal is unavailable, between the monotonic times before and after."""
+    read_at = time.monotonic()
+    try:
+        return read_at, table.read(id), time.monotonic()
+    except JournalError as error:
+        if error.reason != "unavailable":
+            raise
+        return read_at, error, time.monotonic()
+
+
+def _warn_if_stranded(table: TaskTable, stored: StoredTask, warn: Callable[[str], None]) -> None:
+    try:
+        if not table.has_dispatcher(server := server_of(stored.info)):
+            warn(f"task {stored.info.id!r} is waiting: {table.no_dispatcher_message(server)}")
+    except JournalError:
+        pass  # the caller's next read deals with it
+
+
+def _zip_ids(ids: Iterable[TaskId | None], payloads: Iterable[Any]) -> Iterator[tuple[TaskId | None, Any]]:
+    remaining, end = iter(ids), object()
+    for payload in payloads:
+        id: Any = next(remaining, end)
+        if id is end:
+            raise BadRequest("enqueue_many got fewer ids than payloads")
+        yield id, payload
+    if next(remaining, end) is not end:
+        raise BadRequest("enqueue_many got more ids than payloads")

@@ -1,0 +1,271 @@
+"""Validates the arguments of `enqueue`, and turns them into the SQL statements that add tasks to the journal."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from datetime import datetime, timedelta
+from functools import lru_cache
+from itertools import islice
+from typing import Any, Iterable, Iterator, Mapping, NamedTuple, Protocol, Sequence, TypedDict
+from uuid import UUID
+
+from palm.client_core.options import check_priority, check_trace
+from palm.client_core.payloads import encoded_payload
+from palm.core.route import RouteText
+from palm.errors import BadRequest
+from palm.journal.subscriptions import channel_id
+from palm.ports.journal import Dialect
+from palm.tasks.notices import CHECK, DUE, READY, queue_tag, work_channel
+from palm.tasks.records import Queue, queue_for
+from palm.tasks.states import IS_FINISHED
+from palm.wire.metadata import encode_metadata
+from palm.wire.payloads import form_of_value
+
+KEEP_S = 7 * 86_400.0
+
+FOREVER_S = 1e10
+"""The longest duration that any task option may have. This duration is also stored as the retention time of a task that
+is enqueued with `keep=None`. The value is about 300 years.
+"""
+
+MAX_ID_LENGTH = 500
+"""The maximum length of a task id. An id must fit in a PostgreSQL index entry even at four bytes per character."""
+
+CHUNK_TASKS = 2_000
+CHUNK_BYTES = 8 << 20
+"""The maximum payload bytes to insert in one transaction. With SQLite, a transaction blocks all other writers."""
+
+TaskId = str | int | UUID
+Duration = float | timedelta
+Statement = tuple[str, Sequence[Sequence[Any]]]
+"""An SQL statement and the rows of parameters to pass to `executemany`."""
+
+MAX_AFTER = 100_000
+
+_DELETE_EXPIRED = f"DELETE FROM palm_tasks WHERE namespace = ? AND id = ? AND {IS_FINISHED} AND due_at <= ?"
+
+
+class HasId(Protocol):
+    """A `Task`, an `AsyncTask` or a `TaskInfo`."""
+
+    @property
+    def id(self) -> str: ...
+
+
+After = TaskId | HasId | Iterable[TaskId | HasId]
+
+
+class TaskOptions(TypedDict, total=False):
+    """The options that `enqueue` and `enqueue_many` share."""
+
+    delay: Duration | None
+    at: datetime | None
+    expires: Duration | datetime | None
+    key: TaskId | None
+    after: After | None
+    priority: int
+    keep: Duration | None
+    headers: Mapping[str, str] | None
+    trace: bytes
+    connection: Any
+
+
+class NewTask(NamedTuple):
+    """A task to insert, with its payload encoded. If `id` is empty, an id is generated on insertion."""
+
+    id: str
+    form: str
+    payload: bytes
+
+
+class Request(NamedTuple):
+    """The validated options that the tasks of one `enqueue` or `enqueue_many` share."""
+
+    queue: Queue
+    keep_s: float
+    delay_s: float = 0.0
+    at: float = 0.0
+    metadata: bytes = b""
+    expires_s: float | None = None
+    expires_at: float | None = None
+    key: str | None = None
+    after_ids: str | None = None
+
+    @property
+    def is_blocked(self) -> bool:
+        return self.key is not None or self.after_ids is not None
+
+    def statements(
+        self, dialect: Dialect, namespace: str, tasks: Sequence[NewTask]
+    ) -> tuple[list[str], list[Statement]]:
+        """Return the ids of the tasks, and the statements that insert the tasks that do not exist yet. For PostgreSQL,
+        the statements also notify the dispatchers.
+
+        This method reads the clock and generates random numbers. In a simulation, it must therefore be called inside
+        the client's simulated process.
+        """
+        now = time.time()
+        due_at, queue, is_blocked = self.at or now + self.delay_s, self.queue, self.is_blocked
+        start_by = self.expires_at if self.expires_s is None else now + self.expires_s
+        # A task without a delay is ready, so that it starts at once even if the dispatcher's clock is behind.
+        is_delayed = due_at > now
+        columns: dict[str, object] = {
+            "namespace": namespace,
+            "server": queue.server,
+            "queue": queue.key,
+            "state": "scheduled" if is_delayed or is_blocked else "ready",
+            "keep_s": self.keep_s,
+            "enqueued_at": now,
+            "metadata": self.metadata,
+        }
+        if start_by is not None:
+            columns["start_by"] = start_by
+        if is_blocked:
+            columns |= {"key": self.key, "after_ids": self.after_ids, "not_before": due_at if is_delayed else None}
+            columns |= {"is_blocked": 1, "needs_check": 1, "is_watched": int(self.key is not None)}
+            columns = {name: value for name, value in columns.items() if value is not None}
+            notice = f"{CHECK} #"
+        else:
+            columns["due_at"] = due_at
+            notice = f"{DUE} {due_at}" if is_delayed else f"{READY} # {queue_tag(queue.key)}"
+        # Ids that increase with time keep the inserts at the end of the index.
+        prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
+        ids, reused, values = [], [], [*columns.values()]
+        for index, (id, form, payload) in enumerate(tasks):
+            if id:
+                reused.append((namespace, id, now))
+            ids.append(id or f"{prefix}{index:04x}")
+            values += ids[-1], form, payload
+        if dialect == "postgresql":
+            values += channel_id(work_channel(namespace, queue.server)), notice
+        insert = _insert_sql(dialect, tuple(columns), len(tasks), len(reused) > 1), [values]
+        probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
+        return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
+
+
+def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statement]:
+    """Return statements that fail if a route is too long for PostgreSQL's index of ready tasks, and change nothing.
+
+    A task that fails only when it becomes ready would stop its dispatchers. An index entry has 2,704 bytes after
+    compression, so only PostgreSQL can tell whether a route of over 2,000 characters fits.
+    """
+    if dialect != "postgresql" or len(queue.key) <= 2_000:
+        return []
+    [id], statements = Request(queue, 0).statements(dialect, namespace, [NewTask("", "", b"")])
+    return [*statements, ("DELETE FROM palm_tasks WHERE namespace = ? AND id = ?", [(namespace, id)])]
+
+
+@lru_cache(maxsize=64)
+def _insert_sql(dialect: Dialect, columns: tuple[str, ...], count: int, has_given_ids: bool) -> str:
+    """Return the statement that inserts `count` tasks.
+
+    Its parameters are the shared `columns`, and then the id, form and payload of each task. For PostgreSQL, a channel
+    and a notice follow, with `#` in the place of the first row number.
+    """
+    names, listed = ", ".join([*columns, "id, payload_form, payload"]), ", ".join(["(?, ?, ?)"] * count)
+    select = f"SELECT {'?, ' * len(columns)}* FROM"
+    sql = f"({names}) {select} (VALUES {listed}) AS listed WHERE TRUE"
+    if dialect == "postgresql" and has_given_ids:
+        # Lock the ids in sorted order, so that two calls cannot deadlock, but number the tasks in the given order.
+        numbered = f"SELECT *, nextval('palm_tasks_number_seq') FROM (VALUES {listed}) AS listed"
+        sql = f"({names}, number) {select} ({numbered}) AS numbered ORDER BY column1, nextval"
+    sql = f"INSERT INTO palm_tasks {sql} ON CONFLICT (namespace, id) DO NOTHING"
+    if dialect == "sqlite":
+        return sql
+    return (
+        f"WITH added AS ({sql} RETURNING number) SELECT pg_notify(?, "
+        "REPLACE(?, '#', CAST(MIN(number) AS TEXT))) FROM added HAVING COUNT(*) > 0"
+    )
+
+
+def request_for(
+    route: RouteText,
+    *,
+    delay: Duration | None = None,
+    at: datetime | None = None,
+    expires: Duration | datetime | None = None,
+    key: TaskId | None = None,
+    after: After | None = None,
+    priority: int = 0,
+    keep: Duration | None = KEEP_S,
+    headers: Mapping[str, str] | None = None,
+    trace: bytes = b"",
+) -> Request:
+    """Validate the options of `enqueue`. Raises BadRequest if one is invalid."""
+    if at is not None and delay is not None:
+        raise BadRequest("a task takes either delay or at, not both")
+    expires_s = None if expires is None or isinstance(expires, datetime) else _seconds("expires", expires)
+    if expires_s is not None and expires_s < 0:
+        raise BadRequest(f"expires is {expires!r:.80}; it must not be negative")
+    keep_s = FOREVER_S if keep is None else _seconds("keep", keep)
+    if keep_s < 0:
+        raise BadRequest(f"keep is {keep!r:.80}; it must not be negative (use None to keep the task forever)")
+    return Request(
+        queue_for(route, check_priority(priority)),
+        keep_s,
+        0.0 if delay is None else max(0.0, _seconds("delay", delay)),
+        0.0 if at is None else _timestamp("at", at),
+        encode_metadata(headers, trace=check_trace(trace)),
+        expires_s,
+        _timestamp("expires", expires) if isinstance(expires, datetime) else None,
+        None if key is None else check_id(key, "key"),
+        None if after is None else _after_ids(after),
+    )
+
+
+def _timestamp(name: str, value: datetime) -> float:
+    if not isinstance(value, datetime) or value.utcoffset() is None:
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a datetime with a time zone, such as datetime.now(UTC)")
+    return value.timestamp()
+
+
+def _after_ids(after: After) -> str | None:
+    """Return the ids of the tasks as a JSON list, or None if there are none."""
+    tasks: Iterable[Any] = after if isinstance(after, Iterable) and not isinstance(after, str | bytes) else [after]
+    ids = [check_id(getattr(task, "id", task), "task in after=") for task in islice(tasks, MAX_AFTER + 1)]
+    if len(ids) > MAX_AFTER:
+        raise BadRequest(f"after= has more than {MAX_AFTER:,} tasks: wait for them in groups")
+    return json.dumps(list(dict.fromkeys(ids)), ensure_ascii=False) if ids else None
+
+
+def _seconds(name: str, value: Duration) -> float:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if isinstance(seconds, bool) or not isinstance(seconds, (int, float)) or not abs(seconds) <= FOREVER_S:
+        hint = " (for a point in time, use at=)" if isinstance(value, datetime) and name == "delay" else ""
+        raise BadRequest(f"{name} is {value!r:.80}; it must be a timedelta or up to {FOREVER_S:.0f} seconds{hint}")
+    return float(seconds)
+
+
+def check_id(id: TaskId, description: str = "task id") -> str:
+    """Return an id as text. Raises BadRequest if the journal cannot store it."""
+    text = str(id) if isinstance(id, int | UUID) and not isinstance(id, bool) else id
+    if not isinstance(text, str) or not 0 < len(text) <= MAX_ID_LENGTH or not text.isprintable():
+        raise BadRequest(
+            f"the {description} {id!r:.80} is not a number, a UUID "
+            f"or a string of 1 to {MAX_ID_LENGTH} printable characters"
+        )
+    return text
+
+
+def new_task(id: TaskId | None, payload: object, queue: Queue, max_bytes: int) -> NewTask:
+    """Validate a task's id and encode its payload. Raises BadRequest, TypeError or PayloadTooLarge for invalid
+    input.
+    """
+    encoded = encoded_payload(payload, max_bytes, f"the payload of a task for {queue.route[0]}")
+    return NewTask("" if id is None else check_id(id), form_of_value(payload, encoded).value, encoded)
+
+
+def in_chunks(tasks: Iterable[NewTask]) -> Iterator[list[NewTask]]:
+    """Split tasks into groups that are small enough for one transaction."""
+    chunk: list[NewTask] = []
+    size = 0
+    for task in tasks:
+        chunk.append(task)
+        size += len(task.payload)
+        if len(chunk) >= CHUNK_TASKS or size >= CHUNK_BYTES:
+            yield chunk
+            chunk, size = [], 0
+    if chunk:
+        yield chunk

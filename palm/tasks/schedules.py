@@ -1,0 +1,251 @@
+"""Cron schedules, which are rows in the journal that tell dispatchers when to enqueue a task.
+
+When a schedule fires, one transaction both advances its `next_at` column and inserts the task. The task is therefore
+enqueued only once in the whole cluster.
+"""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from contextlib import suppress
+from dataclasses import dataclass
+from datetime import UTC, datetime, tzinfo
+from math import inf
+from typing import Collection, Iterable, Mapping
+
+from palm.core.text.names import BUILT_IN
+from palm.errors import BadRequest, did_you_mean
+from palm.ports.journal import Journal, Transaction
+from palm.tasks.notices import work_channel
+from palm.tasks.records import parse_queue
+from palm.tasks.requests import NewTask, Request, index_probe
+from palm.tasks.table import insert
+from palm.tasks.transaction import TaskTransaction
+from palm.wire.metadata import decode_metadata, encode_metadata
+
+MAX_NAME_LENGTH = 400
+"""The maximum length of a schedule's name. The limit leaves room for the timestamp that is appended to form each
+task's id.
+"""
+
+RETRY_DELAY_S = 60.0
+"""How long to postpone a schedule if this machine lacks the time zone data to compute its next run."""
+
+CLOCK_TOLERANCE_S = 5.0
+"""How far ahead a clock may have been without its schedules being corrected. It exceeds the heartbeat interval."""
+
+_NO_OVERLAP = " without overlap"
+"""The suffix of the column `server` for a schedule with `overlap=False`. It hides the schedule from the dispatchers of
+release 0.3.0, which would fire it regardless.
+"""
+
+_OF_SERVER = "namespace = ? AND server IN (?, ?)"
+
+_STAGE = re.compile(r"([\w-]+)\.([\w-]+)")
+
+_NICKNAMES = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
+
+log = logging.getLogger("palm.server")
+
+
+@dataclass(frozen=True, slots=True)
+class Schedule:
+    """A cron schedule in the journal.
+
+    Attributes:
+        name: The name that identifies the schedule in its namespace.
+        cron: The cron expression.
+        timezone: The name of the time zone in which the expression is read.
+        route: The route of its tasks, as text.
+        next_at: The time of the next firing, in seconds since the Unix epoch.
+        overlap: Whether the schedule fires while its last task is unfinished.
+    """
+
+    name: str
+    cron: str
+    timezone: str
+    route: str
+    next_at: float
+    overlap: bool = True
+
+    @property
+    def next_task_id(self) -> str:
+        """The id of the task that this schedule will enqueue next."""
+        return _task_id(self.name, self.next_at)
+
+
+class Schedules:
+    """The schedules of one namespace. Every method blocks, and raises JournalError if the journal fails."""
+
+    def __init__(self, journal: Journal, namespace: str) -> None:
+        self._journal = journal
+        self._namespace = namespace
+
+    def put(
+        self, name: str, cron: str, timezone: str, request: Request, task: NewTask, overlap: bool = True
+    ) -> Schedule:
+        """Create or replace a schedule. A replaced schedule keeps its next run time, unless the cron expression or time
+        zone has changed.
+        """
+        queue, next_at = request.queue, next_firing(cron, timezone, time.time())
+        server = queue.server if overlap else queue.server + _NO_OVERLAP
+        stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload
+        with self._journal.transaction() as tx:
+            for sql, rows in index_probe(self._journal.dialect, self._namespace, queue):
+                tx.executemany(sql, rows)
+            correct_schedules(tx, self._namespace, queue.server, time.time())
+            [(next_at,)] = tx.execute(
+                "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, "
+                "keep_s, metadata, payload_form, payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
+                "ON CONFLICT (namespace, name) DO UPDATE SET metadata = excluded.metadata, "
+                "server = excluded.server, cron = excluded.cron, timezone = excluded.timezone, "
+                "queue = excluded.queue, keep_s = excluded.keep_s, payload_form = excluded.payload_form, "
+                "payload = excluded.payload, next_at = CASE WHEN stored.cron = excluded.cron AND "
+                "stored.timezone = excluded.timezone THEN stored.next_at ELSE excluded.next_at END RETURNING next_at",
+                [self._namespace, name, server, cron, timezone, next_at, queue.key, *stored],
+            )
+            tx.notify(work_channel(self._namespace, queue.server))
+        return Schedule(name, cron, timezone, queue.text, next_at, overlap)
+
+    def all(self) -> list[Schedule]:
+        with self._journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT name, cron, timezone, queue, next_at, server FROM palm_schedules WHERE namespace = ? "
+                "ORDER BY name",
+                [self._namespace],
+            )
+        return [
+            Schedule(name, cron, zone, parse_queue(queue).text, at, not server.endswith(_NO_OVERLAP))
+            for name, cron, zone, queue, at, server in rows
+        ]
+
+    def remove(self, name: str) -> bool:
+        with self._journal.transaction() as tx:
+            sql = "DELETE FROM palm_schedules WHERE namespace = ? AND name = ? RETURNING 1"
+            return bool(tx.execute(sql, [self._namespace, name]))
+
+
+def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, Collection[str]]) -> dict[str, str]:
+    """Map each schedule whose function is gone to that function. `functions` lists those of each running server."""
+    return {
+        schedule.name: f"{server}.{function}"
+        for schedule in schedules
+        for server, function in _STAGE.findall(schedule.route)
+        if server in functions and function not in functions[server] and function not in BUILT_IN
+    }
+
+
+def next_schedule_at(tx: TaskTransaction, server: str) -> float:
+    """Return the time of the next firing of any of the server's schedules, or infinity if it has none."""
+    sql = f"SELECT MIN(next_at) FROM palm_schedules WHERE {_OF_SERVER}"
+    [(next_at,)] = tx.execute(sql, [tx.namespace, server, server + _NO_OVERLAP])
+    return inf if next_at is None else float(next_at)
+
+
+def enqueue_due_schedules(tx: TaskTransaction, server: str) -> None:
+    """Enqueue one task for each of the server's cron schedules that is due. A schedule that has missed several runs
+    still gets only one task.
+    """
+    namespace, now = tx.namespace, tx.now
+    for name, cron, timezone, due_at, stored_server, last_task, queue, keep_s, metadata, form, payload in tx.execute(
+        "SELECT name, cron, timezone, next_at, server, last_task, queue, keep_s, metadata, payload_form, payload "
+        f"FROM palm_schedules WHERE {_OF_SERVER} AND next_at <= ? ORDER BY name {tx.skip_locked}",
+        [namespace, server, server + _NO_OVERLAP, now],
+    ):
+        try:
+            next_at = next_firing(cron, timezone, now)
+        except BadRequest as error:
+            log.error("cannot enqueue the task of schedule %r: %s", name, error)
+            next_at = now + RETRY_DELAY_S
+        else:
+            unfinished = "SELECT 1 FROM palm_tasks WHERE namespace = ? AND id = ? AND finished_at IS NULL"
+            if stored_server == server or not tx.execute(unfinished, [namespace, last_task or ""]):
+                last_task = _task_id(name, due_at)
+                request = Request(parse_queue(queue), keep_s, metadata=metadata or b"")
+                insert(tx.raw, tx.dialect, namespace, request, [NewTask(last_task, form, payload)])
+                tx.notices.append((server, ""))  # in case this dispatcher gets no notifications
+        sql = "UPDATE palm_schedules SET next_at = ?, last_task = ? WHERE namespace = ? AND name = ?"
+        tx.execute(sql, [next_at, last_task, namespace, name])
+
+
+def correct_schedules(tx: Transaction, namespace: str, server: str, now: float) -> None:
+    """Move back each schedule that would skip a firing, because its next one was computed on a clock that was ahead.
+
+    The latest heartbeat counts as the time if it is ahead of `now`. Otherwise a machine whose clock is behind would
+    make the others repeat their firings.
+    """
+    where, key = _OF_SERVER, [namespace, server, server + _NO_OVERLAP]
+    for cron, timezone, next_at, seen_at in tx.execute(
+        f"SELECT cron, timezone, MAX(next_at), (SELECT MAX(seen_at) FROM palm_dispatchers WHERE {where}) "
+        f"FROM palm_schedules WHERE {where} GROUP BY cron, timezone ORDER BY cron, timezone",
+        key * 2,
+    ):
+        now = max(now, seen_at or 0)
+        with suppress(BadRequest):  # `enqueue_due_schedules` logs it
+            if next_at > (latest := next_firing(cron, timezone, now + CLOCK_TOLERANCE_S)):
+                tx.execute(
+                    f"UPDATE palm_schedules SET next_at = ? WHERE {where} "
+                    "AND cron = ? AND timezone = ? AND next_at > ?",
+                    [next_firing(cron, timezone, now), *key, cron, timezone, latest],
+                )
+
+
+def next_firing(cron: str, timezone: str, after: float) -> float:
+    """Return the first time after the Unix time `after` that matches `cron`. Raises BadRequest for invalid
+    arguments.
+    """
+    from cronsim import CronSim, CronSimError  # most programs have no schedule
+
+    if not isinstance(cron, str):
+        raise BadRequest(f"the schedule {cron!r:.80} is not a cron expression, such as '0 3 * * *'")
+    try:
+        firings = CronSim(_NICKNAMES.get(cron.strip(), cron), datetime.fromtimestamp(after, _zone(timezone)))
+    except CronSimError as error:
+        raise BadRequest(
+            f"the schedule {cron!r:.80} is not a valid cron expression ({str(error).lower()}): "
+            "write minute, hour, day of month, month and day of week, as in '0 3 * * *'"
+        ) from None
+    # When daylight saving time ends, an hour repeats, and a later local time can be in the past. Compare timestamps.
+    for firing in firings:
+        if firing.timestamp() > after:
+            return firing.timestamp()
+    raise BadRequest(f"the schedule {cron!r:.80} never fires")
+
+
+def timezone_name(timezone: str | tzinfo) -> str:
+    """Return the IANA name of a time zone. Raises BadRequest if the time zone has no IANA name."""
+    name = "UTC" if timezone is UTC else getattr(timezone, "key", timezone)
+    if not isinstance(name, str):
+        raise BadRequest(f"timezone is {timezone!r:.80}; it must be a ZoneInfo or a name such as 'Europe/Madrid'")
+    return name
+
+
+def _without_trace(metadata: bytes) -> bytes:
+    """Drop the trace context from encoded headers. Otherwise all firings would join the trace that stored them."""
+    headers = decode_metadata(metadata).headers
+    return encode_metadata({name: headers[name] for name in headers if name not in ("traceparent", "tracestate")})
+
+
+def _zone(name: str) -> tzinfo:
+    from zoneinfo import ZoneInfo, ZoneInfoNotFoundError, available_timezones
+
+    try:
+        return UTC if name == "UTC" else ZoneInfo(name)
+    except (ZoneInfoNotFoundError, ValueError, OSError):
+        known = available_timezones()
+        hint = did_you_mean(name, known) if known else " (this machine has no time zone data: pip install tzdata)"
+        raise BadRequest(f"there is no time zone {name!r:.80}{hint}") from None
+
+
+def _task_id(name: str, firing: float) -> str:
+    return f"{name}@{datetime.fromtimestamp(firing, UTC):%Y-%m-%dT%H:%M:%SZ}"

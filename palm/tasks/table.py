@@ -1,0 +1,501 @@
+"""The SQL with which clients add, read, cancel, replay and pause tasks. The dispatcher's SQL is in `claims`."""
+
+from __future__ import annotations
+
+import json
+import os
+import time
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any, Collection, NamedTuple, Sequence
+
+import msgspec
+
+from palm.core.route import Route
+from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
+from palm.ports.journal import Dialect, Journal, Row, Transaction
+from palm.runtime.client.running_jobs import duration_text
+from palm.tasks import blocking
+from palm.tasks.notices import CANCELLED, CHECK, work_channel
+from palm.tasks.records import (
+    MISSING_FUNCTION_WAIT_S,
+    TaskInfo,
+    TaskTry,
+    decode_error,
+    decode_tries,
+    function_pattern,
+    parse_queue,
+    route_pattern,
+)
+from palm.tasks.requests import FOREVER_S, NewTask, Request
+from palm.tasks.states import IS_FINISHED, STATES, state_named
+from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
+from palm.wire.declared import StringForm
+
+DISPATCHER_TIMEOUT_S = 10.0
+"""A dispatcher whose last heartbeat is older than this is not reported as running."""
+
+MAX_GROUPED_TASKS = 10_000
+"""How many of the latest failed tasks are grouped by their errors."""
+
+_INFO = (
+    "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error, history, dispatcher, "
+    "key, start_by, is_blocked"
+)
+_NOT_EXPIRED = f"NOT ({IS_FINISHED} AND due_at <= ?)"
+_ON_ROUTE = "REPLACE(queue, ?, '') <> queue"
+"""The SQL condition that a task's route includes the server or function of a `route_pattern`."""
+
+
+class StoredTask(NamedTuple):
+    """A task as read from the journal, with its row number. `results` is empty unless the task is done."""
+
+    number: int
+    info: TaskInfo
+    results: list[bytes]
+    form: StringForm
+    dispatcher: str | None
+
+
+class Backlog(NamedTuple):
+    """The number of a server's tasks in each state, and the number of its dispatchers.
+
+    `waiting` counts the queued tasks that are due, and `delayed` those that are not due yet, wait for a retry or are
+    blocked by other tasks. Cancelled tasks are not included in `failed`.
+    """
+
+    server: str
+    dispatchers: int = 0
+    waiting: int = 0
+    delayed: int = 0
+    running: int = 0
+    done: int = 0
+    failed: int = 0
+    cancelled: int = 0
+
+    @property
+    def is_stranded(self) -> bool:
+        """Whether the server has unfinished tasks, but no dispatcher."""
+        return not self.dispatchers and self.waiting + self.delayed + self.running > 0
+
+
+class ErrorGroup(NamedTuple):
+    """The failed tasks of one route that have the same error. `latest` is the id of the one enqueued last."""
+
+    route: str
+    error: str
+    tasks: int
+    latest: str
+
+
+class TaskTable:
+    """The tasks of one namespace. Every method blocks, and raises JournalError if the journal fails."""
+
+    def __init__(self, journal: Journal, namespace: str) -> None:
+        self.journal = journal
+        self.namespace = namespace
+
+    def add(self, request: Request, tasks: Sequence[NewTask]) -> list[str]:
+        """Commit tasks, and return their ids. Raises NoSuchTask if a task in `after=` does not exist."""
+        if request.after_ids is None:
+            with self.journal.transaction() as raw:
+                return insert(raw, self.journal.dialect, self.namespace, request, tasks)
+        with self._locked_transaction() as tx:
+            # Record the dependencies now, so that the tasks in `after=` are kept until their outcomes have been seen.
+            [(last,)] = tx.execute("SELECT COALESCE(MAX(number), 0) FROM palm_tasks")
+            ids = insert(tx.raw, tx.dialect, tx.namespace, request, tasks)
+            sql = "SELECT number, id FROM palm_tasks WHERE number > ? AND namespace = ? AND needs_check = 1"
+            wanted = set(ids)
+            added = [number for number, id in tx.execute(sql, [last, self.namespace]) if id in wanted]
+            blocking.advance(tx, added)
+            if (missing := blocking.missing_parent(tx, added)) is not None:
+                raise self._no_such_task(missing)
+            return ids
+
+    def info(self, id: str) -> TaskInfo:
+        return _info(self._read(id, "number")[1:])
+
+    def read(self, id: str) -> StoredTask:
+        """Return a task with its results."""
+        columns = "number, result_count, result_form, result, dispatcher"
+        number, count, form, result, dispatcher, *rest = self._read(id, columns)
+        results = [] if not count else [result] if count == 1 else msgspec.msgpack.decode(result)
+        return StoredTask(number, _info(rest), results, StringForm(form or StringForm.OTHER), dispatcher)
+
+    def route(self, id: str) -> Route:
+        return parse_queue(self._look_up(id, "queue")[0]).route
+
+    def _read(self, id: str, columns: str) -> Row:
+        """Return `columns`, which start with the row number, and then those of `TaskInfo`. If the task's time to start
+        has passed, fail it first, because there may be no dispatcher to do that.
+        """
+        columns = f"CASE WHEN {blocking.CAN_EXPIRE} THEN start_by END, {columns}, {_INFO}"
+        row = self._look_up(id, columns)
+        if row[0] is not None and row[0] <= time.time():
+            with self._locked_transaction() as tx:
+                blocking.expire(tx, [row[1]])
+            row = self._look_up(id, columns)
+        return row[1:]
+
+    def payload(self, id: str) -> bytes:
+        return bytes(self._look_up(id, "payload")[0])
+
+    def cancel(self, id: str) -> bool:
+        """Cancel the task with this id. Returns False if the task had already finished."""
+        with self._locked_transaction() as tx:
+            return _cancel(tx, self._find(tx.raw, id, "number")) > 0
+
+    def cancel_all(self, state: str | None = None, server: str | None = None, function: str = "") -> int:
+        """Cancel the unfinished tasks that match, as in `latest`, and return how many were cancelled.
+
+        The newest are cancelled first, in several transactions, so that no task is unblocked only to be cancelled.
+        """
+        if state not in (None, "waiting", "running"):
+            raise BadRequest(f"state is {state!r:.80}; only a 'waiting' or 'running' task can be cancelled")
+        states = [name for name in _stored_states(state) if not STATES[name].is_final]
+        numbers, count = self._numbers(states, server, function)[::-1], 0
+        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+            with self._locked_transaction() as tx:
+                count += _cancel(tx, numbers[start : start + MAX_SWEEP_TASKS], states)
+        return count
+
+    def replay(self, id: str) -> None:
+        """Queue a failed task again. Raises BadRequest if the task has not failed."""
+        with self._locked_transaction() as tx:
+            number, state = self._find(tx.raw, id, "number, state")
+            if (public := state_named(state).public) != "failed":
+                raise BadRequest(f"task {id!r} is {public}; only a failed task can be replayed")
+            blocking.replay(tx, [number])
+
+    def replay_failed(self, server: str | None = None, function: str = "") -> int:
+        """Queue the failed tasks that match again, except cancelled ones, and return how many there were."""
+        numbers = self._numbers(["failed"], server, function)
+        for start in range(0, len(numbers), MAX_SWEEP_TASKS):
+            with self._locked_transaction() as tx:
+                blocking.replay(tx, numbers[start : start + MAX_SWEEP_TASKS])
+        return len(numbers)
+
+    def delete(self, id: str) -> None:
+        """Delete a task, which also cancels it."""
+        with self._locked_transaction() as tx:
+            number, server, is_watched = self._find(tx.raw, id, "number, server, is_watched")
+            tx.execute("DELETE FROM palm_tasks WHERE number = ?", [number])
+            if is_watched:  # the trigger `palm_guard_delete` has kept the row
+                blocking.advance(tx, [number])
+            tx.notify_finished([number])
+            tx.notify(server, CANCELLED)
+
+    def pause(self, target: str = "") -> None:
+        """Stop starting the tasks whose route includes `target`: a server, a `server.function`, or "" for all tasks."""
+        with self.journal.transaction() as tx:
+            tx.execute(
+                "INSERT INTO palm_task_pauses (namespace, target, pattern) VALUES (?, ?, ?) ON CONFLICT DO NOTHING",
+                [self.namespace, target, route_pattern(target)],
+            )
+
+    def resume(self, target: str = "") -> list[str]:
+        """End the pause of `target`, and those of its functions, or all pauses for "". Returns the resumed targets."""
+        with self.journal.transaction() as tx:
+            rows = tx.execute(
+                "DELETE FROM palm_task_pauses WHERE namespace = ? AND REPLACE(pattern, ?, '') <> pattern "
+                "RETURNING target",
+                [self.namespace, route_pattern(target)],
+            )
+            for server in self._dispatchers(tx):
+                tx.notify(work_channel(self.namespace, server))
+        return sorted(resumed for (resumed,) in rows)
+
+    def paused(self) -> list[str]:
+        """List the targets that are paused."""
+        with self.journal.transaction(read_only=True) as tx:
+            rows = tx.execute("SELECT target FROM palm_task_pauses WHERE namespace = ?", [self.namespace])
+        return sorted(target for (target,) in rows)
+
+    def latest(
+        self,
+        state: str | None = None,
+        server: str | None = None,
+        limit: int = 100,
+        function: str = "",
+        *,
+        with_cancelled: bool = True,
+    ) -> list[TaskInfo]:
+        """Return the tasks that were enqueued last, newest first.
+
+        Args:
+            state: "waiting", "running", "done" or "failed".
+            server: The server at which the route starts.
+            function: A `server.function`, or only a function's name, anywhere on the route.
+            with_cancelled: Whether the state "failed" includes cancelled tasks.
+        """
+        states = [stored for stored in _stored_states(state) if with_cancelled or stored != "cancelled"]
+        with self.journal.transaction(read_only=True) as tx:
+            if state is None and server is None:
+                # The concatenation disables the index, so that the database scans the table backwards instead of
+                # sorting.
+                where = f"namespace || '' = ? AND {_ON_ROUTE} AND {_NOT_EXPIRED}"
+                values = [self.namespace, function_pattern(function), time.time()]
+            else:
+                where, values = self._filter(tx, states, server, function)
+            rows = tx.execute(
+                f"SELECT {_INFO} FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks WHERE {where} "
+                "ORDER BY number DESC LIMIT ?) ORDER BY number DESC",
+                [*values, limit],
+            )
+        return list(map(_info, rows))
+
+    def error_groups(self, server: str | None = None, function: str = "") -> list[ErrorGroup]:
+        """Group the latest failed tasks, except cancelled ones, by route and error. The largest group comes first."""
+        with self.journal.transaction(read_only=True) as tx:
+            where, values = self._filter(tx, ["failed"], server, function)
+            rows = tx.execute(
+                "SELECT id, queue, error FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks "
+                f"WHERE {where} ORDER BY number DESC LIMIT {MAX_GROUPED_TASKS}) ORDER BY number DESC",
+                values,
+            )
+        groups: dict[tuple[str, str], ErrorGroup] = {}
+        for id, queue, error in rows:
+            key = parse_queue(queue).text, _error_summary(id, decode_error(error))
+            group = groups.get(key) or ErrorGroup(*key, 0, id)
+            groups[key] = group._replace(tasks=group.tasks + 1)
+        return sorted(groups.values(), key=lambda group: -group.tasks)
+
+    def _numbers(self, states: Sequence[str], server: str | None, function: str) -> list[int]:
+        with self.journal.transaction(read_only=True) as tx:
+            where, values = self._filter(tx, states, server, function)
+            return sorted(first_column(tx.execute(f"SELECT number FROM palm_tasks WHERE {where}", values)))
+
+    def _filter(
+        self, tx: Transaction, states: Sequence[str], server: str | None, function: str
+    ) -> tuple[str, list[Any]]:
+        servers = [server] if server else self._servers(tx) or [""]
+        where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
+        values = [self.namespace, *servers, *states, function_pattern(function), time.time()]
+        return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", values
+
+    def backlogs(self) -> list[Backlog]:
+        """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
+        each task.
+        """
+        now, counts = time.time(), Counter[tuple[str, str]]()
+        with self.journal.transaction(read_only=True) as tx:
+            dispatchers = self._dispatchers(tx)
+            for server, state, count, past_due in tx.execute(
+                "SELECT server, state, COUNT(*), COUNT(*) FILTER (WHERE due_at <= ?) FROM palm_tasks "
+                "WHERE namespace = ? GROUP BY server, state",
+                [now, self.namespace],
+            ):
+                if state == "scheduled":
+                    counts[server, "waiting"] += past_due
+                    counts[server, "delayed"] += count - past_due
+                elif state_named(state).is_final:
+                    counts[server, state] += count - past_due
+                else:
+                    counts[server, state_named(state).public] += count
+        servers = sorted({*dispatchers, *(server for server, _ in counts)})
+        return [
+            Backlog(name, dispatchers[name], *(counts[name, field] for field in Backlog._fields[2:]))
+            for name in servers
+        ]
+
+    def has_dispatcher(self, server: str) -> bool:
+        with self.journal.transaction(read_only=True) as tx:
+            return self._dispatchers(tx)[server] > 0
+
+    def functions(self) -> dict[str, set[str]]:
+        """Return the functions of each server that has a dispatcher. A server is left out while one of its dispatchers
+        is of release 0.3.0, which does not list them.
+        """
+        rows = self._heartbeats("functions")
+        functions: dict[str, set[str]] = {server: set() for server, _ in rows}
+        for server, listed in rows:
+            functions[server].update(json.loads(listed or "[]"))
+        return {server: names for server, names in functions.items() if (server, None) not in rows}
+
+    def missing_functions(self, server: str) -> dict[str, str]:
+        """Return an explanation for each route whose tasks are waiting for a function that no instance has."""
+        wait = duration_text(MISSING_FUNCTION_WAIT_S)
+        return {
+            route: f"tasks for {route} wait up to {wait} for an instance with their function, and then fail: {reason}"
+            for name, missing in self._heartbeats("missing")
+            if name == server
+            for route, reason in json.loads(missing or "{}").items()
+        }
+
+    def explain(self, info: TaskInfo) -> str:
+        """Explain why an unfinished task has no result yet."""
+        server, now = server_of(info), time.time()
+        if not self.has_dispatcher(server):
+            return self.no_dispatcher_message(server)
+        if info.due_at is not None and info.due_at > now:
+            wait = duration_text(round(info.due_at - now))
+            if info.tries:
+                return f"it will be retried in {wait}, because {info.tries[-1].error}"
+            return f"it is delayed, and due in {wait}"
+        if info.state == "waiting" and (reason := self._why_held(info)):
+            return reason
+        if info.state == "running" and info.started_at is not None:
+            return f"it has been running for {duration_text(max(0, round(now - info.started_at)))}"
+        return (
+            f"no dispatcher has claimed it yet, because server {server!r} is busy or has just died, or another server "
+            "on the route is missing (see `palm why`)"
+        )
+
+    def explain_backlog(self, backlog: Backlog) -> str:
+        """Say what a server's unfinished tasks are waiting for."""
+        if backlog.is_stranded:
+            return self.no_dispatcher_message(backlog.server)
+        paused = [target for target in self.paused() if target.partition(".")[0] in ("", backlog.server)]
+        running = f"{backlog.dispatchers} dispatcher{'s are' if backlog.dispatchers > 1 else ' is'} running"
+        return "; ".join([running, *map(paused_message, paused), *self.missing_functions(backlog.server).values()])
+
+    def _why_held(self, info: TaskInfo) -> str:
+        with self.journal.transaction(read_only=True) as tx:
+            number, queue = self._find(tx, info.id, "number, queue")
+            [(count, first)] = tx.execute(
+                "SELECT COUNT(*), MIN(parent_id) FROM palm_task_dependencies WHERE task = ?", [number]
+            )
+        if info.is_blocked and (count or info.key is None):
+            return f"it is waiting for {count:,} of the tasks in its after=, such as {first!r}"
+        if info.is_blocked:
+            return f"it is waiting for an earlier task with the key {info.key!r}"
+        for target in self.paused():
+            if route_pattern(target) in queue:
+                return paused_message(target)
+        return self.missing_functions(server_of(info)).get(info.route, "")
+
+    def no_dispatcher_message(self, server: str) -> str:
+        namespace = "" if self.namespace == "palm" else f" --namespace {self.namespace}"
+        return (
+            f"no dispatcher is running for server {server!r}: check the name, or start the server with "
+            f"`palm run FILE --journal {self.journal.url}{namespace}`"
+        )
+
+    @contextmanager
+    def _locked_transaction(self) -> Iterator[TaskTransaction]:
+        with task_transaction(self.journal, self.namespace) as tx:
+            tx.lock_namespace()
+            yield tx
+
+    def _look_up(self, id: str, columns: str) -> Row:
+        with self.journal.transaction(read_only=True) as tx:
+            return self._find(tx, id, columns)
+
+    def _heartbeats(self, column: str) -> list[Row]:
+        with self.journal.transaction(read_only=True) as tx:
+            return self._live_dispatchers(tx, f"server, {column}")
+
+    def _live_dispatchers(self, tx: Transaction, columns: str) -> list[Row]:
+        sql = f"SELECT {columns} FROM palm_dispatchers WHERE namespace = ? AND seen_at > ? ORDER BY id"
+        return tx.execute(sql, [self.namespace, time.time() - DISPATCHER_TIMEOUT_S])
+
+    def _dispatchers(self, tx: Transaction) -> Counter[str]:
+        return Counter(server for (server,) in self._live_dispatchers(tx, "server"))
+
+    def _servers(self, tx: Transaction) -> list[str]:
+        """List the servers that have tasks. The query costs one database index lookup per server."""
+        servers = [""]
+        while rows := tx.execute(
+            "SELECT server FROM palm_tasks WHERE namespace = ? AND server > ? ORDER BY server LIMIT 1",
+            [self.namespace, servers[-1]],
+        ):
+            servers.append(rows[0][0])
+        return servers[1:]
+
+    def _find(self, tx: Transaction, id: str, columns: str) -> Row:
+        rows = tx.execute(
+            f"SELECT {columns} FROM palm_tasks WHERE namespace = ? AND id = ? AND {_NOT_EXPIRED}",
+            [self.namespace, id, time.time()],
+        )
+        if not rows:
+            raise self._no_such_task(id)
+        return rows[0]
+
+    def _no_such_task(self, id: str) -> NoSuchTask:
+        return NoSuchTask(
+            f"there is no task {id!r} in namespace {self.namespace!r} of the journal {self.journal.url}: "
+            "it was never enqueued, or has expired or been deleted"
+        )
+
+
+def insert(tx: Transaction, dialect: Dialect, namespace: str, request: Request, tasks: Sequence[NewTask]) -> list[str]:
+    """Add tasks in an open transaction, and return their ids."""
+    ids, statements = request.statements(dialect, namespace, tasks)
+    for sql, rows in statements:
+        tx.executemany(sql, rows)
+    if dialect == "sqlite":
+        tx.notify(work_channel(namespace, request.queue.server), f"{CHECK} 0" if request.is_blocked else "")
+    return ids
+
+
+def _cancel(tx: TaskTransaction, numbers: Collection[int], states: Collection[str] = STATES) -> int:
+    # The update locks the rows, so that none of them finishes or starts in the meantime.
+    rows = tx.for_tasks(
+        f"UPDATE palm_tasks SET needs_check = needs_check WHERE NOT {IS_FINISHED} AND number {{numbers}} "
+        "RETURNING number, id, server, state, is_watched",
+        numbers,
+    )
+    rows = [row for row in rows if row[3] in states or row[3] not in STATES]
+    tx.fail({number: JobCancelled(f"task {id!r} was cancelled") for number, id, *_ in rows})
+    blocking.advance(tx, [number for number, *_, is_watched in rows if is_watched])
+    for server in sorted({server for _, _, server, state, _ in rows if state == "running"}):
+        tx.notify(server, CANCELLED)
+    return len(rows)
+
+
+def paused_message(target: str) -> str:
+    return f"the tasks of {target or 'all servers'} are paused: run `{f'palm tasks resume {target}'.strip()}`"
+
+
+def _stored_states(state: str | None) -> list[str]:
+    states = [name for name, stored in STATES.items() if state in (None, stored.public)]
+    if not states:
+        raise BadRequest(f"state is {state!r:.80}; it must be 'waiting', 'running', 'done' or 'failed'")
+    return states
+
+
+def _error_summary(id: str, error: PalmError) -> str:
+    """Describe a task's error without the parts that differ for each task."""
+    if isinstance(error, HandlerFailed):
+        return format_exception_line(error.kind, error.text)
+    return format_exception_line(type(error).__name__, str(error).replace(f"task {id!r}", "the task", 1))
+
+
+def is_missing(journal: Journal) -> bool:
+    """Return whether the journal is a SQLite file that does not exist yet. Callers check this first because opening a
+    missing SQLite file to read it would create the file.
+    """
+    return journal.url.startswith("sqlite:///") and not os.path.exists(journal.url.removeprefix("sqlite:///"))
+
+
+def server_of(info: TaskInfo) -> str:
+    """Return the server whose dispatchers send the task."""
+    return info.route.partition(".")[0]
+
+
+def _placeholders(values: Sequence[object]) -> str:
+    return ", ".join("?" * len(values))
+
+
+def _info(row: Sequence[Any]) -> TaskInfo:
+    id, state, key, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error = row[:10]
+    history, dispatcher, task_key, start_by, is_blocked = row[10:]
+    queue, success = parse_queue(key), [TaskTry(finished_at, dispatcher, None, started_at)] if state == "done" else []
+    return TaskInfo(
+        id=id,
+        state=state_named(state).public,
+        route=queue.text,
+        priority=queue.priority,
+        enqueued_at=enqueued_at,
+        due_at=due_at if state == "scheduled" else None,
+        started_at=started_at,
+        finished_at=finished_at,
+        expires_at=due_at if finished_at is not None and keep_s < FOREVER_S else None,
+        attempts=attempts,
+        error=None if error is None else decode_error(error),
+        tries=(*decode_tries(history), *success),
+        key=task_key,
+        start_by=start_by,
+        is_blocked=bool(is_blocked) and finished_at is None,
+    )
