@@ -27,8 +27,7 @@ LOWEST_TESTS = (
     "tests/net/test_forks.py",
     "tests/sim/test_postgres_service.py",
     "tests/wire",
-    "tests/client/test_faithful_values.py",
-    "tests/client/test_values_unchanged.py",
+    "tests/payloads",
 )
 """The tests that `lowest` runs by default."""
 IN_HINTS = ("numpy", "pandas", "pydantic")
@@ -134,14 +133,13 @@ def whole(session: nox.Session) -> None:
     cases = session.posargs[0] if session.posargs else SYSTEM_CASES
     session.run("pytest", "-m", "long")
     session.run("pytest", "tests/system/test_generated_clusters.py", env={"PALM_SYSTEM_CASES": cases})
-    drawn = ("tests/core", "tests/wire", "tests/net", "tests/lab", "tests/scenario")
+    drawn = ("tests/core", "tests/wire", "tests/payloads", "tests/net", "tests/lab", "tests/scenario")
     simulated = ("tests/sim/test_scatter.py", "tests/sim/test_store_faults.py", "tests/sim/test_routes_of_options.py")
     session.run(
         "pytest", *drawn, *simulated, "tests/named_jobs/streams/test_watermarks.py", env={"PALM_ALL_EXAMPLES": "yes"}
     )
     generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
-    values = ("tests/cli/test_scenario.py", "tests/client/test_values_unchanged.py")
-    session.run("pytest", *generated, *values, env={"PALM_ALL_EXAMPLES": "yes"})
+    session.run("pytest", *generated, "tests/cli/test_scenario.py", env={"PALM_ALL_EXAMPLES": "yes"})
     real = ("tests/conformance/test_etcd_machine.py", "tests/conformance/test_scenarios_real.py")
     session.run("pytest", *real, env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})
@@ -168,7 +166,14 @@ def mutants(session: nox.Session) -> None:
     7` picks other mutants.
     """
     prepare(session)
-    quick = ("tests/core", "tests/runtime", "tests/wire", "tests/sim", "tests/scenarios/test_sweep.py")
+    quick = (
+        "tests/core",
+        "tests/runtime",
+        "tests/wire",
+        "tests/payloads",
+        "tests/sim",
+        "tests/scenarios/test_sweep.py",
+    )
     in_the_simulator = map(str, Path("tests/conformance").glob("test_*_sim.py"))
     options = ("-p", "tests.mutants", "--hypothesis-profile", "first")
     session.run("pytest", *options, *quick, *in_the_simulator, *session.posargs)

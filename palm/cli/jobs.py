@@ -158,7 +158,7 @@ def _outcome_entry(outcome: Outcome) -> dict[str, Any]:
 
 
 def _as_bytes(payload: Any) -> bytes:
-    from palm.wire.payloads import encode_value
+    from palm.payloads.codecs import encode_value
 
     return b"" if payload is None else encode_value(payload)
 

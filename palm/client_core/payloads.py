@@ -11,11 +11,7 @@ from typing import Any
 
 from palm.core.route import Route, branches_after, stage_after
 from palm.errors import BadRequest, MessageFailed, PayloadTooLarge
-from palm.runtime.registry.directory import Directory
-from palm.runtime.user_code.declarations.signatures import Hint
-from palm.wire.declared import DeclaredTypes, StringForm, convert
-from palm.wire.marks import tidy
-from palm.wire.payloads import (
+from palm.payloads.codecs import (
     BadPayload,
     CodecName,
     ValueCodec,
@@ -26,6 +22,10 @@ from palm.wire.payloads import (
     form_of,
     form_of_value,
 )
+from palm.payloads.declared import DeclaredTypes, StringForm, convert
+from palm.payloads.marks import tidy
+from palm.runtime.registry.directory import Directory
+from palm.runtime.user_code.declarations.signatures import Hint
 
 
 @lru_cache(maxsize=256)

@@ -16,12 +16,12 @@ from typing import Any, Protocol, TypeVar, get_args
 from palm.core.route import RouteText
 from palm.core.text.names import check_name
 from palm.errors import BadRequest
+from palm.payloads.codecs import BadPayload, describe_hint, without_validators
+from palm.payloads.declared import StringForm, convert
 from palm.runtime.user_code.declarations.introspection import cached_codec, defining_class
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import default_name, signature_of
 from palm.runtime.user_code.declarations.type_hints import parameters_of
-from palm.wire.declared import StringForm, convert
-from palm.wire.payloads import BadPayload, describe_hint, without_validators
 
 Value = TypeVar("Value")
 _Item = TypeVar("_Item", covariant=True)

@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 
 from palm.named_jobs.row_values import as_text, encode_exactly, fits_float, typed_value
-from palm.wire.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of
+from palm.payloads.column_types import NAIVE_TIMESTAMP, UTC_TIMESTAMP, ColumnType, kind_of
 
 _POSTGRES_TYPES = {
     "boolean": "bool", "bigint": "int64", "integer": "int64", "smallint": "int64", "double precision": "double",

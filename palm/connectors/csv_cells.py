@@ -16,7 +16,7 @@ from typing import Any, Callable, Iterable
 import msgspec
 
 from palm.named_jobs.row_values import TIME_KINDS, AdviceError, json_value, typed_value
-from palm.wire.column_types import Field, kind_of
+from palm.payloads.column_types import Field, kind_of
 
 OMITTED: Any = msgspec.UNSET
 """The value of an empty cell whose field has a default."""

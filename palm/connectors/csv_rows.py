@@ -25,7 +25,7 @@ from palm.connectors.text import BLANK, TextFile
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import BadRequest, did_you_mean
 from palm.named_jobs.unreadable import Unreadable
-from palm.wire.column_types import ColumnType, Field, kind_of, type_of_hint
+from palm.payloads.column_types import ColumnType, Field, kind_of, type_of_hint
 
 _DELIMITERS = ",;\t|"
 _SAMPLE_ROWS = 50

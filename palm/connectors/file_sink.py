@@ -26,7 +26,7 @@ from palm.connectors.readers import format_of
 from palm.connectors.writers import Opener, encode_lines, write_file
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
-from palm.wire.column_types import ColumnType
+from palm.payloads.column_types import ColumnType
 
 LINGER_S = 5.0
 """How long results are collected for one file, so that a slow job does not write thousands of tiny files."""

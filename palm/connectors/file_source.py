@@ -26,7 +26,7 @@ from palm.named_jobs.connector import Batch, RecordBatch
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import as_text
 from palm.named_jobs.unreadable import Unreadable
-from palm.wire.column_types import Field
+from palm.payloads.column_types import Field
 from palm.wire.source_record import Record
 
 BATCH_RECORDS = 4096

@@ -14,7 +14,7 @@ from palm.connectors.read_options import Format, ReadOptions
 from palm.errors import BadRequest
 from palm.named_jobs.connector import Batch, Connector, JobContext, Output, Sink
 from palm.named_jobs.job_types import JobTypes
-from palm.wire.column_types import Field
+from palm.payloads.column_types import Field
 
 MAX_CHUNK_RECORDS = 65_536
 """The maximum value of `chunk`. This limit equals the number of results that a function may yield for one message, so a

@@ -18,7 +18,7 @@ from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import Batch, Connector, JobContext, Output
 from palm.named_jobs.jobs import NamedJobs
 from palm.named_jobs.run import Run
-from palm.wire.payloads import encode_value
+from palm.payloads.codecs import encode_value
 
 if TYPE_CHECKING:
     from concurrent.futures import Future

@@ -11,7 +11,7 @@ from palm.connectors.kafka_topic import Topic, library, log
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.row_values import as_text, decode_result
-from palm.wire.declared import StringForm
+from palm.payloads.declared import StringForm
 
 ID_HEADER = "palm-id"
 

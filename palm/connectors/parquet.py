@@ -15,7 +15,7 @@ from palm.connectors.csv_writer import Rows
 from palm.errors import BadRequest
 from palm.named_jobs.row_values import as_text, encode_exactly, typed_value
 from palm.named_jobs.unreadable import Unreadable
-from palm.wire.column_types import ColumnType, kind_of, scalars_in
+from palm.payloads.column_types import ColumnType, kind_of, scalars_in
 
 _BATCH_ROWS = 1024
 _ROW_GROUP_BYTES = 16 << 20

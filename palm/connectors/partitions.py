@@ -12,7 +12,7 @@ import msgspec
 from palm.connectors.csv_cells import OMITTED, CellParser
 from palm.connectors.read_options import Format, ReadOptions
 from palm.named_jobs.unreadable import Unreadable
-from palm.wire.column_types import Field, type_of_hint
+from palm.payloads.column_types import Field, type_of_hint
 
 _FOLDER = re.compile(r"([^/=]+)=([^/]*)/")
 _INTEGER = re.compile(r"0|-?[1-9]\d{0,17}")

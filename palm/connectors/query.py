@@ -13,8 +13,8 @@ from palm.journal.sql_tokens import SQL_TOKEN
 from palm.named_jobs.connector import Batch, Connector, JobContext
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.column_types import ColumnType, type_of_values
 from palm.ports.journal import Journal, Row, Transaction
-from palm.wire.column_types import ColumnType, type_of_values
 
 MAX_PAGE_ROWS = 4096
 FIRST_PAGE_ROWS = 16

@@ -23,7 +23,7 @@ from palm.core.limits import MAX_PAYLOAD_BYTES, PAYLOAD_CEILING_BYTES
 from palm.errors import BadRequest
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.unreadable import Unreadable
-from palm.wire.column_types import Field, with_base64
+from palm.payloads.column_types import Field, with_base64
 
 _FORMATS: dict[str, Format] = {
     ".csv": "csv", ".tsv": "csv", ".jsonl": "jsonl", ".ndjson": "jsonl", ".parquet": "parquet", ".pq": "parquet",

@@ -13,8 +13,8 @@ from palm.connectors.sql import UserDatabase, column_names, database_error_text,
 from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected, did_you_mean
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
+from palm.payloads.column_types import ColumnType
 from palm.ports.journal import Dialect, Journal, Transaction
-from palm.wire.column_types import ColumnType
 
 ID_COLUMN = "palm_id"
 INFERRED = "PALM inferred this type from the first results, and may widen it"

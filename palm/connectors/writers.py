@@ -15,9 +15,9 @@ from palm.connectors.read_options import Format
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
 from palm.named_jobs.row_values import decode_result, recode_row
-from palm.wire.column_types import ColumnType, scalars_in
-from palm.wire.declared import StringForm
-from palm.wire.marks import remove_marks
+from palm.payloads.column_types import ColumnType, scalars_in
+from palm.payloads.declared import StringForm
+from palm.payloads.marks import remove_marks
 
 Opener = Callable[[], ContextManager[BinaryIO]]
 

@@ -31,8 +31,8 @@ from palm.named_jobs.records import (
 from palm.named_jobs.rejections import MessageResults, save_rejections, take_queued_results
 from palm.named_jobs.shared_state import OpenChunk, SharedState, UnsavedInputs
 from palm.named_jobs.source_records import select_records
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Transaction
-from palm.wire.declared import StringForm
 
 CHUNK_MESSAGES = 2048
 CHUNK_BYTES = 1 << 20

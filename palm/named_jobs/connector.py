@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Iterator, Mapping, NamedTuple, Protocol, Self, Sequence
 
+from palm.payloads.column_types import ColumnType
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Transaction
-from palm.wire.column_types import ColumnType
-from palm.wire.declared import StringForm
 from palm.wire.source_record import Record
 
 if TYPE_CHECKING:

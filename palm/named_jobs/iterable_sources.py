@@ -13,7 +13,7 @@ from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.errors import JobChanged
 from palm.named_jobs.connector import Batch, Connector, Sink, Source
 from palm.named_jobs.records import encode_payloads, escape_for_storage, pack
-from palm.wire.marks import remove_marks
+from palm.payloads.marks import remove_marks
 
 BATCH_RECORDS = 2048
 BATCH_BYTES = 1 << 20

@@ -17,9 +17,8 @@ from palm.errors import MessageFailed, NoSuchFunction
 from palm.named_jobs.row_values import TIME_KINDS, TRAILING_ZERO, has_long_number, recode_row
 from palm.named_jobs.streams.tables import StateTable
 from palm.named_jobs.unreadable import Unreadable
-from palm.ports.journal import Transaction
-from palm.wire import marks
-from palm.wire.column_types import (
+from palm.payloads import marks
+from palm.payloads.column_types import (
     MIXED,
     NAIVE_TIMESTAMP,
     UTC_TIMESTAMP,
@@ -33,7 +32,8 @@ from palm.wire.column_types import (
     type_of_values,
     with_base64,
 )
-from palm.wire.values import check_finite
+from palm.payloads.values import check_finite
+from palm.ports.journal import Transaction
 
 SOURCE_TYPES_STAGE, ROW_ORDER_STAGE = -100, -101
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know

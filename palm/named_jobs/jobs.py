@@ -20,8 +20,8 @@ from palm.named_jobs.records import Chunk, load_chunk, load_results, results_of,
 from palm.named_jobs.rejections import load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import StreamState
 from palm.observe.ledger import Ledger
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Journal, Row, Transaction, journal_timeout, timed_transaction
-from palm.wire.declared import StringForm
 
 HEARTBEAT_INTERVAL_S = 5.0
 """The longest interval between the commits of a running job. Each commit serves as the job's heartbeat. During a

@@ -15,8 +15,8 @@ from palm.named_jobs.progress import Progress
 from palm.named_jobs.records import pack_error
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.shared_state import SharedState
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Row, Transaction
-from palm.wire.declared import StringForm
 
 MAX_OUTPUT_BYTES = 2 << 20
 MAX_OUTPUT_COMMITS = 10_000

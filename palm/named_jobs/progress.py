@@ -11,8 +11,8 @@ from typing import Callable, Mapping, NamedTuple, Sequence
 
 from palm.client_core.jobs.result_buffer import Ending as Ending
 from palm.errors import PalmError
+from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
-from palm.wire.declared import StringForm, convert
 from palm.wire.source_record import Record
 
 

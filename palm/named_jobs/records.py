@@ -19,9 +19,9 @@ from palm.errors import DeadLettered, DeadlineExpired, PalmError, PayloadTooLarg
 from palm.named_jobs.progress import Ending, Inputs
 from palm.named_jobs.source_records import Records, select_records
 from palm.named_jobs.unreadable import Unreadable
+from palm.payloads.codecs import form_of_value
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Transaction
-from palm.wire.declared import StringForm
-from palm.wire.payloads import form_of_value
 from palm.wire.source_record import Record
 
 pack = msgspec.msgpack.encode

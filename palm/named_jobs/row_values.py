@@ -12,9 +12,9 @@ from uuid import UUID
 
 import msgspec
 
-from palm.wire import marks
-from palm.wire.column_types import ColumnType, kind_of
-from palm.wire.declared import StringForm
+from palm.payloads import marks
+from palm.payloads.column_types import ColumnType, kind_of
+from palm.payloads.declared import StringForm
 
 NANOSECONDS = re.compile(r"(?<=:\d\d[.,]\d{6})0*[1-9]|(?<=\.\d{6})0*[1-9]\d*S$")
 """Matches the digits of a time or duration that neither Python nor PostgreSQL can hold."""

@@ -25,8 +25,8 @@ from palm.named_jobs.records import NumberedIds, results_of
 from palm.named_jobs.row_values import restore_numbers
 from palm.named_jobs.shared_state import SharedState
 from palm.named_jobs.source_records import records_of
+from palm.payloads.declared import StringForm
 from palm.runtime.user_code.scope import complete, raise_if
-from palm.wire.declared import StringForm
 from palm.wire.metadata import encode_metadata
 from palm.wire.source_record import NO_RECORD, encode_record
 

@@ -8,9 +8,9 @@ from typing import Any
 from palm.client_core.remote import RemoteMethod, inspect_method
 from palm.core.route import Route, Stage, branches_after, stage_after
 from palm.errors import BadRequest
+from palm.payloads.declared import UNDECLARED, DeclaredTypes, StringForm
 from palm.tasks.records import Queue
 from palm.tasks.requests import NewTask, TaskId, new_task
-from palm.wire.declared import UNDECLARED, DeclaredTypes, StringForm
 
 
 def dead_end_error(route: Route, declared: Callable[[Stage], DeclaredTypes]) -> BadRequest | None:

@@ -22,6 +22,7 @@ from palm.client_core.payloads import ResultDecoder
 from palm.client_core.remote import resolve
 from palm.client_core.steps import Steps, Wake
 from palm.errors import BadRequest, JournalError, MessageFailed, WaitTimeout, did_you_mean
+from palm.payloads.marks import remove_marks, tidy_if_json
 from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
 from palm.runtime.client.route_text import route_text
 from palm.tasks.checks import checked_tasks
@@ -29,7 +30,6 @@ from palm.tasks.notices import FINISHED_CHANNEL
 from palm.tasks.requests import NewTask, Request, TaskId, TaskOptions, check_id, in_chunks, request_for
 from palm.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
 from palm.tasks.table import StoredTask, TaskTable, server_of
-from palm.wire.marks import remove_marks, tidy_if_json
 
 POLL_INTERVAL_S = 1.0
 """How often a caller that is waiting for a task polls the journal, in case a notification was lost."""

@@ -23,13 +23,13 @@ from palm.core.message import Failure, Payload, Peer, Status, results_bytes
 from palm.core.peers.link import Link
 from palm.core.route import Branching, Route
 from palm.errors import BadRequest, FateUnknown, JobCancelled, NoSuchFunction, PalmError
+from palm.payloads.declared import StringForm, convert
 from palm.runtime.client.engine import ClientEngine
 from palm.tasks.blocking import expired_error
 from palm.tasks.checks import dead_end_error
 from palm.tasks.claims import Claim, TaskOutcome
 from palm.tasks.records import Queue, decode_tries
 from palm.wire.client_record import RouteCounts
-from palm.wire.declared import StringForm, convert
 from palm.wire.failure import decode_failure
 from palm.wire.metadata import encode_task_metadata
 

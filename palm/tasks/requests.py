@@ -16,12 +16,12 @@ from palm.client_core.payloads import encoded_payload
 from palm.core.route import RouteText
 from palm.errors import BadRequest
 from palm.journal.subscriptions import channel_id
+from palm.payloads.codecs import form_of_value
 from palm.ports.journal import Dialect
 from palm.tasks.notices import CHECK, DUE, READY, queue_tag, work_channel
 from palm.tasks.records import Queue, queue_for
 from palm.tasks.states import IS_FINISHED
 from palm.wire.metadata import encode_metadata
-from palm.wire.payloads import form_of_value
 
 KEEP_S = 7 * 86_400.0
 

@@ -14,6 +14,7 @@ import msgspec
 
 from palm.core.route import Route
 from palm.errors import BadRequest, HandlerFailed, JobCancelled, NoSuchTask, PalmError, format_exception_line
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect, Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks import blocking
@@ -31,7 +32,6 @@ from palm.tasks.records import (
 from palm.tasks.requests import FOREVER_S, NewTask, Request
 from palm.tasks.states import IS_FINISHED, STATES, state_named
 from palm.tasks.transaction import MAX_SWEEP_TASKS, TaskTransaction, first_column, task_transaction
-from palm.wire.declared import StringForm
 
 DISPATCHER_TIMEOUT_S = 10.0
 """A dispatcher whose last heartbeat is older than this is not reported as running."""

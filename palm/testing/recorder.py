@@ -18,6 +18,7 @@ from palm.core.kinds import kind_named
 from palm.core.message import JobId
 from palm.core.route import RouteText
 from palm.errors import PalmError
+from palm.payloads.codecs import encode_value
 from palm.scenario.distributions import format_distribution
 from palm.scenario.document import Tree, quote, to_flow_style, unquote, write
 from palm.scenario.scenario import load
@@ -30,7 +31,6 @@ from palm.sim.network import Link
 from palm.sim.recorder import Recorder
 from palm.sim.timeline.model import Timeline
 from palm.testing.yaml_values import as_tree
-from palm.wire.payloads import encode_value
 
 MAX_PAYLOADS = 100_000
 """The maximum number of payloads per job that can be written to a scenario."""

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any, Callable, Sequence
 
 from palm.core.kinds import kind_of, traits_of
 from palm.core.reduction.keys import EncodedKey
+from palm.payloads.codecs import encode_value
+from palm.payloads.numpy_codec import holds_array
 from palm.runtime.user_code.declarations.functions import default_function_names, functions_of
 from palm.runtime.user_code.declarations.type_hints import DECODER_ATTRIBUTE, with_reduce_codec
 from palm.runtime.user_code.queues.fold import ReductionSettings
-from palm.wire.numpy_payloads import holds_array
-from palm.wire.payloads import encode_value
 
 if TYPE_CHECKING:
     from hypothesis import strategies as st

@@ -1,1 +1,1 @@
-"""Serialization of messages and registry records."""
+"""Encoding and decoding of PALM's own frames, control messages and registry records."""

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from palm.core.windows import YEAR_S, WindowSpec
-from palm.wire.declared import StringForm
+from palm.payloads.declared import StringForm
 from palm.wire.source_record import Record
 
 REQUEST_PREFIX = b"\xc1palm-stream\n"

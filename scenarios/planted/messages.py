@@ -270,7 +270,7 @@ BUGS = (
     ),
     Planted(
         "unknown-fields-dropped",
-        "wire.payloads:_protobuf",
+        "payloads.codecs:_protobuf",
         replace_name("FromString", "(message := {}).DiscardUnknownFields() or message"),
         "a stage running an older version drops the fields that it does not know",
         {"restart/schemas": "results"},

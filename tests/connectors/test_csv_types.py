@@ -14,8 +14,8 @@ from palm.core.route import parse_route
 from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext
 from palm.named_jobs.job_types import JobTypes
+from palm.payloads.column_types import Field, FunctionColumns
 from palm.testing import Simulation
-from palm.wire.column_types import Field, FunctionColumns
 from tests.connectors.test_reading_files import read
 
 SALES = "order,amount,code,paid,day,size\n007,2.5,007,true,2026-01-02,1\n8,,x,0,,2\n9,abc,y,1,,1\n"

@@ -10,13 +10,13 @@ import atheris
 from tests.fuzz.readers import read
 
 WATCHED = {
-    "wire": ("palm.wire", "palm.core.server", "palm.core.peers.callers"),
+    "wire": ("palm.wire", "palm.payloads", "palm.core.server", "palm.core.peers.callers"),
     "handshake": ("palm.wire.control", "palm.wire.codec", "palm.core.peers.callers"),
     "scenarios": ("palm.scenario",),
     "recordings": ("palm.observe",),
     "registry": ("palm.dev_registry", "palm.fake_etcd"),
 }
-"""The modules to instrument, if not `palm.wire`. Instrumenting all of PALM would take minutes."""
+"""The modules to instrument, if not `palm.wire` and `palm.payloads`. Instrumenting all of PALM would take minutes."""
 
 
 def watch(folders: tuple[str, ...]) -> None:
@@ -37,6 +37,6 @@ def tried(data: bytes) -> None:
 
 
 name = sys.argv.pop(1)
-watch(WATCHED.get(name, ("palm.wire",)))
+watch(WATCHED.get(name, ("palm.wire", "palm.payloads")))
 atheris.Setup(sys.argv, tried)
 atheris.Fuzz()

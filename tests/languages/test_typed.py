@@ -21,9 +21,9 @@ import pytest
 
 from palm import Client, HandlerFailed, MessageFailed
 from palm.errors import BadRequest
+from palm.payloads.codecs import encode_value
 from palm.process.in_simulator import simulated
 from palm.testing import simulate
-from palm.wire.payloads import encode_value
 from tests.gateway.conftest import Served, gateway
 from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import cluster

@@ -17,11 +17,11 @@ from palm.core.client import reduction_merge
 from palm.core.client.reduction_merge import TableMerge
 from palm.core.reduction.folding import FoldEntry, fold_tables
 from palm.core.route import parse_route
+from palm.payloads.codecs import codec_of
+from palm.payloads.keys import encode_key
 from palm.testing.simulate import simulate
 from palm.wire.fold import TABLE_CODEC, decode_tables, encode_table
-from palm.wire.keys import encode_key
 from palm.wire.palm_pb2 import Fold
-from palm.wire.payloads import codec_of
 
 
 class Tags(pydantic.BaseModel):

@@ -21,9 +21,9 @@ from palm.core.event import JobSpec
 from palm.core.limits import MAX_IN_FLIGHT
 from palm.core.route import Route, RouteText
 from palm.errors import MessageFailed, PalmError, with_definite
+from palm.payloads.declared import StringForm, convert
 from palm.runtime.client.engine import ClientEngine
 from palm.wire.client_record import RouteCounts
-from palm.wire.declared import StringForm, convert
 
 WINDOW = 1 << 24
 """The limit on messages in flight for a `CallJob`. The value is so high that it is never reached in practice. No real

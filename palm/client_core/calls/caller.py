@@ -17,11 +17,11 @@ from palm.client_core.steps import EngineHandle, Steps, Wake, client_closed_erro
 from palm.client_core.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
 from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout, with_definite
+from palm.payloads.codecs import form_of_value
+from palm.payloads.declared import StringForm
+from palm.payloads.marks import TAB, tidy
 from palm.runtime.client.engine import ClientEngine
-from palm.wire.declared import StringForm
-from palm.wire.marks import TAB, tidy
 from palm.wire.metadata import encode_call_metadata
-from palm.wire.payloads import form_of_value
 
 CALL_TIMEOUT_S = 60.0
 

@@ -23,10 +23,10 @@ from palm.core.message import Early
 from palm.core.route import RouteText
 from palm.errors import ClientClosed, PalmError, PayloadTooLarge
 from palm.observe.ledger import Ledger
+from palm.payloads.declared import StringForm
 from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.tally import length_of
 from palm.runtime.client.world import ClientWorld, Feed, Offer
-from palm.wire.declared import StringForm
 
 CALLER, NO_CONSUMER = "caller", "nobody"
 """The two possible consumers of a job's results. `CALLER` is the caller's iterator, and `NO_CONSUMER` means that the

@@ -18,7 +18,7 @@ import msgspec
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.errors import MessageFailed, PalmError, PayloadTooLarge
 from palm.named_jobs.progress import Ending
-from palm.wire.declared import StringForm
+from palm.payloads.declared import StringForm
 from palm.wire.source_record import NO_RECORD, Record
 from palm.wire.streams import Reply, Request, decode_reply, encode_request
 

@@ -17,9 +17,9 @@ from palm.named_jobs.records import unpack_error
 from palm.named_jobs.streams.stages import NO_WINDOW
 from palm.named_jobs.streams.tables import BEFORE_ALL, StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK
+from palm.payloads.codecs import BadPayload, codec_of
+from palm.payloads.json_codec import encode_json
 from palm.ports.journal import Journal, Transaction, timed_transaction
-from palm.wire.json_payloads import encode_json
-from palm.wire.payloads import BadPayload, codec_of
 
 PAGE_ROWS = 1000
 

@@ -23,8 +23,8 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.source_records import relative_records_of
 from palm.named_jobs.streams.partitions import Event
 from palm.named_jobs.streams.stages import Changes, KeyedStage, StatelessStages, WindowedStage, windows_counted_in
+from palm.payloads.declared import StringForm
 from palm.ports.journal import Row, Transaction
-from palm.wire.declared import StringForm
 from palm.wire.streams import Description, Request, decode_description, encode_request
 
 Stage = StatelessStages | KeyedStage | WindowedStage

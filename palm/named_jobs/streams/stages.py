@@ -26,8 +26,8 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.partitions import Event, Operation, PartitionedSender, State
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks
+from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
-from palm.wire.declared import StringForm, convert
 from palm.wire.source_record import lines_later
 from palm.wire.streams import Description
 

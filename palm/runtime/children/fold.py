@@ -19,6 +19,7 @@ from palm.core.reduction.fold_rounds import ListFolds, Row, TreeFold
 from palm.core.reduction.folding import FoldEntry, PartialResult
 from palm.core.reduction.keys import NONE_KEY, EncodedKey, Key
 from palm.errors import BadFrame
+from palm.payloads.keys import unpack_key
 from palm.runtime.children.queue import ChildQueue
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.fold import ReductionSettings, RunningFold
@@ -27,7 +28,6 @@ from palm.runtime.user_code.results.outcomes import Lost
 from palm.runtime.user_code.results.routing import RefusedResult
 from palm.wire.failure import encode_failure
 from palm.wire.fold import decode_parts, decode_tables
-from palm.wire.keys import unpack_key
 
 Calls = tuple[str, Sequence[Payload], Sequence[int]]
 """A group of independent calls of one function, which run as one step of a reduction. The tuple holds the function's

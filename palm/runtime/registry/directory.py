@@ -10,10 +10,10 @@ from palm.core.event import Event, InstanceDown, InstancesListed, InstanceUp
 from palm.core.message import Instance, Peer
 from palm.core.peers.subset import MIN_SUBSET
 from palm.core.route import Stage
+from palm.payloads.declared import UNDECLARED, DeclaredTypes
 from palm.ports.host import Host
 from palm.ports.registry import Record, Revision
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
-from palm.wire.declared import UNDECLARED, DeclaredTypes
 from palm.wire.record import decode_declared, decode_instance, instances_prefix
 
 GOLDEN_RATIO = 0.6180339887498949

@@ -8,10 +8,10 @@ from typing import Callable, Mapping
 from palm.core.effect import PublishRole
 from palm.core.message import Address, Instance, RestartStatus
 from palm.errors import StartFailed
+from palm.payloads.declared import DeclaredTypes
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.registration import Registration
-from palm.wire.declared import DeclaredTypes
 from palm.wire.record import MAX_RECORD_BYTES, encode_instance
 
 _ROLE_BYTES = 180

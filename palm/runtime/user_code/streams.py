@@ -22,15 +22,7 @@ import msgspec
 from palm.core.kinds import Traits
 from palm.core.windows import WindowSpec, microseconds_of
 from palm.errors import BadRequest
-from palm.runtime.user_code.declarations.options import options_of
-from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
-from palm.runtime.user_code.envelope import CURRENT
-from palm.runtime.user_code.results.routing import RefusedResult
-from palm.runtime.user_code.scope import await_in_context
-from palm.wire import streams
-from palm.wire.declared import StringForm
-from palm.wire.json_payloads import encode_json
-from palm.wire.payloads import (
+from palm.payloads.codecs import (
     CodecName,
     describe_hint,
     encode_value,
@@ -41,6 +33,14 @@ from palm.wire.payloads import (
     remove_from_union,
     unwrap_hint,
 )
+from palm.payloads.declared import StringForm
+from palm.payloads.json_codec import encode_json
+from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.type_hints import decoder_and_encoder, hints_of, with_reduce_codec
+from palm.runtime.user_code.envelope import CURRENT
+from palm.runtime.user_code.results.routing import RefusedResult
+from palm.runtime.user_code.scope import await_in_context
+from palm.wire import streams
 from palm.wire.source_record import NO_RECORD
 from palm.wire.streams import MAX_KEY_BYTES, Description, Reply, Request
 

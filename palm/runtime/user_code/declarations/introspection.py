@@ -13,7 +13,7 @@ from functools import lru_cache, reduce
 from types import FunctionType, MethodType
 from typing import Any, get_type_hints
 
-from palm.wire.payloads import CodecName, Role, ValueCodec, codec_of
+from palm.payloads.codecs import CodecName, Role, ValueCodec, codec_of
 
 MAX_CACHED_METHODS = 256
 
@@ -52,7 +52,7 @@ def defining_class(method: Callable[..., Any]) -> Any:
 
 
 def cached_codec(hint: Any, name: CodecName | None, role: Role) -> ValueCodec | None:
-    """Return the result of `palm.wire.payloads.codec_of`."""
+    """Return the result of `palm.payloads.codecs.codec_of`."""
     try:
         hash(hint)
     except TypeError:

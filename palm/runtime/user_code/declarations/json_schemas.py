@@ -10,14 +10,14 @@ from typing import Any
 import msgspec
 
 from palm.core.kinds import Traits
+from palm.payloads.codecs import form_of, is_json, remove_from_union
+from palm.payloads.column_types import field_of_hint, fields_of_hint, type_of_hint
+from palm.payloads.declared import StringForm
+from palm.payloads.pydantic.codec import wants_pydantic
 from palm.runtime.user_code.declarations.options import options_of
 from palm.runtime.user_code.declarations.signatures import Hint, Signature
 from palm.runtime.user_code.declarations.type_hints import hints_of, parameters_of
 from palm.runtime.user_code.streams import state_and_result_hints
-from palm.wire.column_types import field_of_hint, fields_of_hint, type_of_hint
-from palm.wire.declared import StringForm
-from palm.wire.payloads import form_of, is_json, remove_from_union
-from palm.wire.pydantic_payloads import wants_pydantic
 
 Json = dict[str, Any]
 

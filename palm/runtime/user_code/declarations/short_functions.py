@@ -13,7 +13,7 @@ from dataclasses import MISSING
 from types import CodeType, FunctionType, GetSetDescriptorType, MemberDescriptorType
 from typing import Annotated, Any, Callable, Union, get_origin
 
-from palm.wire.values import nested_hints
+from palm.payloads.values import nested_hints
 
 _KNOWN = frozenset(dir(bytes)) | {"bytes", "str", "int", "float", "bool", "len", "ord", "encode"}
 _DATA_MODULES = ("builtins", "types", "typing", "datetime", "decimal", "uuid", "pydantic.main")

@@ -14,7 +14,7 @@ final class Json {
     static final int MAX_DEPTH = 256;
     /** Python's limit. Converting a longer number takes quadratic time. */
     private static final int MAX_NUMBER_CHARS = 4300;
-    /** White space that follows a string which stands for bytes. Python's palm.wire.marks defines these marks. */
+    /** White space that follows a string which stands for bytes. Python's palm.payloads.marks defines these marks. */
     static final String BASE64_MARK = "\t \t   ";
     private static final String UTF8_MARK = "\t \t  \t";
     private static final String ESCAPED = "\"\\\b\f\n\r\t";

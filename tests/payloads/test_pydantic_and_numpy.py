@@ -18,8 +18,8 @@ from numpy.typing import NDArray
 
 import palm
 from palm import HandlerFailed, RegisteredServer
+from palm.payloads.codecs import BadPayload, codec_of, encode_value
 from palm.testing import simulate
-from palm.wire.payloads import BadPayload, codec_of, encode_value
 from tests.support import forked
 
 
@@ -176,7 +176,7 @@ def test_models_can_hold_dates_in_both_worlds(first: str) -> None:
         "import sys; assert 'pydantic' not in sys.modules\n"
         "import datetime, pydantic\n"
         "from palm.sim.user_code import sandbox\n"
-        "from palm.wire.payloads import codec_of\n"
+        "from palm.payloads.codecs import codec_of\n"
         "def simulated():\n    with sandbox.installed():\n        real()\n"
         "def real():\n"
         "    model = pydantic.create_model('Bill', day=(datetime.date, ...), at=(datetime.datetime | None, None))\n"

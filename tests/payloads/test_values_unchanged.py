@@ -20,8 +20,8 @@ from hypothesis import strategies as st
 from pydantic import AfterValidator, BaseModel, Field
 
 import palm
+from palm.payloads.codecs import BadPayload, codec_of, encode_value
 from palm.testing import simulate
-from palm.wire.payloads import BadPayload, codec_of, encode_value
 from tests.support.examples import scaled
 
 

@@ -20,8 +20,8 @@ from typing import Annotated, Any, get_origin
 
 import msgspec
 
-from palm.wire import marks
-from palm.wire.pydantic_fields import (
+from palm.payloads import marks
+from palm.payloads.pydantic.fields import (
     Position,
     add_marks,
     is_set,
@@ -31,9 +31,9 @@ from palm.wire.pydantic_fields import (
     restore_validated,
     root_field,
 )
-from palm.wire.pydantic_flat import FlatModel, is_flat
-from palm.wire.pydantic_traits import Traits, traits_of
-from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints, time_class
+from palm.payloads.pydantic.flat import FlatModel, is_flat
+from palm.payloads.pydantic.traits import Traits, traits_of
+from palm.payloads.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints, time_class
 
 MAX_PROBLEMS = 10
 """The number of invalid fields that one error lists."""

@@ -13,7 +13,7 @@ import pyarrow
 import pydantic
 import pytest
 
-from palm.wire.payloads import BadPayload, codec_of
+from palm.payloads.codecs import BadPayload, codec_of
 
 SECRET = "hunter2"
 

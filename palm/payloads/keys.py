@@ -11,8 +11,8 @@ from typing import Any
 import msgspec
 
 from palm.core.reduction.keys import EncodedKey, Key, encoding_and_identity
-from palm.wire.pydantic_payloads import is_model
-from palm.wire.values import time_class
+from palm.payloads.pydantic.codec import is_model
+from palm.payloads.values import time_class
 
 _EXACT = Context(prec=MAX_PREC, Emax=MAX_EMAX, Emin=MIN_EMIN)
 _PACKED = b"\xffpalm key\xff"

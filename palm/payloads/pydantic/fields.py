@@ -13,8 +13,8 @@ from typing import Any, NamedTuple, get_args
 
 import msgspec
 
-from palm.wire import marks
-from palm.wire.values import exact_time, nested_hints
+from palm.payloads import marks
+from palm.payloads.values import exact_time, nested_hints
 
 _SCALARS = (str, int, float, Decimal)
 _LEAVES = {*_SCALARS, bool, bytes, type(None)}

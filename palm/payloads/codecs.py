@@ -24,11 +24,11 @@ from typing import Annotated, Any, Literal, Union, cast, get_args, get_origin
 import msgspec
 from google.protobuf.message import DecodeError, Message
 
-from palm.wire.declared import StringForm
-from palm.wire.json_payloads import encode_marked, json_codec
-from palm.wire.marks import remove_marks
-from palm.wire.numpy_payloads import array_codec, holds_array, is_array
-from palm.wire.pydantic_payloads import (
+from palm.payloads.declared import StringForm
+from palm.payloads.json_codec import encode_marked, json_codec
+from palm.payloads.marks import remove_marks
+from palm.payloads.numpy_codec import array_codec, holds_array, is_array
+from palm.payloads.pydantic.codec import (
     has_validators,
     holds_model,
     model_encoder,
@@ -36,8 +36,8 @@ from palm.wire.pydantic_payloads import (
     pydantic_codec,
     wants_pydantic,
 )
-from palm.wire.table_payloads import is_table, table_codec
-from palm.wire.values import BadPayload, Role, ValueCodec, nested_hints
+from palm.payloads.table_codec import is_table, table_codec
+from palm.payloads.values import BadPayload, Role, ValueCodec, nested_hints
 
 __all__ = [
     "BadPayload",

@@ -14,8 +14,8 @@ import pytest
 
 import palm
 from palm import Client, HandlerFailed, RegisteredServer
+from palm.payloads.codecs import codec_of, encode_value
 from palm.testing import simulate
-from palm.wire.payloads import codec_of, encode_value
 
 
 @dataclasses.dataclass(frozen=True)

@@ -33,7 +33,7 @@ class DeclaredTypes(NamedTuple):
     function's argument, and the field `result` to its result.
 
     `is_optional` is true if the function's return type hint allows None, and `is_none` if it allows nothing else.
-    `has_marks` is true if the result is JSON that may have marks (see `palm.wire.marks`).
+    `has_marks` is true if the result is JSON that may have marks (see `palm.payloads.marks`).
     """
 
     argument: StringForm = StringForm.OTHER

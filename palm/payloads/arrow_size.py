@@ -11,7 +11,7 @@ from struct import iter_unpack, unpack_from
 from typing import Any
 
 from palm.core.limits import PAYLOAD_CEILING_BYTES
-from palm.wire.values import BadPayload
+from palm.payloads.values import BadPayload
 
 MAX_EXPANDED_BYTES = PAYLOAD_CEILING_BYTES
 """Compression admits no table that would be too large for every server without it."""

@@ -21,7 +21,7 @@ from typing import Any, NamedTuple, TypeAlias
 import msgspec
 from msgspec import inspect
 
-from palm.wire.pydantic_payloads import wants_pydantic
+from palm.payloads.pydantic.codec import wants_pydantic
 
 ColumnType: TypeAlias = "str | list[ColumnType] | dict[str, ColumnType] | None"
 

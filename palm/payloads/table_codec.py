@@ -9,8 +9,8 @@ import sys
 from importlib import import_module
 from typing import Any
 
-from palm.wire.arrow_size import check_expanded_size
-from palm.wire.values import BadPayload, ValueCodec
+from palm.payloads.arrow_size import check_expanded_size
+from palm.payloads.values import BadPayload, ValueCodec
 
 
 def is_table(kind: Any) -> bool:

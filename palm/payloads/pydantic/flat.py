@@ -12,9 +12,9 @@ from typing import Any
 
 import msgspec
 
-from palm.wire import marks
-from palm.wire.pydantic_fields import fields_of
-from palm.wire.values import exact_time
+from palm.payloads import marks
+from palm.payloads.pydantic.fields import fields_of
+from palm.payloads.values import exact_time
 
 _UNCHANGING = {str, int, float, bool, type(None)}
 

@@ -11,7 +11,7 @@ import re
 import sys
 from typing import Any, get_args, get_origin
 
-from palm.wire.values import BadPayload, ValueCodec
+from palm.payloads.values import BadPayload, ValueCodec
 
 
 def is_array(hint: Any) -> bool:

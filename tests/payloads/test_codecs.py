@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from palm.payloads.codecs import BadPayload, codec_of, encode_value, items_hint, result_hint
 from palm.wire import palm_pb2
-from palm.wire.payloads import BadPayload, codec_of, encode_value, items_hint, result_hint
 from tests.support.examples import scaled
 
 
@@ -181,7 +181,7 @@ def test_value_without_a_hint_uses_the_codec_of_its_type() -> None:
 def test_pydantic_and_numpy_are_not_imported_unless_used() -> None:
     """Importing them takes half a second."""
     code = (
-        "import sys, palm.server.servers; from palm.wire.payloads import codec_of, encode_value\n"
+        "import sys, palm.server.servers; from palm.payloads.codecs import codec_of, encode_value\n"
         "codec_of(list[int]).encode([1]); encode_value({'a': 1})\n"
         "assert not {'numpy', 'pydantic', 'annotated_types'} & set(sys.modules)"
     )

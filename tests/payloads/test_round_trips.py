@@ -22,7 +22,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 
 from palm.client_core.payloads import ResultDecoder, encoded_payload
-from palm.wire.payloads import BadPayload, codec_of, encode_value, form_of
+from palm.payloads.codecs import BadPayload, codec_of, encode_value, form_of
 from tests.support.examples import scaled
 
 
@@ -263,7 +263,7 @@ def test_tables_keep_their_index_dtypes_and_missing_values() -> None:
 def test_pandas_extension_types_survive_in_a_new_process() -> None:
     frame = pandas.DataFrame({"month": pandas.period_range("2026-01", periods=1), "bin": pandas.interval_range(0, 1)})
     code = (
-        "import sys, pandas; from palm.wire.payloads import codec_of\n"
+        "import sys, pandas; from palm.payloads.codecs import codec_of\n"
         "print(*codec_of(pandas.DataFrame).decode(sys.stdin.buffer.read()).dtypes)"
     )
     printed = subprocess.run([sys.executable, "-c", code], input=encode_value(frame), capture_output=True).stdout

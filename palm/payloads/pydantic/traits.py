@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
 
-from palm.wire import marks
+from palm.payloads import marks
 
 _JSON_SCALARS = {"str", "int", "float", "bool", "none"}
 _NOT_SCHEMAS = {"metadata", "default", "serialization", "function", "config", "python_schema", "expected", "members"}

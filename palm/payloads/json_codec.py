@@ -20,11 +20,11 @@ from typing import Any, get_origin, get_type_hints
 import msgspec
 import msgspec.inspect
 
-from palm.wire import marks
-from palm.wire.json_times import NEEDS_TRUNCATION, truncate_times
-from palm.wire.numpy_payloads import holds_array
-from palm.wire.pydantic_payloads import is_model, model_encoder, wants_pydantic
-from palm.wire.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
+from palm.payloads import marks
+from palm.payloads.json_times import NEEDS_TRUNCATION, truncate_times
+from palm.payloads.numpy_codec import holds_array
+from palm.payloads.pydantic.codec import is_model, model_encoder, wants_pydantic
+from palm.payloads.values import BadPayload, Role, ValueCodec, check_finite, exact_time, nested_hints, time_class
 
 _SCALARS = frozenset((bool, int, float, str, type(None)))
 _SETS = frozenset((set, frozenset, Set))

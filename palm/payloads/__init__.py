@@ -1,0 +1,1 @@
+"""Encoding and decoding of users' values: JSON, protobuf, pydantic, numpy and tables."""

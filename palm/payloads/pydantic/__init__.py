@@ -1,0 +1,1 @@
+"""Payloads of pydantic models, and of values with pydantic constraints."""
