@@ -64,7 +64,7 @@ def pytest_addoption(parser: pytest.Parser, pluginmanager: pytest.PytestPluginMa
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup() -> None:
     """Make coverage.py follow the greenlets in which user code runs, as its setting `concurrency = greenlet` does."""
-    if "coverage" in sys.modules and "palm.sim.user_code.stacks" in sys.modules:
+    if "coverage" in sys.modules and "palm.sim.user_code.concurrency.stacks" in sys.modules:
         collector: Any = getattr(sys.modules["coverage"].Coverage.current(), "_collector", None)
         for holder in [collector, *getattr(collector, "tracers", ())]:
             if getattr(holder, "concur_id_func", True) is None:

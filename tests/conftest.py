@@ -102,7 +102,7 @@ def visible_module(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def freeze_heap() -> None:
     """Keep the objects that exist now out of later garbage collections, and out of the heap searches of `explore`."""
-    if thread_locals := sys.modules.get("palm.sim.user_code.thread_locals"):
+    if thread_locals := sys.modules.get("palm.sim.user_code.concurrency.thread_locals"):
         thread_locals.separate_thread_locals()  # its later searches will not find these objects
     gc.freeze()
 

@@ -18,9 +18,9 @@ import pytest
 ROOT = Path(__file__).parents[1]
 MAC = ROOT / "tests/support/mac"
 QUICK = (
-    "tests/sim/test_eventloop.py",
-    "tests/sim/test_locks.py",
-    "tests/sim/test_sandbox.py",
+    "tests/sim/user_code/test_eventloop.py",
+    "tests/sim/user_code/test_locks.py",
+    "tests/sim/user_code/test_sandbox.py",
     "tests/runtime/test_type_aliases.py",
     "tests/net/test_parent_death.py",
     "tests/conformance/test_storage_real.py",

@@ -1,8 +1,8 @@
 """The interface to a child process that runs some of a server instance's functions.
 
 The child has its own server object and runs one call at a time, except through `Child.start_call`.
-`palm.net.children.process` implements this interface with real processes, and `palm.sim.user_code.children` with
-simulated ones. All calls, in both directions, are made on the parent's event loop thread.
+`palm.net.children.process` implements this interface with real processes, and `palm.sim.user_code.processes.children`
+with simulated ones. All calls, in both directions, are made on the parent's event loop thread.
 """
 
 from __future__ import annotations

@@ -12,8 +12,8 @@ from palm.scenario.jobs import Messages
 from palm.scenario.sources import CodeRef
 from palm.sim.draws import DrawKey
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.import_time import ImportTimeEnvironment
 from palm.sim.user_code.server_files import load_function
+from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 
 

@@ -36,11 +36,11 @@ from palm.sim.registry.observed import ObservedEtcd
 from palm.sim.registry.server import PASSWORD, USER, RegistryServer
 from palm.sim.storage import Disk, SimStorage
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.children import SimChild
+from palm.sim.user_code.concurrency.unwinding import disable_finalizers
 from palm.sim.user_code.environment import Environment
 from palm.sim.user_code.executor import UserEnvironment
-from palm.sim.user_code.import_time import ImportTimeEnvironment
-from palm.sim.user_code.unwinding import disable_finalizers
+from palm.sim.user_code.processes.children import SimChild
+from palm.sim.user_code.system.import_time import ImportTimeEnvironment
 from palm.sim.user_code.user_files import describe_error
 from palm.sim.world import World
 from palm.wire.record import instances_prefix

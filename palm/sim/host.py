@@ -25,13 +25,13 @@ from palm.sim.processor import Processor
 from palm.sim.registry.client import SimRegistry
 from palm.sim.transport import SimTransport, TransportSettings
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.concurrency.eventloop import SimEventLoop, event_loop
+from palm.sim.user_code.concurrency.stacks import Stacks
 from palm.sim.user_code.effects import Observer
-from palm.sim.user_code.eventloop import SimEventLoop, event_loop
 from palm.sim.user_code.executor import SimExecutor, UserEnvironment
 from palm.sim.user_code.executor import Slowdown as Slowdown
-from palm.sim.user_code.import_time import EPOCH_NS
-from palm.sim.user_code.process_state import ProcessState
-from palm.sim.user_code.stacks import Stacks
+from palm.sim.user_code.processes.process_state import ProcessState
+from palm.sim.user_code.system.import_time import EPOCH_NS
 
 _MILLION = 1_000_000
 

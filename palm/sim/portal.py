@@ -16,9 +16,9 @@ from palm.runtime.client.engine import ClientEngine
 from palm.runtime.client.world import Feed, Offer, Value
 from palm.sim.host import Host
 from palm.sim.recorder import ClientInstrument, Recorder
+from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.executor import UserEnvironment
-from palm.sim.user_code.threads import thread_identity
 from palm.sim.world import World
 
 CLOSE_S = 5.0

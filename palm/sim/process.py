@@ -9,8 +9,8 @@ from typing import Any, Protocol
 from palm.ports.host import Task, Timer
 from palm.sim.kernel import Kernel
 from palm.sim.processor import Processor
-from palm.sim.user_code.process_state import ProcessState
-from palm.sim.user_code.stacks import Stacks
+from palm.sim.user_code.concurrency.stacks import Stacks
+from palm.sim.user_code.processes.process_state import ProcessState
 
 
 class Process(Protocol):

@@ -21,8 +21,8 @@ from palm.sim.processor import FREE, Costs, Cpu
 from palm.sim.registry.client import RegistrySettings, SimRegistry
 from palm.sim.registry.server import REGISTRY_MACHINE, RegistryServer
 from palm.sim.transport import TransportSettings
+from palm.sim.user_code.concurrency.stacks import Stacks
 from palm.sim.user_code.effects import Observer
-from palm.sim.user_code.stacks import Stacks
 
 
 class World:

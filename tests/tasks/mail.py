@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 import palm
-from palm.sim.user_code.import_time import EPOCH_NS
+from palm.sim.user_code.system.import_time import EPOCH_NS
 
 
 class Run(NamedTuple):

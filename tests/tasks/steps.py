@@ -8,7 +8,7 @@ from functools import partial
 from typing import Iterator, NamedTuple
 
 import palm
-from palm.sim.user_code.import_time import EPOCH_NS
+from palm.sim.user_code.system.import_time import EPOCH_NS
 
 
 class Span(NamedTuple):

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 import palm
-from palm.sim.user_code.import_time import EPOCH_NS
+from palm.sim.user_code.system.import_time import EPOCH_NS
 from palm.tasks.table import TaskTable
 from palm.testing import Simulation, simulate
 from palm.wire.client_record import RouteCounts

@@ -19,8 +19,8 @@ from palm.sim.portal import SimWorld
 from palm.sim.services.service import find_service
 from palm.sim.services.services import Services
 from palm.sim.user_code.effects import REQUEST_KINDS, Delay, Effect, Fault, LoseReply, Phase, Refuse
-from palm.sim.user_code.patches import set_environment_variables
-from palm.sim.user_code.run_folder import create_run_folder
+from palm.sim.user_code.filesystem.run_folder import create_run_folder
+from palm.sim.user_code.patching.patches import set_environment_variables
 from palm.sim.user_code.server_files import load_function
 from palm.sim.world import World
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from palm.sim.services.service import Directory
-from palm.sim.user_code.refusals import DATABASE, NO_NETWORK, POSTGRES
+from palm.sim.user_code.unsupported.refusals import DATABASE, NO_NETWORK, POSTGRES
 from palm.sim.user_code.user_files import calling_packages
 
 _KINDS_BY_CLIENT = {

@@ -13,7 +13,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from palm.errors import BadRequest
 from palm.sim.kernel import Kernel
-from palm.sim.user_code.patches import set_environment_variables
+from palm.sim.user_code.patching.patches import set_environment_variables
 
 LOOPBACK = "127.0.0.1"
 DEFAULT_PORTS = {"http": 80, "https": 443, "redis": 6379, "rediss": 6379, "postgresql": 5432, "smtp": 25}

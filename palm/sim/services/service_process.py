@@ -10,9 +10,9 @@ from contextlib import contextmanager
 
 from palm.sim.host import Host
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.environment import outside_user_code
 from palm.sim.user_code.executor import UserEnvironment
-from palm.sim.user_code.threads import thread_identity
 
 
 class _ServiceEnvironment(UserEnvironment):

@@ -27,9 +27,9 @@ from palm.sim.services.service import LOOPBACK, Directory, directory_of
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
 from palm.sim.user_code.origin import is_importing
-from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.refusals import SOCKET
-from palm.sim.user_code.refused_calls import refusal
+from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.unsupported.refusals import SOCKET
+from palm.sim.user_code.unsupported.refused_calls import refusal
 
 real_poll = select.poll
 _numbers = count(1 << 24)  # far above any real descriptor

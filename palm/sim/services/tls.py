@@ -10,7 +10,7 @@ from palm.sim.services.sockets import SimSocket
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
 from palm.sim.user_code.origin import is_importing
-from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.patching.patches import Patches
 
 
 def install(patches: Patches) -> None:

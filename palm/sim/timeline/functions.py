@@ -20,7 +20,7 @@ from palm.sim.timeline.model import AWAIT, RETURN, START, Execution, Timeline, s
 from palm.sim.timing import task_start_delay
 from palm.sim.user_code import effects
 from palm.sim.user_code.origin import SourceLine, current_message
-from palm.sim.user_code.real_io import RealIO
+from palm.sim.user_code.unsupported.real_io import RealIO
 from palm.sim.user_code.user_files import is_user_file
 
 MAX_SHOWN_RESULTS = 10

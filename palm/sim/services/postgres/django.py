@@ -12,7 +12,7 @@ from typing import Any
 from palm.sim.services.postgres.server import NAME, PostgresServer
 from palm.sim.services.service import LOOPBACK
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.patches import Patches
+from palm.sim.user_code.patching.patches import Patches
 
 
 def redirect_django(server: PostgresServer, patches: Patches) -> None:

@@ -18,9 +18,9 @@ from palm.sim.services.postgres.bridge import Bridge, Bridges, poll_descriptor
 from palm.sim.services.service import Service
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import current_environment
-from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.refusals import POSTGRES, lifted
-from palm.sim.user_code.refused_calls import refusal
+from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.unsupported.refusals import POSTGRES, lifted
+from palm.sim.user_code.unsupported.refused_calls import refusal
 
 MAX_TEST_WAIT_S = 600.0
 """How long a statement of the test itself may wait, in simulated time. Nothing else would end such a wait."""

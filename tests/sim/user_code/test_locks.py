@@ -15,7 +15,7 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
 from palm.sim.world import World
 from palm.testing import simulate
-from tests.sim.test_sandbox import raised, run_simulated
+from tests.sim.user_code.test_sandbox import raised, run_simulated
 
 S = NANOSECONDS
 LOCK, REENTRANT_LOCK = threading.Lock(), threading.RLock()

@@ -16,7 +16,7 @@ from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code.environment import Environment, current_environment
-from palm.sim.user_code.patches import Patches, set_environment_variables
+from palm.sim.user_code.patching.patches import Patches, set_environment_variables
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
 _real_gmtime, _real_strftime = time.gmtime, time.strftime

@@ -22,14 +22,14 @@ from palm.sim.kernel import NANOSECONDS
 from palm.sim.services import sockets
 from palm.sim.services.transport import open_transport
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.concurrency.orphans import OwnedByProcess, silence_finalizers
+from palm.sim.user_code.concurrency.stacks import greenlet
+from palm.sim.user_code.concurrency.threads import thread_identity
 from palm.sim.user_code.effects import Process
 from palm.sim.user_code.environment import Environment
 from palm.sim.user_code.origin import INHERITED, current_origin
-from palm.sim.user_code.orphans import OwnedByProcess, silence_finalizers
-from palm.sim.user_code.refusals import NO_NETWORK
-from palm.sim.user_code.refused_calls import refusal
-from palm.sim.user_code.stacks import greenlet
-from palm.sim.user_code.threads import thread_identity
+from palm.sim.user_code.unsupported.refusals import NO_NETWORK
+from palm.sim.user_code.unsupported.refused_calls import refusal
 
 Ts = TypeVarTuple("Ts")
 

@@ -23,10 +23,10 @@ from typing import Any, NamedTuple
 from palm.ports.transport import DIALED_PORTS
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, outside_user_code
-from palm.sim.user_code.file_versions import FileVersions
+from palm.sim.user_code.filesystem.file_versions import FileVersions
 from palm.sim.user_code.origin import is_importing
-from palm.sim.user_code.references import instances_of
-from palm.sim.user_code.refusals import KAFKA_CLIENT
+from palm.sim.user_code.patching.references import instances_of
+from palm.sim.user_code.unsupported.refusals import KAFKA_CLIENT
 from palm.sim.user_code.user_files import is_palm_file, is_user_file
 
 MAX_PROFILE_EVENTS = 50_000

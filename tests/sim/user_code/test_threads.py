@@ -19,7 +19,7 @@ import pytest
 from palm import RegisteredServer
 from palm.sim.user_code import sandbox
 from palm.testing import simulate
-from tests.sim.test_sandbox import run_simulated
+from tests.sim.user_code.test_sandbox import run_simulated
 
 POOL = ThreadPoolExecutor(2)
 LOCAL = threading.local()

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any
 
 from palm.sim.user_code.environment import Environment, outside_user_code
-from palm.sim.user_code.patches import Patches, in_user_code
+from palm.sim.user_code.patching.patches import Patches, in_user_code
 
 _LOOPBACK = "127.0.0.1"
 

@@ -14,11 +14,11 @@ from operator import is_
 from types import BuiltinMethodType, MethodType, MethodWrapperType
 from typing import Any, NoReturn
 
+from palm.sim.user_code.concurrency.locks import SIMULATED, Lock, RLock
 from palm.sim.user_code.environment import current_environment, outside_user_code
-from palm.sim.user_code.locks import SIMULATED, Lock, RLock
-from palm.sim.user_code.mutable_parts import Contents, library_globals
-from palm.sim.user_code.refusals import KAFKA_CLIENT
-from palm.sim.user_code.refused_calls import refusal
+from palm.sim.user_code.processes.mutable_parts import Contents, library_globals
+from palm.sim.user_code.unsupported.refusals import KAFKA_CLIENT
+from palm.sim.user_code.unsupported.refused_calls import refusal
 
 MAX_ARRAY_BYTES = 1 << 20
 """The size above which a NumPy array stays shared. Such arrays are usually read-only data, such as weights."""

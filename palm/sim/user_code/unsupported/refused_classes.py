@@ -6,7 +6,7 @@ from abc import ABCMeta
 from functools import cache
 from typing import Any
 
-from palm.sim.user_code.system_calls import refuse
+from palm.sim.user_code.system.system_calls import refuse
 
 
 @cache  # creating the classes would take a tenth of each installation of the sandbox

@@ -17,12 +17,12 @@ from pathlib import Path
 from types import BuiltinMethodType, ModuleType
 from weakref import WeakKeyDictionary
 
-from palm.sim.user_code import clocks
-from palm.sim.user_code.locks import SIMULATED
-from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.real_io import watch_open_sqlite
-from palm.sim.user_code.references import ModuleScan, Reference, references_in
-from palm.sim.user_code.thread_locals import separate_thread_locals
+from palm.sim.user_code.concurrency.locks import SIMULATED
+from palm.sim.user_code.concurrency.thread_locals import separate_thread_locals
+from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.patching.references import ModuleScan, Reference, references_in
+from palm.sim.user_code.system import clocks
+from palm.sim.user_code.unsupported.real_io import watch_open_sqlite
 from palm.sim.user_code.user_files import TOOLS, is_library
 
 _LIBRARY_NAMES = frozenset({"time", "random", "uuid", "posix", "_queue", "_thread", "threading", "_sqlite3", None})

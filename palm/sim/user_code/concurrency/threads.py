@@ -16,14 +16,14 @@ from functools import partial
 from importlib import import_module
 from typing import Any
 
+from palm.sim.user_code.concurrency.locks import Lock, RLock, allocate, lock_factory
+from palm.sim.user_code.concurrency.orphans import OwnedByProcess
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment, outside_user_code
-from palm.sim.user_code.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
-from palm.sim.user_code.orphans import OwnedByProcess
-from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.refusals import WAIT
-from palm.sim.user_code.refused_calls import refusal
+from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.unsupported.refusals import WAIT
+from palm.sim.user_code.unsupported.refused_calls import refusal
 
 _STATE = "_palm_simulated"
 _SERIAL = "_palm_serial"

@@ -17,9 +17,17 @@ from random import Random
 from types import ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.forking import Copies, engine_class, is_cache, replace_pool
-from palm.sim.user_code.mutable_parts import Contents, Part, is_opaque, is_same, library_globals, namespace, parts_of
-from palm.sim.user_code.unwinding import user_code_allowed
+from palm.sim.user_code.concurrency.unwinding import user_code_allowed
+from palm.sim.user_code.processes.forking import Copies, engine_class, is_cache, replace_pool
+from palm.sim.user_code.processes.mutable_parts import (
+    Contents,
+    Part,
+    is_opaque,
+    is_same,
+    library_globals,
+    namespace,
+    parts_of,
+)
 from palm.sim.user_code.user_files import has_users_class, package_of
 
 MAX_LIBRARY_PARTS = 2_000

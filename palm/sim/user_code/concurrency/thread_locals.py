@@ -13,7 +13,7 @@ from typing import Any
 from weakref import WeakValueDictionary
 
 from palm.sim.user_code.effects import current_process
-from palm.sim.user_code.references import attributes_of, instances_of
+from palm.sim.user_code.patching.references import attributes_of, instances_of
 from palm.sim.user_code.user_files import TOOLS, package_of
 
 _NativeLocal = threading.local

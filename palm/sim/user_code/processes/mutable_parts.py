@@ -13,7 +13,7 @@ from operator import is_
 from types import CellType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
-from palm.sim.user_code.references import ModuleScan
+from palm.sim.user_code.patching.references import ModuleScan
 from palm.sim.user_code.user_files import TOOLS, is_user_file, package_of
 
 Contents = tuple[Any, ...]

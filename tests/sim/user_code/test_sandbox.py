@@ -43,7 +43,7 @@ from palm.sim.world import World
 from palm.testing import simulate
 
 S = NANOSECONDS
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 def run_simulated(body: Callable[[], Any], seed: int = 7, name: str = "one") -> Any:

@@ -15,8 +15,8 @@ from typing import NoReturn, Protocol, cast
 
 from greenlet import GreenletExit, getcurrent, greenlet
 
+from palm.sim.user_code.concurrency.unwinding import signals_deferred, skip_frames, user_code_skipped
 from palm.sim.user_code.environment import outside_user_code
-from palm.sim.user_code.unwinding import signals_deferred, skip_frames, user_code_skipped
 
 MAX_IDLE_STACKS = 64
 """The maximum number of idle greenlets kept for reuse. Reusing a greenlet saves 10 microseconds, and each idle greenlet

@@ -23,13 +23,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, NamedTuple
 
-from palm.sim.user_code import effects, file_backups
+from palm.sim.user_code import effects
+from palm.sim.user_code.concurrency.locks import RLock
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import Environment, current_environment, outside_user_code
-from palm.sim.user_code.locks import RLock
-from palm.sim.user_code.patches import Patches, in_user_code
-from palm.sim.user_code.real_io import RealIO
-from palm.sim.user_code.run_folder import name_in_run_folder
+from palm.sim.user_code.filesystem import file_backups
+from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
+from palm.sim.user_code.patching.patches import Patches, in_user_code
+from palm.sim.user_code.unsupported.real_io import RealIO
 
 LOCK_POLL_INTERVAL_NS = 5_000_000
 MAX_RETIRED_DESCRIPTORS = 128

@@ -17,9 +17,9 @@ from typing import Any
 from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import Environment, current_environment
 from palm.sim.user_code.origin import is_importing
-from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.refusals import OTHER_PROCESS, lifted
-from palm.sim.user_code.refused_calls import refusal
+from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.unsupported.refusals import OTHER_PROCESS, lifted
+from palm.sim.user_code.unsupported.refused_calls import refusal
 
 _RANDOM = (
     "betavariate", "binomialvariate", "choice", "choices", "expovariate", "gammavariate", "gauss", "getrandbits",

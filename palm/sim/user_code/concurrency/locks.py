@@ -13,8 +13,8 @@ from math import ceil
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
+from palm.sim.user_code.concurrency.stacks import getcurrent
 from palm.sim.user_code.environment import current_environment
-from palm.sim.user_code.stacks import getcurrent
 
 allocate = threading.Lock
 """The real `threading.Lock` constructor, which creates a real lock even while the sandbox is installed."""

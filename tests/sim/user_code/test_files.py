@@ -21,7 +21,7 @@ from sqlalchemy.ext.asyncio import create_async_engine
 from palm import RegisteredServer, function
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.file_backups import files_restored
+from palm.sim.user_code.filesystem.file_backups import files_restored
 from palm.sim.world import World
 from palm.testing import Simulation
 from tests.sim.observing import observe

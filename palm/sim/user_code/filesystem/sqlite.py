@@ -19,13 +19,14 @@ from typing import Any, Literal, Self, TypeVar
 from urllib.parse import unquote, urlsplit
 
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code import effects, file_backups
+from palm.sim.user_code import effects
 from palm.sim.user_code.effects import Process, current_process
 from palm.sim.user_code.environment import current_environment
-from palm.sim.user_code.files import prepare_change
-from palm.sim.user_code.patches import Patches
-from palm.sim.user_code.real_io import RealIO, watch_sqlite
-from palm.sim.user_code.run_folder import name_in_run_folder
+from palm.sim.user_code.filesystem import file_backups
+from palm.sim.user_code.filesystem.files import prepare_change
+from palm.sim.user_code.filesystem.run_folder import name_in_run_folder
+from palm.sim.user_code.patching.patches import Patches
+from palm.sim.user_code.unsupported.real_io import RealIO, watch_sqlite
 from palm.sim.user_code.user_files import is_palm_file
 
 T = TypeVar("T")

@@ -1,0 +1,1 @@
+"""Installs the sandbox's replacements in modules, whenever they were imported."""

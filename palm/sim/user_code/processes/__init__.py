@@ -1,0 +1,1 @@
+"""The state of each simulated process, and its child processes."""

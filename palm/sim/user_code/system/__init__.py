@@ -1,0 +1,1 @@
+"""Simulated clocks, random numbers, and the identity of the machine."""

@@ -1,0 +1,1 @@
+"""Refuses or reports the calls that the simulator cannot simulate."""
