@@ -25,6 +25,7 @@ from hypothesis import Phase, settings
 
 from palm.sim.kernel import GC_THRESHOLDS
 from palm.sim.user_code import sandbox
+from tests.support import tools
 from tests.support.forked import fork_servers
 from tests.support.services import (  # noqa: F401  # fixtures
     kafka_servers,
@@ -39,6 +40,10 @@ from tests.support.workers import run_in_workers
 settings.register_profile("palm", deadline=None, derandomize=True)
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
 settings.load_profile("palm")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.pluginmanager.register(tools)
 
 
 def pytest_sessionstart() -> None:

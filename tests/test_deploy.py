@@ -3,19 +3,17 @@
 from __future__ import annotations
 
 import configparser
-import os
-import shutil
 import subprocess
 import sys
 import time
 from pathlib import Path
 from typing import Any
 
-import pytest
 import yaml
 
 from palm.wire import etcd as wire
 from tests.support.etcd import call, etcd
+from tests.support.tools import require
 
 DEPLOY = Path(__file__).resolve().parents[1] / "deploy"
 
@@ -79,9 +77,8 @@ def test_the_systemd_unit_runs_unprivileged_and_survives_the_loss_of_a_worker() 
     assert unit["Install"]["WantedBy"] == "multi-user.target"
 
 
-@pytest.mark.skipif(not shutil.which("systemd-analyze") and not os.environ.get("CI"), reason="systemd is not installed")
 def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit = tmp_path / "palm.service"
     unit.write_text((DEPLOY / "palm.service").read_text().replace("/srv/app/bin/palm", sys.executable))
-    done = subprocess.run(["systemd-analyze", "verify", "--man=no", unit], capture_output=True, text=True)
+    done = subprocess.run([require("systemd"), "verify", "--man=no", unit], capture_output=True, text=True)
     assert done.returncode == 0 and "palm.service" not in done.stderr, done.stderr

@@ -6,7 +6,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tomllib
@@ -14,6 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.support.tools import find_program
 
 ROOT = Path(__file__).parents[1]
 MAC = ROOT / "tests/support/mac"
@@ -57,8 +58,8 @@ def versions() -> list[str]:
 def interpreters(version: str) -> Iterator[str]:
     """Yield working interpreters from the PATH and from pyenv's folders, since its shims fail for inactive versions."""
     pyenv = Path(os.environ.get("PYENV_ROOT") or Path.home() / ".pyenv")
-    for python in (shutil.which(f"python{version}"), *pyenv.glob(f"versions/{version}.*/bin/python")):
-        if python is not None and subprocess.run([python, "-c", "import venv"], capture_output=True).returncode == 0:
+    for python in (find_program(f"python{version}"), *pyenv.glob(f"versions/{version}.*/bin/python")):
+        if python and subprocess.run([python, "-c", "import venv"], capture_output=True).returncode == 0:
             yield str(python)
 
 

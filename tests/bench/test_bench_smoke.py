@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -12,6 +13,7 @@ import pytest
 from bench import table
 from bench.__main__ import NAMES, main
 from tests.support import forked
+from tests.support.tools import MACHINE_PATH
 
 QUICK = ("echo", "csv_job", "sim")
 
@@ -29,7 +31,8 @@ def test_quick_benchmark_gives_the_figures_of_its_rows(name: str, monkeypatch, c
 @pytest.mark.parametrize("name", NAMES)
 def test_benchmark_gives_the_figures_of_its_rows(name: str) -> None:
     command = [sys.executable, "-m", "bench", name, "--smoke", "--json"]
-    ended = subprocess.run(command, cwd=table.ROOT, capture_output=True, text=True, timeout=280)
+    env = {**os.environ, "PATH": MACHINE_PATH}  # each benchmark looks for its own peers
+    ended = subprocess.run(command, cwd=table.ROOT, env=env, capture_output=True, text=True, timeout=280)
     assert ended.returncode == 0, ended.stderr
     assert_has_its_figures(name, ended.stdout)
 

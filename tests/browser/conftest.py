@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
@@ -11,8 +9,7 @@ from typing import Any
 import pytest
 from playwright.sync_api import Browser, Page, sync_playwright
 
-NAMES = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
-"""The first of these renders the same pages without browser windows, for a third of the CPU time."""
+from tests.support.tools import require
 
 OPTIONS = ["--no-sandbox", "--no-zygote", "--disable-gpu", "--disable-software-rasterizer", "--in-process-gpu"]
 """The sandbox does not work as root, and the pages are our own. The other options save helper processes."""
@@ -20,14 +17,11 @@ OPTIONS = ["--no-sandbox", "--no-zygote", "--disable-gpu", "--disable-software-r
 
 @pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
-    """Launch the installed Chromium. Skips only if there is none and this is not CI.
+    """Launch the installed Chromium.
 
     The fixture ends with this folder's tests, because Playwright runs an event loop on the test thread meanwhile.
     """
-    program = next(filter(None, map(shutil.which, NAMES)), None)
-    if program is None and os.environ.get("CI") != "true":
-        pytest.skip("no Chromium is installed here; `apt-get install chromium-headless-shell`, or `bash .ci/run`")
-    assert program is not None, "no Chromium is installed (apt-get install chromium-headless-shell)"
+    program = require("chromium")
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=program, args=OPTIONS)
         yield browser

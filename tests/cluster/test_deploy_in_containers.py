@@ -21,6 +21,7 @@ from testcontainers.core.network import Network
 
 from tests.support.cluster import wait_until
 from tests.support.containers import etcd_image, free_port
+from tests.support.tools import require
 
 pytestmark = pytest.mark.containers
 
@@ -46,10 +47,7 @@ def shout(url: str, token: str) -> bytes:
 
 def test_compose_file_starts_a_working_cluster(image: str, tmp_path: Path) -> None:
     """The server answers through the gateway, health checks pass, and everything drains when stopped."""
-    program = shutil.which("docker-compose")
-    if program is None and os.environ.get("CI") != "true":
-        pytest.skip("docker-compose is not installed here")
-    assert program is not None
+    program = require("docker-compose")
     shutil.copytree(DEPLOY, tmp_path / "deploy")
     shutil.copytree(ROOT / "examples/single", tmp_path / "examples/single")
     (tmp_path / "deploy/token").write_text("secret")

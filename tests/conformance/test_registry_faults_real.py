@@ -19,7 +19,7 @@ from tests.conformance.ports.registry_members import (
 )
 from tests.conformance.ports.registry_users import USER_CHECKS, UserCheck
 from tests.support.aio import in_loop
-from tests.support.etcd import ROOT_PASSWORD, Cluster, call, etcd, etcd_with_auth
+from tests.support.etcd import OLDEST, ROOT_PASSWORD, Cluster, call, etcd, etcd_with_auth
 from tests.support.planted import planted
 
 pytestmark = pytest.mark.conformance
@@ -115,7 +115,7 @@ class RealUsers(RealClock):
 @pytest.fixture(scope="module")
 def three() -> Iterator[Cluster]:
     """Three members of the older etcd version, which has more of the bugs that a client must tolerate."""
-    with etcd("debian", members=3) as cluster:
+    with etcd(OLDEST, members=3) as cluster:
         yield cluster
 
 

@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import grpc
 import psutil
@@ -24,7 +23,8 @@ from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.wire import etcd as wire
 from tests.support import forked
 from tests.support.aio import in_loop
-from tests.support.etcd import Flavour, binary, call, free_ports, wheel_program
+from tests.support.etcd import Flavour, call, free_ports, wheel_program
+from tests.support.tools import require
 
 PALM = (sys.executable, "-c", "import sys; from palm.cli.main import main; sys.exit(main())")
 TIMEOUT_S = 20
@@ -60,7 +60,7 @@ def endpoint() -> Iterator[str]:
 def etcdctl(request: pytest.FixtureRequest, endpoint: str) -> list[str]:
     """The `etcdctl` command line of each etcd version, pointing at an empty registry."""
     flavour: Flavour = request.param
-    program = wheel_program("etcdctl") if flavour == "wheel" else str(Path(binary("debian")).with_name("etcdctl"))
+    program = wheel_program("etcdctl") if flavour == "wheel" else require("etcdctl")
     call(endpoint, wire.DELETE_RANGE, wire.DeleteRangeRequest(key=b"\0", range_end=b"\0"))
     return [program, f"--endpoints={endpoint}"]
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -11,9 +9,8 @@ from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
-import pytest
-
 from tests.support.cluster import Running
+from tests.support.tools import require
 
 SHIPPED = Path(__file__).parents[2] / "deploy/nginx/palm.conf"
 
@@ -47,11 +44,8 @@ def shipped_server(port: int, gateway_urls: list[str], cert: str, key: str, log:
 
 @contextmanager
 def nginx(folder: Path, *servers: str) -> Iterator[Running]:
-    """Run nginx as a single process with these blocks in its `http` section. Skips without nginx, except in CI."""
-    program = shutil.which("nginx", path=f"{os.environ['PATH']}:/usr/sbin")
-    if program is None and not os.environ.get("CI"):
-        pytest.skip("nginx is not installed (apt-get install nginx-light)")
-    assert program is not None, "nginx is not installed"
+    """Run nginx as a single process with these blocks in its `http` section."""
+    program = require("nginx")
     kinds = ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
     temp_paths = "".join(f"{kind}_temp_path {folder / kind};" for kind in kinds)
     blocks = "\n".join(servers)

@@ -21,6 +21,7 @@ from tests.gateway.test_stream import WebSocketClient
 from tests.support.aio import in_loop
 from tests.support.cluster import wait_until
 from tests.support.etcd import make_certificates
+from tests.support.tools import require
 
 DIRECTIVES = {
     "default": "",
@@ -40,8 +41,8 @@ class Proxies(NamedTuple):
         return ClientSession(connector=connector, timeout=ClientTimeout(total=60))
 
     def curl(self, kind: str, path: str, body: bytes, *options: str) -> subprocess.CompletedProcess[bytes]:
-        command = ["curl", "-sf", "--noproxy", "*", "-m", "60", "--cacert", self.ca, *options, self.urls[kind] + path]
-        return subprocess.run(command, input=body, capture_output=True)
+        command = [require("curl"), "-sf", "--noproxy", "*", "-m", "60", "--cacert", self.ca, *options]
+        return subprocess.run([*command, self.urls[kind] + path], input=body, capture_output=True)
 
 
 @pytest.fixture(scope="module")

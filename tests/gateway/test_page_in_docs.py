@@ -8,6 +8,7 @@ from pathlib import Path
 
 from tests.gateway.conftest import gateway
 from tests.support.cluster import cluster
+from tests.support.tools import require
 
 PAGE = Path(__file__).parents[2] / "docs/gateway.md"
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```", re.DOTALL | re.MULTILINE)
@@ -17,6 +18,7 @@ def test_curl_commands_print_the_documented_output(tmp_path: Path) -> None:
     """They run against the page's own server. The expected output is the comment on the line, or the comments below
     it.
     """
+    require("curl")
     blocks = _BLOCK.findall(PAGE.read_text())
     server = tmp_path / "server.py"
     server.write_text(next(text for kind, text in blocks if kind == "python"))

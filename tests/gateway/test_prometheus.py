@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 import shutil
 import subprocess
@@ -21,14 +20,15 @@ from palm import Client
 from tests.gateway.conftest import gateway
 from tests.support.cluster import cluster, wait_until
 from tests.support.etcd import free_ports
+from tests.support.tools import require
 
 ROOT = Path(__file__).parents[2]
 FILES = ROOT / "deploy/prometheus"
 
-pytestmark = pytest.mark.skipif(
-    shutil.which("promtool") is None and os.environ.get("CI") != "true",
-    reason="Prometheus is not installed (apt-get install prometheus)",
-)
+
+@pytest.fixture(autouse=True)
+def installed() -> None:
+    require("prometheus")
 
 
 def test_alert_rules_pass_their_unit_tests() -> None:

@@ -7,10 +7,13 @@ import os
 import pytest
 
 from tests.hosts.network import missing
+from tests.support.tools import require
 
 
-@pytest.fixture(scope="session", autouse=True)
+@pytest.fixture(scope="package", autouse=True)
 def require_network_namespaces() -> None:
+    require("iproute2")
+    require("nftables")
     if reason := missing():
         in_ci = os.environ.get("CI") == "true" and os.geteuid() == 0
         (pytest.fail if in_ci else pytest.skip)(reason)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import shutil
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -19,6 +18,7 @@ from typing import IO
 from palm.net.children.fork_server import ForkedProcess
 from tests.support import forked
 from tests.support.cluster import HostNamespace, palm, start_palm
+from tests.support.tools import find_program
 
 PREFIX = "palm-hosts"
 TOOLS = {"ip": "iproute2", "nft": "nftables", "setpriv": "util-linux"}  # each command, and its Debian package
@@ -35,7 +35,7 @@ Process = subprocess.Popen[bytes] | ForkedProcess
 
 def missing() -> str:
     """Return the reason why hosts cannot be created here, or an empty string if they can."""
-    lacking = [package for command, package in TOOLS.items() if shutil.which(command) is None]
+    lacking = [package for command, package in TOOLS.items() if not find_program(command)]
     if lacking:
         return f"hosts need {', '.join(lacking)} (apt-get install {' '.join(lacking)})"
     tried = subprocess.run(["unshare", "--net", "--uts", "true"], capture_output=True, text=True, check=False)

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
-import shutil
 import subprocess
 from fcntl import LOCK_EX, flock
 from pathlib import Path
 
 import pytest
+
+from tests.support.tools import is_expected, require
 
 HERE = Path(__file__).parent
 JAVA = HERE.parents[1] / "java"
@@ -28,11 +28,10 @@ JUNIT = [
 """The JUnit jars, at Debian's paths."""
 
 
-@pytest.fixture(scope="session")
+@pytest.fixture(scope="package")
 def classes(tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the class path. The first process of a test run compiles everything, with warnings as errors."""
-    if shutil.which("javac") is None and not os.environ.get("CI"):
-        pytest.skip("no JDK on this machine (`javac`)")
+    require("java")
     folder = tmp_path_factory.getbasetemp() / "classes"
     with open(f"{folder}.lock", "w") as lock:
         flock(lock, LOCK_EX)
@@ -44,7 +43,7 @@ def classes(tmp_path_factory: pytest.TempPathFactory) -> str:
 def _compile(folder: Path) -> Path:
     sources = [*(JAVA / "src/main/java").rglob("*.java"), *(JAVA / "examples").glob("*.java"), *HERE.glob("*.java")]
     path = ""
-    if os.environ.get("CI") or all(jar.exists() for jar in JUNIT):
+    if is_expected("junit"):
         path = ":".join(map(str, JUNIT))
         sources += [*(JAVA / "junit/src").rglob("*.java"), *(HERE / "junit").glob("*.java")]
     lint = "-Xlint:all,-path"  # one of Debian's jars refers to a missing jar

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import os
-import shutil
 import socket
 import subprocess
 import threading
@@ -30,6 +28,7 @@ from tests.languages.conftest import JAVA_COMMAND
 from tests.support.aio import until
 from tests.support.cluster import LETTERS, Cluster, cluster
 from tests.support.etcd import make_certificates
+from tests.support.tools import require
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -47,8 +46,7 @@ def java(classes: str) -> Iterator[CallerProcess]:
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[CallerProcess]:
-    if shutil.which("node") is None and not os.environ.get("CI"):
-        pytest.skip("no Node on this machine (`node`)")
+    require("node")
     with caller_process(["node", str(HERE / "caller.mjs")]) as process:
         yield process
 

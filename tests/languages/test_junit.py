@@ -2,20 +2,17 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from pathlib import Path
 
-import pytest
-
 from tests.languages.conftest import JAVA_COMMAND, JUNIT
+from tests.support.tools import require
 
 
 def test_failed_test_reports_its_seed_history_and_replay_command(classes: str, tmp_path: Path) -> None:
     """Two other Java tests pass: a seed gives the same history twice, and servers run in their test's process."""
-    if not os.environ.get("CI") and not all(jar.exists() for jar in JUNIT):
-        pytest.skip("no JUnit on this machine (Debian's `junit5`)")
+    require("junit")
     palm = tmp_path / "palm"
     palm.write_text(f'#!/bin/sh\nexec "{sys.executable}" -P -m palm "$@"\n')
     palm.chmod(0o755)

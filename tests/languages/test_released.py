@@ -12,6 +12,7 @@ from palm import Client, HandlerFailed
 from tests.gateway.conftest import gateway
 from tests.languages.conftest import HERE, JAVA_COMMAND
 from tests.support.cluster import cluster
+from tests.support.tools import require
 
 RELEASE = "111f6cd"
 
@@ -23,7 +24,7 @@ def released(classes: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release's files, with its Java library compiled into `library` and its test programs into `programs`."""
     folder = tmp_path_factory.mktemp("released")
     paths = "palm", "java", "javascript", "tests/languages"
-    archive = subprocess.run(["git", "-C", HERE.parents[1], "archive", RELEASE, *paths], capture_output=True)
+    archive = subprocess.run([require("git"), "-C", HERE.parents[1], "archive", RELEASE, *paths], capture_output=True)
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
@@ -41,7 +42,7 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
     java = [*JAVA_COMMAND, "-cp", f"{released}/programs:{classes if 'current' in library else released / 'library'}"]
     server, caller = [*java, "Odd"], [*java, "Caller"]
     if "node" in library:
-        server, caller = (["node", f"{released}/tests/languages/{name}.mjs"] for name in ("odd", "caller"))
+        server, caller = ([require("node"), f"{released}/tests/languages/{name}.mjs"] for name in ("odd", "caller"))
     with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
         for name in ("odd", "other"):
             deployment.serve("--name", name, script=f"exec: {' '.join(server)}")
@@ -56,7 +57,7 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
 @pytest.mark.parametrize("language", ["java", "node"])
 def test_released_instance_runs_current_programs_but_refuses_a_ttl(released: Path, classes: str, language: str) -> None:
     """That release would otherwise ignore the ttl."""
-    command = [*JAVA_COMMAND, "-cp", classes, "Odd"] if language == "java" else ["node", str(HERE / "odd.mjs")]
+    command = [*JAVA_COMMAND, "-cp", classes, "Odd"] if language == "java" else [require("node"), str(HERE / "odd.mjs")]
     with cluster() as deployment, Client(deployment.endpoint, timeout=60) as client:
         deployment.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py")).wait_for(
             "serves at"

@@ -6,7 +6,6 @@ import json
 import logging
 import os
 import select
-import shutil
 import signal
 import sys
 import time
@@ -36,6 +35,7 @@ from tests.languages.conftest import JAVA_COMMAND
 from tests.support import forked
 from tests.support.cluster import Cluster, Running, cluster, is_alive, palm, wait_gone, wait_until
 from tests.support.forking_cluster import children_of, forking_cluster
+from tests.support.tools import require
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -61,8 +61,7 @@ def language(request: pytest.FixtureRequest) -> Language:
         kind = "java.lang.IllegalArgumentException"
         java = f"exec: {' '.join(JAVA_COMMAND)} -cp {classes}"
         return Language(f"{java} Odd", f"{java} Kinds {{}}", HERE / "Odd.java", "java", kind)
-    if shutil.which("node") is None and not os.environ.get("CI"):
-        pytest.skip("no Node on this machine (`node`)")
+    require("node")
     return Language(
         str(HERE / "odd.mjs"), f"exec: node {HERE / 'kinds.mjs'} {{}}", HERE / "odd.mjs", "node", "RangeError"
     )
@@ -332,6 +331,7 @@ def test_frozen_ordered_sink_does_not_roll_the_store_back(language: Language) ->
 
 def test_examples_answer_a_python_client(classes: str, tmp_path: Path) -> None:
     """`palm run` is given a jar, as Maven packages it, and a JavaScript file."""
+    require("node")
     jar = tmp_path / "words.jar"
     with ZipFile(jar, "w") as archive:
         archive.writestr("META-INF/MANIFEST.MF", "Manifest-Version: 1.0\nMain-Class: Words\n")

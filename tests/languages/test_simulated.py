@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
-import shutil
 from pathlib import Path
 
 import psutil
@@ -26,6 +24,7 @@ from palm.wire.worker_messages import FunctionDescription, ServerDescription
 from tests.languages import features
 from tests.languages.conftest import JAVA_COMMAND
 from tests.support.real_runs import COMMAND, cheap_processes
+from tests.support.tools import require
 
 HERE = Path(__file__).parent
 KINDS = ("parts", "fork", "meet", "total")
@@ -38,8 +37,7 @@ def programs(request: pytest.FixtureRequest) -> dict[str, list[str]]:
     if request.param == "java":
         java = [*JAVA_COMMAND, "-cp", request.getfixturevalue("classes")]
         return {"odd": [*java, "Odd"], **{name: [*java, "Kinds", name] for name in SERVERS}}
-    if shutil.which("node") is None and not os.environ.get("CI"):
-        pytest.skip("no Node on this machine (`node`)")
+    require("node")
     return {
         "odd": ["node", str(HERE / "odd.mjs")],
         **{name: ["node", str(HERE / "kinds.mjs"), name] for name in SERVERS},
@@ -145,8 +143,7 @@ def test_program_can_declare_every_option_of_a_python_class(programs: dict[str, 
 @pytest.fixture
 def scenario_file(request: pytest.FixtureRequest, tmp_path: Path) -> Path:
     """The example scenario, or a copy whose function makes concurrent calls and uses the store."""
-    if shutil.which("node") is None and not os.environ.get("CI"):
-        pytest.skip("no Node on this machine (`node`)")
+    require("node")
     example = HERE.parents[1] / "javascript/examples/words.yaml"
     if request.param == "example":
         return example

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import math
-import os
 import random
 import shlex
-import shutil
 import struct
 import subprocess
 from collections.abc import Iterator
@@ -27,6 +25,7 @@ from palm.testing import simulate
 from tests.gateway.conftest import Served, gateway
 from tests.languages.conftest import JAVA_COMMAND
 from tests.support.cluster import cluster
+from tests.support.tools import require
 
 HERE = Path(__file__).parent
 ORDER = {"item": 'a"\\\n\x01ñ😀', "prices": [1.5, -0.25], "stock": {"tar": 2**53 - 1}, "next": None}
@@ -44,8 +43,7 @@ def program(request: pytest.FixtureRequest) -> list[str]:
 
 
 def node_program() -> list[str]:
-    if shutil.which("node") is None and not os.environ.get("CI"):
-        pytest.skip("no Node on this machine (`node`)")
+    require("node")
     return ["node", str(HERE / "typed.mjs")]
 
 

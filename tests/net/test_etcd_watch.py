@@ -20,7 +20,7 @@ from palm.net.etcd.registry import EtcdRegistry, EtcdSettings
 from palm.ports.registry import Put, Revision, Watch, WatchEvent
 from palm.wire import etcd as wire
 from tests.support.aio import in_loop
-from tests.support.etcd import FLAVOURS, Cluster, Flavour, etcd
+from tests.support.etcd import FLAVOURS, OLDEST, Cluster, Flavour, etcd
 from tests.support.proxy import Proxy, proxy_to
 
 PREFIX = "/palm/"
@@ -90,7 +90,7 @@ async def test_rule_02_watch_cut_during_catch_up_delivers_each_event_once(one: C
 @in_loop
 async def test_rule_02_watch_resumes_after_etcd_is_killed() -> None:
     """No event is lost or duplicated across the restart."""
-    with etcd("debian") as cluster:
+    with etcd(OLDEST) as cluster:
         async with opened(cluster.settings(probe_s=PROBE_S)) as registry:
             after = (await registry.get(PREFIX)).revision
             watch = registry.watch(PREFIX, after)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -17,13 +16,14 @@ from palm.process.palm_command import command, environment
 from palm.process.parent import PARENT
 from tests.support.cluster import cluster, wait_until
 from tests.support.etcd import free_ports
+from tests.support.tools import find_program
 
 UNSHARE = ["unshare", *([] if os.geteuid() == 0 else ["--map-root-user"]), "--mount", "--pid", "--fork", "--kill-child"]
 
 
 @pytest.fixture(scope="module", autouse=True)
 def _namespaces() -> None:
-    if not shutil.which("unshare") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
+    if not find_program("unshare") or subprocess.run([*UNSHARE, "true"], capture_output=True).returncode:
         pytest.skip("namespaces cannot be created here (`unshare`)")
 
 

@@ -13,6 +13,7 @@ import pytest
 from palm import Client, StoreRefused
 from palm.core.peers.subset import MIN_SUBSET
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
+from tests.support.tools import require
 
 RELEASES = ["c6dcf6d", "111f6cd"]
 SLOW = Path(__file__).with_name("slow.py")
@@ -23,7 +24,7 @@ ROOT = Path(__file__).parents[2]
 @pytest.fixture
 def released(release: str, tmp_path: Path) -> str:
     """A script that runs that release's `palm` command. Rare garbage collections make it start faster."""
-    archive = subprocess.run(["git", "-C", ROOT, "archive", release, "palm"], capture_output=True, check=False)
+    archive = subprocess.run([require("git"), "-C", ROOT, "archive", release, "palm"], capture_output=True)
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "-x", "-C", tmp_path], input=archive.stdout, check=True)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import json
 import os
-import shutil
 import signal
 import socket
 import subprocess
@@ -33,36 +32,25 @@ os.environ.setdefault("TESTCONTAINERS_RYUK_DISABLED", "true")
 from testcontainers.core.container import DockerContainer
 from testcontainers.core.network import Network
 
+from tests.support.tools import MACHINE_PATH, require
+
 TOOLS = Path(__file__).resolve().parents[2] / "tools"
 CLIENT_PORT = 2379
 # These are below the ephemeral range, so the kernel does not hand out a member's port while the member is down.
 HOST_PORTS = iter(range(21_000 + os.getpid() % 5_000, 32_000))
 
 
-def engine_answers() -> bool:
-    return shutil.which("docker") is not None and _succeeds("docker", "info")
-
-
-def _succeeds(*command: str) -> bool:
-    return subprocess.run(command, capture_output=True, check=False).returncode == 0
-
-
 @contextmanager
 def engine() -> Iterator[None]:
-    """Use the running Docker engine, or start one for the duration of the block.
-
-    Skips the test only if Docker is not installed and this is not CI. Fails if Docker is installed but cannot be
-    started.
-    """
-    if engine_answers():
+    """Use the running Docker engine, or start one for the duration of the block."""
+    if subprocess.run([require("docker"), "info"], capture_output=True).returncode == 0:
         yield
         return
-    if shutil.which("dockerd") is None and os.environ.get("CI") != "true":
-        pytest.skip("no container engine is installed here; `bash .ci/run` installs and starts one")
+    require("dockerd")
     with TemporaryDirectory() as folder:
         pid_file = Path(folder, "dockerd.pid")
         command = ["bash", str(TOOLS / "start_engine.sh"), str(pid_file)]
-        started = subprocess.run(command, capture_output=True, text=True, check=False)
+        started = subprocess.run(command, env={**os.environ, "PATH": MACHINE_PATH}, capture_output=True, text=True)
         try:
             if started.returncode != 0:
                 pytest.fail(f"no container engine answers, and none could be started (see .ci/run): {started.stderr}")

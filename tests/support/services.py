@@ -22,9 +22,9 @@ import psutil
 import pytest
 
 from tests.support.etcd import free_ports
+from tests.support.tools import KAFKA_JARS, find_program, require
 
 START_S = 120.0
-KAFKA_JARS = Path(os.environ.get("PALM_KAFKA_JARS") or Path.home() / ".cache/palm/kafka")
 
 _DATA = "/dev/shm" if os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 4 << 30 else "/tmp"
 """The folder for PostgreSQL's data, of which a run writes up to a gigabyte. Its user may have no access to TMPDIR."""
@@ -44,6 +44,7 @@ kill -$signal $server; wait; rm -rf "$folder"
 @pytest.fixture(scope="session")
 def postgres_server() -> str:
     """The URL of the shared PostgreSQL server, without a database name."""
+    require("postgres")
     return f"postgresql://palm@127.0.0.1:{_shared('postgres', _start_postgres)}"
 
 
@@ -63,8 +64,7 @@ def postgres_url(postgres_server: str) -> str:
 @pytest.fixture
 def pgbouncer_url(postgres_url: str) -> Iterator[str]:
     """The URL of the database `postgres_url` behind a PgBouncer in transaction mode."""
-    found = shutil.which("pgbouncer", path=os.pathsep.join([*os.get_exec_path(), "/usr/sbin"]))
-    program = _installed(found, "PgBouncer is not installed (apt-get install pgbouncer)")
+    program = require("pgbouncer")
     [port], direct = free_ports(1), urlsplit(postgres_url).port
     folder = Path(tempfile.mkdtemp(prefix="palm-pgbouncer-", dir="/tmp"))
     (folder / "users").write_text('"palm" ""\n')
@@ -92,7 +92,7 @@ def replicated_postgres(postgres_server: str) -> Iterator[tuple[int, int]]:
 @pytest.fixture
 def redis_url(tmp_path: Path) -> Iterator[str]:
     """The URL of an empty Redis server that belongs to this test alone."""
-    program = _installed(shutil.which("redis-server"), "Redis is not installed (apt-get install redis-server)")
+    program = require("redis")
     [port] = free_ports(1)
     folder = Path(tempfile.mkdtemp(prefix="palm-redis-"))
     with _running([program, "--bind", "127.0.0.1", "--port", str(port), "--save", ""], folder, "Ready to accept"):
@@ -102,8 +102,8 @@ def redis_url(tmp_path: Path) -> Iterator[str]:
 @pytest.fixture(scope="module")
 def kafka_servers() -> Iterator[str]:
     """The address of a Kafka broker. It stops after the module's tests, because it uses CPU time even while idle."""
-    program = shutil.which("java") if any(KAFKA_JARS.glob("kafka_*.jar")) else None
-    java = [_installed(program, "Kafka is not installed (it needs Java, Maven and `bash tools/fetch_kafka.sh`)")]
+    java = [require("java")]
+    require("kafka")
     java += ["-Xms256m", "-Xmx256m", "-Xmn32m", "-XX:TieredStopAtLevel=1", "-XX:CompileThresholdScaling=10"]
     java += ["-XX:+UseSerialGC", "-XX:-UsePerfData", "-XX:MetaspaceSize=128m"]
     # Nothing is logged, and this spares the loading of 400 classes.
@@ -160,9 +160,7 @@ def _postgres_command(folder: Path, port: int) -> list[str]:
 
 
 def _postgres_program(name: str, folder: Path) -> list[str]:
-    debian = sorted(Path("/usr/lib/postgresql").glob("*/bin"), reverse=True)
-    found = shutil.which(name, path=os.pathsep.join([*map(str, debian), *os.get_exec_path()]))
-    program = _installed(found, "PostgreSQL is not installed (apt-get install postgresql)")
+    program = str(Path(find_program("initdb")).resolve().with_name(name))
     return [*_as_postgres(folder), program]
 
 
@@ -200,13 +198,6 @@ def _shared(name: str, start: Callable[[Path], int]) -> int:
 
 def _shared_folder(name: str) -> Path:
     return Path(_DATA, f"palm-{name}-{_PYTEST.pid}-{_PYTEST.create_time():.0f}")
-
-
-def _installed(program: str | None, missing: str) -> str:
-    if program is None and not os.environ.get("CI"):
-        pytest.skip(missing)
-    assert program is not None, missing
-    return program
 
 
 def _run(command: list[str], folder: Path) -> None:

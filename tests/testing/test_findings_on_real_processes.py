@@ -6,7 +6,6 @@ Each test sends SIGKILL at the point that `explore` names, and then starts anoth
 from __future__ import annotations
 
 import json
-import shutil
 import signal
 import socket
 import sqlite3
@@ -22,6 +21,7 @@ import redis
 
 from palm import Client, HandlerFailed
 from tests.support.cluster import cluster, wait_until
+from tests.support.tools import require
 
 SHOP = Path(__file__).parents[2] / "examples" / "testing" / "shop.py"
 
@@ -33,8 +33,7 @@ versions = pytest.mark.parametrize("prefix", ["", "Fixed"], ids=["buggy", "fixed
 def redis_server(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[tuple[redis.Redis, subprocess.Popen[bytes]]]:
-    if shutil.which("redis-server") is None:
-        pytest.skip("redis-server is not installed")
+    require("redis")
     with socket.create_server(("127.0.0.1", 0)) as free:
         port = free.getsockname()[1]
     options = ["--port", str(port), "--bind", "127.0.0.1", "--save", ""]
