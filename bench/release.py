@@ -13,7 +13,8 @@ from pathlib import Path
 
 from bench.processes import REPOSITORY
 
-COMMIT = "334e9b3d"
+COMMIT = "b3be1ae2"
+"""Release 0.4.0."""
 
 NO_SLOWER = "at least 0.9 of the previous release"
 """The target for a rate. It allows for noise."""

@@ -15,7 +15,8 @@ from palm.core.peers.subset import MIN_SUBSET
 from tests.support.cluster import LETTERS, Running, cluster, wait_until
 from tests.support.tools import require
 
-RELEASES = ["c6dcf6d", "111f6cd"]
+RELEASES = ["c6dcf6d", "111f6cd", "334e9b3d", "b3be1ae2"]
+"""The commits of all releases, from 0.1.0 to 0.4.0."""
 SLOW = Path(__file__).with_name("slow.py")
 STAMP = Path(__file__).with_name("stamp.py")
 ROOT = Path(__file__).parents[2]
@@ -84,7 +85,7 @@ def test_releases_share_slow_jobs_at_every_stage(released: str, kind: str) -> No
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", RELEASES[:2])
 def test_atomic_store_operations_wait_for_the_end_of_an_upgrade(released: str) -> None:
     """The older instance is first the leader, and later a backup that joins a store with counters and expiry times."""
     with cluster() as deployment, Client(deployment.endpoint, timeout=40) as client:
@@ -164,7 +165,9 @@ def test_idle_client_reconnects_to_many_instances_of_an_older_release(released: 
         assert {int(pid) for row in rows for pid in row[1:]} == {instance.pid for instance in instances}
 
 
-@pytest.mark.parametrize("release", [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[:2]), "334e9b3d"])
+@pytest.mark.parametrize(
+    "release", [*(pytest.param(old, marks=pytest.mark.long) for old in RELEASES[:-1]), RELEASES[-1]]
+)
 def test_parts_pass_between_releases_in_both_directions(released: str) -> None:
     """Older releases read the current encoding of paths, and their reduce servers are sent no packed parts."""
     servers = Path(__file__).with_name("fan_out.py")
