@@ -12,6 +12,7 @@ import nox
 
 nox.options.sessions = ["lint", "types", "imports", "tests"]
 nox.options.reuse_existing_virtualenvs = True
+nox.options.default_venv_backend = "uv|virtualenv"
 
 SYSTEM_CASES = "5000"
 SWEEP_SEEDS = "0..199"
@@ -36,7 +37,7 @@ IN_HINTS = ("numpy", "pandas", "pydantic")
 
 def prepare(session: nox.Session) -> None:
     if session.venv_backend != "none":
-        session.install("--editable", ".[dev]")
+        session.install("--requirement", "requirements.lock", "--editable", ".[dev]")
 
 
 @nox.session
@@ -72,9 +73,16 @@ def lowest(session: nox.Session) -> None:
     extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
     pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
     pins += [name.replace(">=", "==") for name in project["optional-dependencies"]["dev"] if name.startswith(IN_HINTS)]
-    session.install("--editable", ".[dev]")
+    prepare(session)
     session.install(*pins)  # a second step, because some development tools declare higher minimums
     session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))
+
+
+@nox.session(reuse_venv=False)
+def newest(session: nox.Session) -> None:
+    """Run the tests with the newest version of every dependency, as a user would get them, instead of the lock file."""
+    session.install("--upgrade", "--editable", ".[dev]")
+    session.run("pytest", *(session.posargs or ("--numprocesses=6", "-m", "not long")))
 
 
 @nox.session

@@ -69,7 +69,7 @@ def environment(python: str, folder: Path) -> str:
     As in tools/test.sh, uv is tried first because it is ten times faster, and pip is the fallback.
     """
     venv_python = str(folder / "bin/python")
-    wanted = ["--quiet", "--editable", f"{ROOT}[testing]", *TOOLS]
+    wanted = ["--quiet", "--constraint", ROOT / "requirements.lock", "--editable", f"{ROOT}[testing]", *TOOLS]
     uv = Path(sys.executable).with_name("uv")
     quick = [
         [uv, "venv", "--quiet", "--python", python, folder],

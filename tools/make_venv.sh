@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Create .venv for demo.sh and test.sh. Arguments are packages to install together with pip, if possible.
+# Create .venv for demo.sh and test.sh. Arguments are passed to the `pip install` that installs pip, if there is one.
 set -euo pipefail
 echo "Installing PALM and its dependencies into .venv; the first run takes about a minute" >&2
 # A Python that was compiled without optimisations, as pyenv does by default, is 25 % slower than the system's.

@@ -4,7 +4,7 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 [ -x .venv/bin/pip ] || {
   python3 -m compileall -q palm tests/support & # on the core that the installation leaves idle
-  bash tools/make_venv.sh uv
+  bash tools/make_venv.sh --constraint requirements.lock uv
 }
 # The tests start hundreds of processes, so let them share compiled bytecode.
 unset PYTHONDONTWRITEBYTECODE
@@ -12,9 +12,10 @@ unset PYTHONDONTWRITEBYTECODE
 export OPENBLAS_NUM_THREADS=1
 # uv is three times as fast as pip but ignores pip's settings, so fall back to pip if uv finds no packages.
 pip=(.venv/bin/pip install --quiet --disable-pip-version-check)
-[ -x .venv/bin/uv ] || "${pip[@]}" uv
-.venv/bin/uv pip install --quiet --python .venv --editable '.[dev]' 2>/dev/null ||
-  "${pip[@]}" --editable '.[dev]'
+[ -x .venv/bin/uv ] || "${pip[@]}" --constraint requirements.lock uv
+locked=(--requirement requirements.lock --editable '.[dev]')
+.venv/bin/uv pip install --quiet --python .venv --build-constraint requirements.lock "${locked[@]}" 2>/dev/null ||
+  "${pip[@]}" "${locked[@]}"
 # By default, run six workers on two cores, since most tests wait for processes, leases and timeouts. Tests marked
 # `long` are left to `nox -s whole`. The two plugins would slow down every test, and none here needs them. Any arguments
 # replace these defaults.
