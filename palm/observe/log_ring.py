@@ -116,10 +116,18 @@ def restore_logging() -> None:
         logging.getLogger(name).disabled = False
 
 
-def log_to_parent(handler: logging.Handler | None) -> None:
-    """Make `handler` the only log handler of this child process. If `handler` is None, log to stderr instead."""
+def store_record(record: logging.LogRecord) -> None:
+    """Add a record to the current buffer, without passing it to any other handler."""
+    _HANDLER.handle(record)
+
+
+def log_to_parent(handler: logging.Handler | None, *, keep_others: bool = False) -> None:
+    """Make `handler` the log handler of this child process. If `handler` is None, log to stderr instead. The other
+    handlers of the root logger are removed, unless `keep_others` is true.
+    """
+    others = [other for other in logging.root.handlers if keep_others and other not in _TO_PARENT]
     _TO_PARENT[:] = [handler] if handler else []
-    logging.root.handlers = [] if handler else [logging.StreamHandler()]
+    logging.root.handlers = others if handler or others else [logging.StreamHandler()]
     restore_logging()
 
 

@@ -132,8 +132,11 @@ def _part_message(part: bytes | None | PartFailed) -> pb.Part:
     return pb.Part(result=part)
 
 
-def encode_native_work(function: str, payloads: Sequence[bytes], native: bytes) -> bytes:
-    return _framed(pb.ToWorker(work=pb.Work(function=function, payload=payloads, native=native)))
+def encode_native_work(function: str, payloads: Sequence[bytes], native: bytes, concurrent_number: int = 0) -> bytes:
+    """Encode calls for a Python worker process. `concurrent_number` is 0 unless the call is concurrent."""
+    return _framed(
+        pb.ToWorker(work=pb.Work(function=function, payload=payloads, native=native, number=concurrent_number))
+    )
 
 
 def encode_end() -> bytes:
@@ -333,6 +336,12 @@ def encode_message(message: ServerDescription | WorkerReady | OutcomesReady | St
             return _framed(pb.FromWorker(native=data))
 
 
+def encode_finished(work: int, outcomes: Sequence[bytes | None | Native], took_ns: int) -> bytes:
+    """Encode the end of a concurrent call."""
+    ended = encode_outcomes(outcomes)[PREFIX_BYTES:]
+    return _framed(pb.FromWorker(finished=pb.Finished(work=work, ended=ended, took_ns=took_ns)))
+
+
 def encode_outcomes(outcomes: Sequence[bytes | None | Native]) -> bytes:
     """Encode the outcomes of one call, which may cover several messages."""
     [*_, last] = outcomes
@@ -358,20 +367,20 @@ def _result_prefix(size: int) -> bytes:
     return (len(field) + size + len(_RESULT)).to_bytes(PREFIX_BYTES, "big") + field
 
 
-def decode_commands(buffer: Iterator[bytes]) -> Iterator[tuple[str, list[bytes], bytes] | None]:
+def decode_commands(buffer: Iterator[bytes]) -> Iterator[tuple[int, str, list[bytes], bytes] | None]:
     """In a Python worker process, decode the messages from the parent instance.
 
-    Yields a `(function, payloads, data)` tuple for each message, or None when the worker is told to exit. `data` holds
-    opaque bytes that only Python workers interpret. The first tuple carries only the initialization data that was
-    passed to `encode_init()`.
+    Yields a `(number, function, payloads, data)` tuple for each message, or None when the worker is told to exit.
+    `number` is 0 unless the message is a concurrent call. `data` holds opaque bytes that only Python workers interpret.
+    The first tuple carries only the initialization data that was passed to `encode_init()`.
     """
     for body in buffer:
         message = pb.ToWorker.FromString(body)
         match message.WhichOneof("word"):
             case "birth":
-                yield "", [], message.birth.native
+                yield 0, "", [], message.birth.native
             case "work":
-                yield message.work.function, list(message.work.payload), message.work.native
+                yield message.work.number, message.work.function, list(message.work.payload), message.work.native
             case _:
                 yield None
 

@@ -12,7 +12,7 @@ import pytest
 
 import palm
 from palm import DeadLettered, FateUnknown, HandlerFailed, RegisteredServer
-from palm.runtime.user_code.declarations.options import options_of, set_options
+from palm.runtime.user_code.declarations.options import Options, options_of, set_options
 from palm.testing import simulate
 
 
@@ -93,3 +93,43 @@ def test_process_with_a_hung_call_is_replaced_after_its_other_calls_have_finishe
         sim.run(1)
         assert {process for process, _ in client.map([1.0] * 16, Shared.work)} == {new_process}
         assert max(running for _, running in client.map([1.0] * 16, Shared.work)) == 8
+
+
+def options_for(payload: bytes) -> Options:
+    """A message that begins with "timed" has a timeout and one retry. Any other runs in the shared process."""
+    if payload.startswith(b"timed"):
+        return Options(process=True, timeout_ns=2 * 10**9, retries=1, retry_on=(TimeoutError,), label="timed")
+    return Options(process=True, shares_process=True, runs_to_completion=True)
+
+
+class Mixed(RegisteredServer):
+    def on_start(self) -> None:
+        self.started_at = time.time()
+        self.finished = 0
+
+    def run(self, payload: bytes) -> tuple[float, int]:
+        time.sleep(float(payload.split()[1]))
+        self.finished += 1
+        return self.started_at, self.finished
+
+    set_options(run, Options(process=True, concurrency=3, for_payload=options_for))
+
+
+def test_timeout_of_one_message_never_ends_the_process_that_the_others_share() -> None:
+    with simulate(Mixed, name="mixed", seed=1) as sim:
+        client = sim.client(timeout=600)
+        process, _ = client.call(Mixed.run, b"shared 0")
+        job = [b"timed 60", b"shared 9", b"timed 1", b"shared 0"]
+        late, slow, timed, quick = client.map(job, Mixed.run, ordered=True, errors="yield")
+        assert "timed ran longer than its timeout of 2 s (2 tries)" in str(late)
+        assert slow[0] == quick[0] == process != timed[0]
+
+
+def test_call_that_runs_to_completion_outlives_its_caller() -> None:
+    with simulate(Mixed, name="mixed", seed=1) as sim:
+        client = sim.client(timeout=600)
+        process, _ = client.call(Mixed.run, b"shared 0")
+        with pytest.raises(palm.PalmError):
+            client.call(Mixed.run, b"shared 60", timeout=1)
+        sim.run(70)
+        assert client.call(Mixed.run, b"shared 0") == (process, 3)

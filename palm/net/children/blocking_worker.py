@@ -251,9 +251,14 @@ class BlockingWorker:
         return self._init
 
     def encode_work(
-        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
+        self,
+        function: str,
+        messages: Sequence[ChildMessages],
+        sizes: Sequence[int] | None,
+        number: int,
+        concurrent: bool = False,
     ) -> bytes:
-        return worker.encode_work(function, [group.batch for group in messages], sizes, number)
+        return worker.encode_work(function, [group.batch for group in messages], sizes, number, concurrent)
 
     def convert_outcomes(
         self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]

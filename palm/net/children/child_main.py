@@ -1,8 +1,8 @@
 """The main loop of a Python child process. `palm.net.children.python` implements the parent process's side of the
 protocol.
 
-The child process runs user code on its only thread. The parent process sends the heartbeats and renews the etcd lease,
-so slow user code cannot delay either.
+The child process runs user code on its main thread, unless calls share the process. The parent process sends the
+heartbeats and renews the etcd lease, so slow user code cannot delay either.
 """
 
 from __future__ import annotations
@@ -20,6 +20,7 @@ import threading
 import time
 import traceback
 from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import islice
 from logging.handlers import QueueHandler
@@ -65,8 +66,11 @@ class ParentChannel:
         self,
         message: ServerDescription | WorkerReady | OutcomesReady | StartFailure | Native,
     ) -> None:
+        self.send_frame(worker.encode_message(message))
+
+    def send_frame(self, frame: bytes) -> None:
         with self._lock:
-            self._control_socket.sendall(worker.encode_message(message))
+            self._control_socket.sendall(frame)
 
 
 class ChildPipes(NamedTuple):
@@ -98,7 +102,9 @@ class ChildMain:
         for fd in pipes:
             os.set_inheritable(fd, False)
         _exit_with_parent(pipes.parent_alive)
-        forks.install_hooks(_reset_after_fork, _SIGNALS)
+        self._keeps_logging = False
+        """Whether the server's log handlers run in this process, as a Django project's do, and not in the parent."""
+        forks.install_hooks(self._reset_after_fork, _SIGNALS)
         control_socket = socket.socket(fileno=pipes.control_socket)
         self.channel = ParentChannel(control_socket)
         self._commands = worker.decode_commands(_read_frames(control_socket))
@@ -112,7 +118,7 @@ class ChildMain:
         self.channel.send(ServerDescription("", "", ()))
         init = next(self._commands)
         assert init is not None, "the first command initializes the child"
-        self._config, self._level, self.settings = pickle.loads(init[2])
+        self._config, self._level, self.settings = pickle.loads(init[3])
 
     def fail(self, error: BaseException) -> int:
         """Report a startup error to the parent, and return the exit code."""
@@ -127,23 +133,35 @@ class ChildMain:
         try:
             server = make_server()
             logging.root.setLevel(self._level)
-            log_to_parent(_ParentLogHandler(self.channel))
+            self._keeps_logging = getattr(server, "_palm_keeps_logging", False)
+            handler = (_HandledLogHandler if self._keeps_logging else _ParentLogHandler)(self.channel)
+            log_to_parent(handler, keep_others=self._keeps_logging)
             on_begin = partial(self.channel.send_event, "started") if self._config.reports_starts else None
             yields = partial(self.channel.send_event, "yielded")
             child_server = ChildServer(server, self._config, time.monotonic_ns, yields=yields, begins=on_begin)
             lifecycle = lifecycle_of(server)
             _run_hook(lifecycle.on_start)
             # Replace any handlers that `on_start` has added, because the parent has them too.
-            log_to_parent(_ParentLogHandler(self.channel))
+            log_to_parent(handler, keep_others=self._keeps_logging)
         except (Exception, SystemExit) as error:  # any error in user code is a startup failure
             return self.fail(error)
 
+        threads = {
+            name: ThreadPoolExecutor(options.concurrency, "palm-call")
+            for name, options in child_server.options.items()
+            if (options.concurrency or 1) > 1
+        }
         try:
             self.channel.send(WorkerReady())
             for command in self._commands:
                 if command is None:
                     break
-                self._run_calls(child_server, after, *command)
+                if not command[0]:
+                    self._run_calls(child_server, after, *command[1:])
+                elif command[1] in threads:
+                    threads[command[1]].submit(self._run_shared_call, child_server, *command)
+                else:
+                    self._run_shared_call(child_server, *command)
                 del command  # hold no payload while waiting for the next
             else:
                 return 1  # the parent process has exited
@@ -176,6 +194,35 @@ class ChildMain:
             if time.monotonic_ns() - self._notified_at > NOTIFY_INTERVAL_NS:
                 self._notify()
         self._notify(is_done=True)
+
+    def _run_shared_call(
+        self, child_server: ChildServer, number: int, function: str, payloads: list[bytes], rest: bytes
+    ) -> None:
+        """Run one call of a function with `shares_process`. Such a call is not told when it is cancelled."""
+        began = time.monotonic_ns()
+        try:
+            call = [
+                item
+                for group in unpack_messages(payloads, rest)[0]
+                for item in child_server.items(group, lambda: False)
+            ]
+            outcomes = child_server.run(function, call)
+            if forks.is_child:
+                forks.exit_with_outcome(outcomes)
+            restore_logging()
+            packed = [pack_outcome(outcome) for outcome in outcomes]
+            self.channel.send_frame(worker.encode_finished(number, packed, time.monotonic_ns() - began))
+        except BaseException:  # a thread pool would swallow it, and the parent would wait forever
+            traceback.print_exc()
+            forks.flush_and_exit(1)
+
+    def _reset_after_fork(self) -> None:
+        """Reset the signal handlers in a process that user code has forked, and make that process log to stderr. It
+        cannot log through the control socket, because two processes must not write to the same socket.
+        """
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        log_to_parent(None, keep_others=self._keeps_logging)
 
     def _is_cancelled(self) -> bool:
         poll = select.poll()  # not reused, because user code may call this from several threads
@@ -245,14 +292,6 @@ async def _awaited(result: Any) -> None:
     await result
 
 
-def _reset_after_fork() -> None:
-    """Reset the signal handlers in a process that user code has forked, and make that process log to stderr. The forked
-    process cannot log through the control socket, because two processes must not write to the same socket."""
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    log_to_parent(None)
-
-
 class _ParentLogHandler(QueueHandler):
     """Makes log records picklable and sends them to the parent."""
 
@@ -268,3 +307,13 @@ class _ParentLogHandler(QueueHandler):
     def enqueue(self, record: logging.LogRecord) -> None:
         channel: Any = self.queue
         channel.send_event("logged", record)
+
+
+class _HandledLogHandler(_ParentLogHandler):
+    """Sends the parent a record that this process's own handlers deal with, for the instance's log buffer only."""
+
+    def prepare(self, record: logging.LogRecord) -> logging.LogRecord:
+        # Leave out the user's extra attributes, which may not be picklable.
+        fields = {name: value for name, value in vars(record).items() if name.startswith("palm_")}
+        fields |= {"name": record.name, "levelno": record.levelno, "created": record.created}
+        return logging.makeLogRecord(fields | {"msg": self.format(record), "palm_is_handled": True})

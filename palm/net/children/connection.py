@@ -74,9 +74,14 @@ class CallCodec(Protocol):
         ...
 
     def encode_work(
-        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
+        self,
+        function: str,
+        messages: Sequence[ChildMessages],
+        sizes: Sequence[int] | None,
+        number: int,
+        concurrent: bool = False,
     ) -> bytes:
-        """Encode the calls passed to `palm.ports.child.Child.submit` as a message for the child."""
+        """Encode the calls passed to `palm.ports.child.Child.submit` or `start_call` as a message for the child."""
         ...
 
     def convert_outcomes(

@@ -8,8 +8,8 @@ pipe before it starts the next call. The child sends the parent one notification
 the parent is the most expensive part of reporting an outcome. Since the kernel holds the pipes' contents, the parent
 can tell which calls have begun and ended even if the child is dead or busy.
 
-`palm.net.children.shared_memory` replaces the pipes for child processes that support it. Concurrent calls, which Java
-and JavaScript functions can opt in to, use only the socket.
+`palm.net.children.shared_memory` replaces the pipes for child processes that support it. Concurrent calls use only
+the socket.
 """
 
 from __future__ import annotations
@@ -174,9 +174,7 @@ class WorkerDriver:
         self.last_number += 1
         work = SubmittedWork(self.last_number, function, messages, sizes)
         self._concurrent[work.number] = work, ended
-        self.send(
-            worker.encode_work(function, [group.batch for group in messages], sizes, work.number, concurrent=True)
-        )
+        self.send(self._codec.encode_work(function, messages, sizes, work.number, concurrent=True))
         return partial(self._cancel, work)
 
     def withdraw_unstarted(self, *, is_alive: bool) -> int:

@@ -72,9 +72,14 @@ class PythonAdapter:
         return worker.encode_init("", Peer(""), 0, pickle.dumps(self._init, pickle.HIGHEST_PROTOCOL))
 
     def encode_work(
-        self, function: str, messages: Sequence[ChildMessages], sizes: Sequence[int] | None, number: int
+        self,
+        function: str,
+        messages: Sequence[ChildMessages],
+        sizes: Sequence[int] | None,
+        number: int,
+        concurrent: bool = False,
     ) -> bytes:
-        return worker.encode_native_work(function, *pack_messages(messages, sizes))
+        return worker.encode_native_work(function, *pack_messages(messages, sizes), number if concurrent else 0)
 
     def convert_outcomes(
         self, function: str, batches: Sequence[ChildMessages], outcomes: Sequence[Outcome]

@@ -1,5 +1,5 @@
-"""A call that shares its child process with others: a Java function with `threads`, or a JavaScript function with
-`concurrentCalls`.
+"""A call that shares its child process with others: a Java function with `threads`, a JavaScript function with
+`concurrentCalls`, or a Django task without a timeout.
 
 Killing the process would also end the other calls, so a call that must stop is interrupted first.
 """

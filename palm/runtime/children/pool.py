@@ -3,7 +3,7 @@
 Child processes start on demand, can run any of the server's functions, and keep running until the instance exits. Each
 function has a queue (`ChildQueue`), which limits how many of the function's messages are passed to the pool. The queue
 also decides what happens to a message if the child process that runs the message dies. A child process runs either one
-call at a time or, for Java and JavaScript functions that allow it, many calls concurrently.
+call at a time or, for functions with `shares_process`, many calls concurrently.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 
 from palm.core.backoff import Backoff
 from palm.core.message import Header, JobId
-from palm.observe.log_ring import RING, LogRing
+from palm.observe.log_ring import RING, LogRing, store_record
 from palm.ports.child import Child, ChildConfig, MarkCallback, StartChild
 from palm.ports.host import Host
 from palm.runtime.children.concurrent_call import ConcurrentCall
@@ -108,7 +108,7 @@ class ChildPool:
         """Batches of calls that are waiting for an idle child process."""
         self._shared: _PooledChild | None = None
         """The shared child process, which runs all calls that are allowed to run concurrently in one process. None if
-        no such call is running.
+        no such call is running, unless the process is reserved for them.
         """
         self._waiting_concurrent: deque[ChildBatch] = deque()
         """Calls that may share a process with other calls, and are waiting for a child process to become available."""
@@ -158,7 +158,7 @@ class ChildPool:
         """
         self._closing = True
         for member in list(self._members):
-            if member in self._idle:
+            if member in self._idle or (member.is_reserved and not member.calls):
                 member.child.end()
             else:
                 member.child.kill()
@@ -272,6 +272,8 @@ class ChildPool:
         self._dispatch()
 
     def on_last_call_ended(self, member: _PooledChild) -> None:
+        if member.is_reserved:
+            return
         if self._shared is member:
             self._shared = None
         self._idle.insert(0, member)  # first in line for concurrent calls, and last for other work
@@ -326,6 +328,8 @@ class _PooledChild:
         """
         self.was_ready = False
         """Whether the child process has finished starting."""
+        self.is_reserved = False
+        """Whether the child process runs only calls with `runs_to_completion`, and so is never given other work."""
         self.was_killed = False
         """Whether the child process was killed on purpose, in which case any further results from it are ignored."""
         self.cancelled_at: int | None = None
@@ -342,6 +346,7 @@ class _PooledChild:
         work.on_assigned(self.kill)
 
     def start_call(self, work: ChildBatch) -> None:
+        self.is_reserved = work.options.runs_to_completion
         self._pool.watch_long_calls()
         self.calls[ConcurrentCall(self.child, work, self._pool.now, self._on_call_end)] = None
 
@@ -393,7 +398,9 @@ class _PooledChild:
         token = RING.set(self._pool.log_buffer)
         try:
             logger = logging.getLogger(record.name)
-            if logger.isEnabledFor(record.levelno):
+            if hasattr(record, "palm_is_handled"):
+                store_record(record)
+            elif logger.isEnabledFor(record.levelno):
                 logger.handle(record)
         finally:
             RING.reset(token)

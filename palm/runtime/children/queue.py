@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import compress
 from typing import Any, Protocol
 
@@ -59,13 +60,14 @@ class MessageGroup(Struct, eq=False):
     invocation: Invocation
     indices: Sequence[int]
     """The index that each message of this group had in the incoming batch."""
+    options: Options
     tries: int = 0
     """How many times the function has already run for these messages."""
     deaths: tuple[str, ...] = ()
     """A description of each child process that died while running these messages."""
 
     def with_indices(self, indices: Sequence[int]) -> MessageGroup:
-        return MessageGroup(self.invocation, indices, self.tries, self.deaths)
+        return replace(self, indices=indices)
 
     def for_child(self, now: int) -> ChildMessages:
         """Copy these messages into a batch for a child process."""
@@ -86,17 +88,16 @@ class ChildQueue:
         host, reporter = self.host, self.reporter = context.host, context.reporter
         self.outcomes = context.outcomes
         self._in_order = context.in_order
-        self.retries_timeouts = options.retries_timeouts
+        self._executor = context.executor
+        self._options = options
         self.name = name
         self.batch = options.batch
         """The maximum number of messages per call, or None if the function takes a single message."""
-        self.shares_process = options.shares_process
         self.isolated = 0
         """The number of calls that are running in a process of their own because they may have crashed a shared
         process.
         """
-        self.timeout_ns = options.timeout_ns
-        self.retries = Retries(host, name, options, reporter.stats_of[name])
+        self._retries = {options: Retries(host, name, options, reporter.stats_of[name])}
         self._children = children
         self._queue: deque[MessageGroup] = deque()
         """The waiting messages, in the order in which they will run."""
@@ -114,7 +115,19 @@ class ChildQueue:
     def submit(self, effect: Invoke) -> None:
         invocation = Invocation(effect, self.outcomes)
         self.reporter.add(self.name, invocation)
-        self._enqueue(invocation)
+        if (for_payload := self._options.for_payload) is None:
+            self._enqueue(invocation)
+        else:
+            done = partial(self._enqueue_each, invocation, deque(range(invocation.unfinished)))
+            self._executor.execute(self.name, for_payload, effect.batch.payloads, done)
+
+    def _enqueue_each(self, invocation: Invocation, indices: deque[int], found: list[Options]) -> None:
+        """Queue the next messages of `indices`, each with its own options."""
+        for options in found:
+            if options not in self._retries:
+                self._retries[options] = Retries(self.host, self.name, options, self.reporter.stats_of[self.name])
+            self._queue.append(MessageGroup(invocation, [indices.popleft()], options, invocation.effect.batch.tries))
+        self.pump()
 
     def submit_own(self, effect: Invoke, done: Callable[[list[Any]], None]) -> OwnInvocation:
         """Queue calls that PALM makes itself, such as the steps of a reduction. The `done` callback receives the
@@ -125,7 +138,8 @@ class ChildQueue:
         return invocation
 
     def _enqueue(self, invocation: Invocation) -> None:
-        self._queue.append(MessageGroup(invocation, range(invocation.unfinished), invocation.effect.batch.tries))
+        tries = invocation.effect.batch.tries
+        self._queue.append(MessageGroup(invocation, range(invocation.unfinished), self._options, tries))
         if self.batch is None:
             self.pump()
         else:  # a batch can be made of several invocations that arrive together
@@ -197,23 +211,24 @@ class ChildQueue:
         """Update the batch size after a child process has made `calls` calls in `took_ns` ns. `took_ns` is 0 if the
         time is unknown.
         """
-        if calls and took_ns and self.timeout_ns is None and not self.shares_process:
+        options = self._options
+        if calls and took_ns and options.timeout_ns is None and not (options.shares_process or options.for_payload):
             # Track the fastest recent call. Slow ones may only have been waiting for a CPU.
             self._call_ns = min(took_ns // calls, self._call_ns + (self._call_ns >> 3))
             self._calls_per_batch = max(1, min(MAX_BATCH_CALLS, TARGET_BATCH_NS // max(self._call_ns, 1)))
 
     def on_batch_done(self, was_isolated: bool) -> None:
-        self.isolated -= was_isolated
         """Record that a child process has finished its batch, and start more queued messages."""
+        self.isolated -= was_isolated
         self._free_slots += 1
         self.pump()
 
     def on_raised(self, group: MessageGroup, index: int, outcome: Raised) -> None:
         """Handle a retriable exception that the function raised while processing one message."""
         invocation, tries = group.invocation, group.tries + 1
-        end = self.retries.decide(tries, outcome, invocation.effect, index)
+        end = self._retries[group.options].decide(tries, outcome, invocation.effect, index)
         if isinstance(end, Retry) and isinstance(invocation, OwnInvocation):  # the scheduler does not know these calls
-            retry = MessageGroup(invocation, [index], tries, group.deaths)
+            retry = replace(group, indices=[index], tries=tries)
             self.host.call_at(self.host.now() + end.delay, lambda: self._requeue(retry))
         else:
             self.reporter.finish_soon(invocation, [index], [end])
@@ -221,14 +236,14 @@ class ChildQueue:
     def on_child_died(self, group: MessageGroup, cause: str) -> None:
         """Retry or fail the messages that a child process was running when it died."""
         invocation, deaths = group.invocation, (*group.deaths, cause)
-        if invocation.effect.batch.header.at_most_once:
+        if invocation.effect.batch.header.at_most_once or group.options.at_most_once:
             status = Status.UNKNOWN_FATE
             text = f"{cause} while running this at-most-once message: it may or may not have run"
         elif is_poison(deaths):
             status = Status.DEAD_LETTERED
             text = f"{len(deaths)} child processes died while they had this message: {', '.join(deaths)}"
         else:
-            self.requeue_first([MessageGroup(invocation, group.indices, group.tries, deaths)])
+            self.requeue_first([replace(group, deaths=deaths)])
             return
         lost = [
             Lost(status, self.outcomes.crash_failure(self.name, text, invocation.attempt(index)))
@@ -280,12 +295,13 @@ class ChildBatch:
 
     def __init__(self, queue: ChildQueue, groups: list[MessageGroup]) -> None:
         self.function = queue.name
+        options = self.options = groups[0].options
         self.sizes = (
             None if queue.batch is None else _call_sizes(sum(len(group.indices) for group in groups), queue.batch)
         )
         # A crash ends all calls of a shared process, so a message runs alone before it can become a dead letter.
-        self._is_isolated = queue.shares_process and needs_isolation(groups[0].deaths)
-        self.is_concurrent = queue.shares_process and not self._is_isolated
+        self._is_isolated = options.shares_process and needs_isolation(groups[0].deaths)
+        self.is_concurrent = options.shares_process and not self._is_isolated
         """Whether this is a single call that may run concurrently with other calls in the same child process."""
         queue.isolated += self._is_isolated
         self._queue = queue
@@ -308,7 +324,7 @@ class ChildBatch:
         """Called when a child process receives this batch of calls. The `kill` callback stops the work: it kills the
         child process or, if other calls share that process, interrupts only this call.
         """
-        timeout_ns = self._queue.timeout_ns
+        timeout_ns = self.options.timeout_ns
         if timeout_ns is not None:
             self._timer = self._queue.host.call_at(
                 self._queue.host.now() + timeout_ns, lambda: self._on_timeout(timeout_ns, kill)
@@ -319,10 +335,11 @@ class ChildBatch:
         for group in self._unfinished:
             invocation = group.invocation
             failures = [
-                queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(index)) for index in group.indices
+                queue.outcomes.timeout_failure(name, timeout_ns, invocation.attempt(index), self.options.label)
+                for index in group.indices
             ]
             queue.reporter.stats_of[name].run_time_ns += timeout_ns * len(failures)
-            if queue.retries_timeouts:
+            if self.options.retries_timeouts:
                 self._timed_out.append((group, [Raised(failure) for failure in failures]))
             else:
                 queue.reporter.finish_soon(invocation, group.indices, failures)
@@ -404,6 +421,8 @@ class ChildBatch:
         """Return whether the result of at least one unfinished message is still needed. A result is needed unless the
         message was cancelled or its deadline is at or before the timestamp `cutoff`.
         """
+        if self.options.runs_to_completion:
+            return True
         for group in self._unfinished:
             expires, abandoned = group.invocation.effect.expires, group.invocation.abandoned
             if (expires is None or expires > cutoff) and any(index not in abandoned for index in group.indices):

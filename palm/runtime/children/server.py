@@ -5,7 +5,7 @@ server object.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
+from functools import cache, partial
 from typing import Any
 
 from palm.core.effect import Invoke
@@ -20,7 +20,7 @@ from palm.runtime.user_code.declarations.functions import (
     functions_of,
     hooks_of,
 )
-from palm.runtime.user_code.declarations.options import options_of
+from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.early_results import MAX_INTERVAL_BYTES
 from palm.runtime.user_code.results.outcomes import Outcomes
@@ -93,14 +93,18 @@ class ChildServer:
         all_functions = {**hooks, **methods}
         functions = {name: wrap(all_functions[name]) for name in config.functions}
         self._outcomes = Outcomes(config, functions, now, None if yields is None else partial(_ParentStream, yields))
-        self._runners = {
-            name: Runner(self._outcomes, name, options_of(function), begins=begins, ring=ring)
-            for name, function in functions.items()
-        }
+        self.options = {name: options_of(function) for name, function in functions.items()}
+        self._runner: Callable[[str, Options], Runner] = cache(
+            partial(Runner, self._outcomes, begins=begins, ring=ring)
+        )
+        self._runners = {name: self._runner(name, options) for name, options in self.options.items()}
 
     def run(self, function: str, items: list[RunningMessage]) -> list[Any]:
         """Call the named function once with these messages, and return an outcome for each message."""
-        return self._runners[function].run(items)
+        if (for_payload := self.options[function].for_payload) is None:
+            return self._runners[function].run(items)
+        payload: Any = items[0].invocation.effect.batch.payloads[items[0].index]  # bytes, unless branches are joined
+        return self._runner(function, for_payload(payload)).run(items)
 
     def items(self, messages: ChildMessages, is_cancelled: Callable[[], bool]) -> list[RunningMessage]:
         """Convert messages from the parent process to `RunningMessage` objects. Each deadline is computed by adding the

@@ -47,9 +47,17 @@ class Options:
     process: bool = False
     """Whether the function runs in a child process of the instance."""
     shares_process: bool = False
-    """Whether concurrent calls run in a single child process. Only functions written in languages other than Python can
-    set this option.
+    """Whether concurrent calls run in a single child process. Only PALM's own adapters set this option."""
+    runs_to_completion: bool = False
+    """Whether a call in a child process continues after it is cancelled. With `shares_process`, the shared process runs
+    nothing else, so PALM never has to kill it.
     """
+    for_payload: Callable[[bytes], Options] | None = None
+    """For a `process` function that stands for many others, such as a Django project's tasks, returns the options of
+    one message. They replace the function's own, except for `concurrency`. It may block, but must not raise.
+    """
+    label: str = ""
+    """The name of the function that these options belong to, if they come from `for_payload`."""
     callers: tuple[str, ...] | None = None
     """The names of the servers and clients that may call the function in a secure cluster, or None to allow every
     member of the cluster.
