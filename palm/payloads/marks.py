@@ -32,10 +32,12 @@ TAB = ord("\t")
 Json = dict[str, Any]
 
 _MARK = rb"(\t \t[ \t]{3}(?:[ \t]{16})?)(?![ \t])"
-_ANY_MARK = re.compile(rb"(?<!\s)" + _MARK)
+_ANY_MARK = re.compile(rb"(\t(?<!\s\t) \t[ \t]{3}(?:[ \t]{16})?)(?![ \t])")  # begins with a literal, to search quickly
 _STRING_MARK = re.compile(b'"' + _MARK)
-_SEPARATOR = "<mark 6f1c0b9e52d7a384>"
+_SEPARATOR = "<6f1c0b9e52d7a384>"
 """Separates a string from its mark while the mark is inside the quotes, which is how it passes through msgspec."""
+UNSET_SUFFIX = _SEPARATOR + UNSET.hex()
+_UNSET_KEY, _QUOTED_UNSET_KEY = b'"%b:' % UNSET, b'%b":' % UNSET_SUFFIX.encode()
 _QUOTED_MARK = re.compile(_SEPARATOR.encode() + rb'([0-9a-f]+)"')
 _NUMBERS = {int, float, bool, type(None), msgspec.Raw}
 
@@ -62,12 +64,19 @@ def mark_of(item: object) -> bytes:
     return item.mark if type(item) is Marked else b""
 
 
+def has_bytes(payload: bytes) -> bool:
+    """Whether the payload may have a `BASE64` or `UTF8` mark. They differ only in their last byte."""
+    return payload.find(b'"' + BASE64[:-1]) >= 0
+
+
 def is_lossy(payload: bytes) -> bool:
     return LOSSY in _ANY_MARK.findall(payload)
 
 
 def remove_marks(payload: bytes) -> bytes:
     """Return a JSON payload without its marks. Use this before hashing or comparing payloads."""
+    if TAB in payload:
+        payload = payload.replace(_UNSET_KEY, b'":')  # the most frequent mark, and faster than the pattern
     return _ANY_MARK.sub(b"", payload) if TAB in payload else payload
 
 
@@ -75,6 +84,8 @@ def tidy(result: bytes) -> bytes:
     """Remove the marks from a result for a caller that reads it as bytes, except for the one that Java needs."""
     if TAB not in result:
         return result
+    if result.find(UTF8) < 0:
+        return remove_marks(result)
     return _ANY_MARK.sub(lambda match: UTF8 if match[1] == UTF8 else b"", result)
 
 
@@ -94,15 +105,42 @@ def parse_marked(payload: bytes, *, keep_digits: bool = True) -> Any:
     decoder = _EXACT_DECODER if keep_digits else _DECODER
     if TAB not in payload:
         return decoder.decode(payload)
-    quoted = _STRING_MARK.sub(lambda match: f'{_SEPARATOR}{match[1].hex()}"'.encode(), payload)
-    return _map_strings(_split_mark, decoder.decode(quoted))
+    return _map_strings(_split_mark, decoder.decode(_quote_marks(payload)))
 
 
 def write_marked(data: Any) -> bytes:
     """Return the JSON for a result of `parse_marked`."""
-    return _QUOTED_MARK.sub(
-        lambda match: b'"' + bytes.fromhex(match[1].decode()), msgspec.json.encode(_map_strings(_join_mark, data))
-    )
+    return write_suffixed(_map_strings(_join_mark, data))
+
+
+def with_suffix(text: str, mark: bytes) -> str:
+    """Return a marked string in the form that `parse_suffixed` and `write_suffixed` use."""
+    return f"{text}{_SEPARATOR}{mark.hex()}"
+
+
+def without_suffix(text: str) -> str:
+    return text.partition(_SEPARATOR)[0]
+
+
+def parse_suffixed(payload: bytes) -> Any:
+    """Parse JSON, leaving each mark as a suffix of its string. This is much faster than `parse_marked`."""
+    return _EXACT_DECODER.decode(_quote_marks(payload) if TAB in payload else payload)
+
+
+def parse_unset(payload: bytes) -> Any:
+    """Like `parse_suffixed`, but drop all marks except `UNSET`."""
+    return _EXACT_DECODER.decode(payload.replace(_UNSET_KEY, _QUOTED_UNSET_KEY))
+
+
+def write_suffixed(data: Any) -> bytes:
+    """Return the JSON for a result of `parse_suffixed`."""
+    text = msgspec.json.encode(data).replace(_QUOTED_UNSET_KEY, _UNSET_KEY)
+    return _QUOTED_MARK.sub(lambda match: b'"' + bytes.fromhex(match[1].decode()), text)
+
+
+def _quote_marks(payload: bytes) -> bytes:
+    text = payload.replace(_UNSET_KEY, _QUOTED_UNSET_KEY)
+    return _STRING_MARK.sub(lambda match: f'{_SEPARATOR}{match[1].hex()}"'.encode(), text) if TAB in text else text
 
 
 def _map_strings(convert: Callable[[str], str], data: Any) -> Any:
@@ -115,7 +153,7 @@ def _map_strings(convert: Callable[[str], str], data: Any) -> Any:
 
 
 def _join_mark(text: str) -> str:
-    return f"{text}{_SEPARATOR}{text.mark.hex()}" if type(text) is Marked else text
+    return with_suffix(text, text.mark) if type(text) is Marked else text
 
 
 def _split_mark(text: str) -> str:
@@ -135,29 +173,30 @@ def typed_positions(root: list[Any], schema: Json) -> Iterator[tuple[Any, Any, l
     pending: list[tuple[Any, Any, list[Json]]] = [(root, 0, [schema])]
     while pending:
         container, key, schemas = pending.pop()
-        members, data = list(_members(schemas, schema.get("$defs", {}))), container[key]
+        members, data = list(schema_members(schemas, schema.get("$defs", {}))), container[key]
         yield container, key, members
         if type(data) is dict:
-            pending += [(data, name, [_property(member, name) for member in members]) for name in data]
+            pending += [(data, name, [property_schema(member, name) for member in members]) for name in data]
         elif type(data) is list and (not has_only_numbers(data) or "decimal" in str(members)):
-            pending += [(data, index, [_item(member, index) for member in members]) for index in range(len(data))]
+            pending += [(data, index, [item_schema(member, index) for member in members]) for index in range(len(data))]
 
 
-def _members(schemas: list[Any], definitions: Json) -> Iterator[Json]:
+def schema_members(schemas: list[Any], definitions: Json) -> Iterator[Json]:
+    """Yield the schemas, the definitions that they refer to, and the members of their unions."""
     for schema in schemas:
         if isinstance(schema, dict):
             yield schema
             target = definitions.get(schema.get("$ref", "").rpartition("/")[2])
             alternatives = [*schema.get("anyOf", ()), *schema.get("oneOf", ()), *schema.get("allOf", ())]
-            yield from _members([target, *alternatives], definitions)
+            yield from schema_members([target, *alternatives], definitions)
 
 
-def _property(schema: Json, name: str) -> Any:
+def property_schema(schema: Json, name: str | None) -> Any:
     others = next(iter(schema.get("patternProperties", {}).values()), schema.get("additionalProperties"))
     return schema.get("properties", {}).get(name, others)
 
 
-def _item(schema: Json, index: int) -> Any:
+def item_schema(schema: Json, index: int) -> Any:
     fixed = schema.get("prefixItems", ())
     return fixed[index] if index < len(fixed) else schema.get("items")
 

@@ -21,23 +21,27 @@ from typing import Annotated, Any, get_origin
 import msgspec
 
 from palm.payloads import marks
+from palm.payloads.pydantic.defaults import Defaults
 from palm.payloads.pydantic.fields import (
     Position,
     add_marks,
+    in_order,
     is_set,
     is_validated_again,
     positions,
     restore_unset,
     restore_validated,
     root_field,
+    without_order,
 )
-from palm.payloads.pydantic.flat import FlatModel, is_flat
+from palm.payloads.pydantic.key_marks import KeyMarks
 from palm.payloads.pydantic.traits import Traits, traits_of
 from palm.payloads.values import BadPayload, Role, ValueCodec, check_finite, is_typed_dict, nested_hints, time_class
 
 MAX_PROBLEMS = 10
 """The number of invalid fields that one error lists."""
 
+_MASK = "**********"
 _TIMES = {"datetime", "timedelta"}
 _NOT_FLOATS = {str, int, bool, type(None)}
 _LIBRARIES = ("pydantic", "annotated_types")
@@ -127,15 +131,11 @@ class _Codec:
     # -- encoding ------------------------------------------------------------------------------------------------------
 
     @cached_property
-    def _flat(self) -> FlatModel | None:
+    def _key_marks(self) -> KeyMarks | None:
         traits = self._traits
-        if not isinstance(self._hint, type) or getattr(self._hint, "__pydantic_root_model__", True):
-            return None
         if self._needs_comparison or traits.secrets or traits.has_aliases or "bytes" in traits.kinds:
             return None
-        properties = self._json_schemas[0].get("properties", {}).items()
-        defaults = {key: item["default"] for key, item in properties if "default" in item and "$ref" not in item}
-        return FlatModel(self._hint, defaults, has_times=bool(traits.kinds & _TIMES))
+        return KeyMarks(self._hint, marks_validated=self._marks_validated)
 
     def encode(self, value: Any) -> bytes:
         if type(value) is not self._finished_class:
@@ -154,14 +154,9 @@ class _Codec:
             other = self._marked(value, self._to_json(value, round_trip=True))
             if self._read(other) is not None:
                 return other
-        if not self._needs_marks and "default" not in traits.kinds:
+        if not self._needs_marks and ("default" not in traits.kinds or self._to_json(value, exclude_unset=True) == raw):
             return raw
-        flat = self._flat if type(value) is self._hint and is_flat(raw) else None
-        if flat is not None and (payload := flat.add_marks(value, raw, marks_validated=self._marks_validated)):
-            return payload
-        if self._needs_marks or self._to_json(value, exclude_unset=True) != raw:
-            return self._marked(value, raw)
-        return raw
+        return self._key_marks and self._key_marks.add(value, raw) or self._marked(value, raw)
 
     def encode_state(self, value: Any) -> bytes:
         """Encode a value that will be read back with this hint, again and again. Raises BadPayload if it cannot be
@@ -182,9 +177,9 @@ class _Codec:
         return SchemaSerializer(self._adapter.core_schema, {"ser_json_inf_nan": "constants"})
 
     def _has_only_finite_fields(self, value: Any) -> bool:
-        if type(value) is not self._hint or self._flat is None or "computed-field" in self._traits.kinds:
+        if type(value) is not self._finished_class or self._key_marks is None or "computed-field" in self._traits.kinds:
             return False
-        items = [*value.__dict__.values(), *(value.__pydantic_extra__ or {}).values()]
+        items = [*value.__dict__.values(), *(value.model_extra or {}).values()]
         return all(type(item) in _NOT_FLOATS or type(item) is float and isfinite(item) for item in items)
 
     @cached_property
@@ -240,13 +235,13 @@ class _Codec:
 
     def _marked(self, value: Any, raw: bytes, validated: tuple[type, ...] = ()) -> bytes:
         try:
-            root = [marks.parse_marked(raw)]
+            payload = add_marks(value, raw, self._root_field, (object,) if self._marks_validated else validated)
         except msgspec.DecodeError:  # the model writes NaN as a constant, which only pydantic reads
             return raw
-        found = positions(value, root, self._root_field)
+        if not self._needs_comparison and raw.find(_MASK.encode()) < 0:
+            return payload
+        found = positions(value, [marks.parse_marked(raw)], self._root_field)
         problem = next(filter(None, map(_masked_secret, found)), "")
-        add_marks(found, (object,) if self._marks_validated else validated)
-        payload = marks.write_marked(root[0])
         pairs = self._read_back(payload, found) if self._needs_comparison and not problem else []
         problem = problem or next(filter(None, starmap(_changed_member, pairs)), "")
         if problem and self._role != "result":
@@ -304,56 +299,85 @@ class _Codec:
                 "str, int or IntEnum, and let a field with an AliasPath or two aliases be read as it is written, for "
                 "example with populate_by_name=True"
             )
-        if (
-            self._flat is not None
-            and is_flat(payload)
-            and not ("decimal" in traits.kinds and _LONG_NUMBER.search(payload))
-        ):
-            rest = self._flat.omit_defaults(payload)
+        rest = self._omit_defaults(payload) if payload.find(marks.UNSET) >= 0 and not traits.unions else payload
+        has_long_numbers = "decimal" in traits.kinds and _LONG_NUMBER.search(rest)
+        if has_long_numbers or marks.has_bytes(rest):
+            value = self._validate_resolved(rest)
+        else:
             value = self._adapter.validator.validate_json(rest)
-            if marks.TAB in rest and (marks.UNSET in rest or self._to_json(value) != marks.remove_marks(payload)):
-                self._apply_marks(value, [marks.parse_marked(rest)], payload)
-            return value
+        if traits.may_have_time_keys and _NANOSECOND_KEY.search(rest):
+            self._check_time_keys(value, rest)
+        is_restored = rest.find(marks.UNSET) < 0 or self._key_marks and self._key_marks.restore_unset(value, payload)
+        if not is_restored:
+            restore_unset(value, rest, self._root_field)
+        if traits.has_validators and rest.find(marks.VALIDATED) >= 0:
+            self._undo_second_validation(value, payload)
+        return value
+
+    def _omit_defaults(self, payload: bytes) -> bytes:
+        try:
+            data = marks.parse_suffixed(payload)
+        except msgspec.DecodeError:  # pydantic reports invalid JSON, and reads NaN as a constant
+            return payload
+        for defaults in self._defaults:
+            defaults.omit(data)
+        return marks.write_suffixed(data)
+
+    @cached_property
+    def _defaults(self) -> list[Defaults]:
+        return list(map(Defaults.of, self._json_schemas))
+
+    def _check_time_keys(self, value: Any, payload: bytes) -> None:
+        if any(map(_has_lost_times, positions(value, [marks.parse_marked(payload)], self._root_field))):
+            raise BadPayload("a dict has lost items, and pydantic drops the nanoseconds of keys: declare them as str")
+
+    def _validate_resolved(self, payload: bytes) -> Any:
         root = [marks.parse_marked(payload)]
         if self._resolve_marks(root):  # JSON cannot hold the bytes
             root = [marks.parse_marked(payload, keep_digits=False)]
             self._resolve_marks(root)
             data = msgspec.to_builtins(root[0], builtin_types=(bytes,), enc_hook=str)
-            value = self._adapter.validate_python(data, strict=False)
-        else:
-            value = self._adapter.validate_json(marks.write_marked(root[0]))
-        self._apply_marks(value, root, payload)
-        return value
+            return self._adapter.validate_python(data, strict=False)
+        return self._adapter.validate_json(marks.write_marked(root[0]))
 
-    def _apply_marks(self, value: Any, root: list[Any], payload: bytes) -> None:
-        found = positions(value, root, self._root_field)
-        if self._traits.may_have_time_keys and _NANOSECOND_KEY.search(payload) and any(map(_has_lost_times, found)):
-            raise BadPayload("a dict has lost items, and pydantic drops the nanoseconds of keys: declare them as str")
-        restore_unset(found)
-        if not (found := list(filter(is_validated_again, found))):
-            return
+    def _undo_second_validation(self, value: Any, payload: bytes) -> None:
+        """Restore or refuse the fields that a validator has changed, although the sender had already run it."""
         written = self._to_json(value)
+        if written == marks.remove_marks(payload):
+            return
+        found = filter(is_validated_again, positions(value, [marks.parse_marked(payload)], self._root_field))
         sent, once = self._json_by_path(value, payload), self._json_by_path(value, written)
         changed = [item for item in found if item.path in once and once[item.path] != sent.get(item.path)]
         if self._role == "result":
             for item in changed:
                 restore_validated(item)
         # A server cannot trust the sender, so it keeps what its validators return. A time may be set on arrival.
-        elif paths := [item.path for item in changed if not time_class(item.value.__class__)]:
-            self._check_validated_once(written, once, paths)
+        elif changed := [item for item in changed if not time_class(item.value.__class__)]:
+            self._check_validated_once(changed, written, sent, once)
 
-    def _check_validated_once(self, written: bytes, once: dict[str, Any], paths: list[str]) -> None:
+    def _check_validated_once(
+        self, changed: list[Position], written: bytes, sent: dict[str, Any], once: dict[str, Any]
+    ) -> None:
         """Raise BadPayload if a validator changes its own output for one of these fields. `written` is the JSON of the
-        validated value, and `once` has its parts by path.
+        validated value. `sent` and `once` have the parts of the JSON by path, before and after validation.
+
+        A validator that keeps changing only the order of a list, as `list(set(tags))` can, has approved the items and
+        requires no order. The list then gets the order in which it was sent.
         """
         # A value that was assigned after the sender's validation changes once, and then stays the same.
         again = self._read(written)
         twice = {} if again is None else self._json_by_path(again, self._to_json(again))
-        for path in (path for path in paths if twice.get(path) != once[path]):
-            raise BadPayload(
-                f"the field at {path} has been through its validator, which would change it again: send a dict with "
-                "the original input, or make the validator leave its own output unchanged"
-            )
+        for item in changed:
+            path = item.path
+            if twice.get(path) == once[path]:
+                continue
+            if without_order(twice.get(path)) != without_order(once[path]):
+                raise BadPayload(
+                    f"the field at {path} has been through its validator, which would change it again: send a dict "
+                    "with the original input, or make the validator leave its own output unchanged"
+                )
+            if without_order(sent[path]) == without_order(once[path]):
+                object.__setattr__(item.owner, item.field.name, in_order(item.value, once[path], sent[path]))
 
     def _json_by_path(self, value: Any, raw: bytes) -> dict[str, Any]:
         found = positions(value, [marks.parse_marked(raw, keep_digits=False)], self._root_field)
@@ -370,9 +394,7 @@ class _Codec:
             for container, key, members in marks.typed_positions(root, schema):
                 data, formats = container[key], {member.get("format") for member in members}
                 mark = marks.mark_of(data)
-                if marks.mark_of(key) == marks.UNSET and not traits.unions and _is_default(data, members):
-                    del container[key]  # so that validators see what they would see in the sender's process
-                elif mark in (marks.BASE64, marks.UTF8) and formats & raw_formats:
+                if mark in (marks.BASE64, marks.UTF8) and formats & raw_formats:
                     has_bytes = True
                     container[key] = urlsafe_b64decode(data) if mark == marks.BASE64 else data.encode()
                 elif mark == marks.UTF8 and formats & {"base64", "base64url"}:
@@ -400,6 +422,10 @@ class _Codec:
 
             def handle_invalid_for_json_schema(self, schema: Any, error_info: str) -> marks.Json:
                 return {}
+
+            def get_default_value(self, schema: Any) -> Any:
+                factory = schema.get("default_factory")
+                return factory() if factory in (list, dict, set) else super().get_default_value(schema)
 
             def decimal_schema(self, schema: Any) -> marks.Json:
                 return {"format": "decimal"}
@@ -435,13 +461,6 @@ def describe_error(error: Exception) -> str:
     return "; ".join(problems)
 
 
-def _is_default(data: Any, members: list[marks.Json]) -> bool:
-    """Whether the receiver can fill in a field by itself. A literal is always kept, because it may be a union's tag."""
-    defaults = [member["default"] for member in members if "default" in member]
-    is_literal = any("const" in member or "enum" in member for member in members)
-    return not is_literal and type(data) is not dict and defaults == [data]
-
-
 def _has_lost_times(position: Position) -> bool:
     """Whether this is a dict with times as keys, and has fewer items than its JSON."""
     value, data = position.value, position.container[position.key]
@@ -469,7 +488,7 @@ _check_keys = json.JSONDecoder(
 
 
 def _masked_secret(position: Position) -> str:
-    if not hasattr(position.value, "get_secret_value") or position.container[position.key] != "**********":
+    if not hasattr(position.value, "get_secret_value") or position.container[position.key] != _MASK:
         return ""
     return (
         f"the secret at {position.path} would arrive as asterisks: to send it, add a field_serializer that returns "

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from base64 import b64encode, urlsafe_b64decode, urlsafe_b64encode
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import fields, is_dataclass
 from decimal import Decimal
 from functools import lru_cache
-from typing import Any, NamedTuple, get_args
+from typing import Any, get_args
 
 import msgspec
 
@@ -17,10 +17,12 @@ from palm.payloads import marks
 from palm.payloads.values import exact_time, nested_hints
 
 _SCALARS = (str, int, float, Decimal)
-_LEAVES = {*_SCALARS, bool, bytes, type(None)}
+PLAIN = frozenset({*_SCALARS, bool, type(None)})
+"""The types whose values have no parts, and never get a mark of their own."""
+_COLLECTIONS = (list, tuple, set, frozenset, deque)
 
 
-class Field(NamedTuple):
+class Field(msgspec.Struct, frozen=True):
     """One field of a model or dataclass, as a codec sees it.
 
     Attributes:
@@ -32,6 +34,7 @@ class Field(NamedTuple):
         is_custom: Whether its value may change by design, through a validator, a serializer or an `Any` in its hint.
         has_union: Whether its hint has a union of several types besides None.
         hint: Its type hint.
+        keys: The keys under which it may be in parsed JSON.
     """
 
     name: str
@@ -42,9 +45,10 @@ class Field(NamedTuple):
     is_custom: bool = False
     has_union: bool = False
     hint: Any = Any
+    keys: tuple[str, ...] = ()
 
 
-class Position(NamedTuple):
+class Position(msgspec.Struct, gc=False):
     """A part of a value, whose JSON is `container[key]`. The part is in the field `field` of the object `owner`, or is
     that field's value if `is_field` is true. `may_have_moved` says that it is in a list that a validator may reorder.
     """
@@ -81,7 +85,7 @@ def fields_of(kind: Any) -> list[Field]:
     declared = getattr(kind, "__pydantic_fields__", None) or getattr(kind, "model_fields", None)
     if not declared:
         plain = fields(kind) if is_dataclass(kind) else ()
-        return [root_field(item.type)._replace(name=item.name, written_as=item.name) for item in plain]
+        return [_named(root_field(item.type), item.name, item.name, []) for item in plain]
     decorators, described = kind.__pydantic_decorators__, []
     config = getattr(kind, "model_config", None) or getattr(kind, "__pydantic_config__", {})
     written = {name: info.serialization_alias or name for name, info in declared.items()}
@@ -97,49 +101,61 @@ def fields_of(kind: Any) -> list[Field]:
         read_as = read_as or ([name] if config.get("populate_by_name") or config.get("validate_by_name") else [])
         # Under the key of another field, pydantic would find the value of that field.
         read_as = [key for key in read_as if key == written[name] or key not in written.values()]
-        described.append(field._replace(name=name, written_as=written[name], read_as=read_as))
+        described.append(_named(field, name, written[name], read_as))
     return described
+
+
+def _named(field: Field, name: str, written_as: str, read_as: list[str]) -> Field:
+    keys = tuple(key + suffix for key in dict.fromkeys([written_as, *read_as]) for suffix in ("", marks.UNSET_SUFFIX))
+    return msgspec.structs.replace(field, name=name, written_as=written_as, read_as=read_as, keys=keys)
 
 
 def _for_field(name: str, decorators: Iterable[Any]) -> list[Any]:
     return [item for item in decorators if {name, "*"} & set(item.info.fields)]
 
 
-def positions(value: Any, root: list[Any], field: Field) -> list[Position]:
-    """Return the value and all of its parts that can be found in its parsed JSON, `root[0]`."""
+def positions(value: Any, root: list[Any], field: Field, skipped: frozenset[type] = frozenset()) -> list[Position]:
+    """Return the value and all of its parts that can be found in its parsed JSON, `root[0]`. Each part comes after the
+    one that contains it. Parts with a type in `skipped` are left out.
+    """
     found = [Position(value, root, 0, "$", field)]
-    for value, container, key, path, field, owner, _, has_moved in found:  # the list grows
-        data, kind = container[key], value.__class__
-        if kind in _LEAVES:
+    for at in found:  # the list grows
+        value, data, path, field, has_moved = at.value, at.container[at.key], at.path, at.field, at.may_have_moved
+        kind = value.__class__
+        if kind in PLAIN:
             continue
         if getattr(kind, "__pydantic_root_model__", False):
-            found.append(Position(value.root, container, key, path, fields_of(kind)[0], None, False, has_moved))
-        elif type(data) is list and isinstance(value, list | tuple | set | frozenset | deque):
+            found.append(Position(value.root, at.container, at.key, path, fields_of(kind)[0], None, False, has_moved))
+        elif type(data) is list and isinstance(value, _COLLECTIONS):
             if len(value) == len(data) and not marks.has_only_numbers(data):
                 has_moved = has_moved or bool(field.validated_mark) or isinstance(value, set | frozenset)
                 for index, item in enumerate(value):
-                    found.append(Position(item, data, index, f"{path}[{index}]", field, owner, False, has_moved))
+                    if type(item) not in skipped:
+                        found.append(Position(item, data, index, f"{path}[{index}]", field, at.owner, False, has_moved))
         elif type(data) is dict and isinstance(value, dict):
             has_moved = has_moved or bool(field.validated_mark)
             # A TypedDict reorders its keys and drops unknown ones. Keys that JSON has converted keep their order.
             names = value if all(type(name) is str and name in data for name in value) else data
             for item, name in zip(value.values(), names, strict=True) if len(value) == len(names) else ():
-                found.append(Position(item, data, name, f"{path}.{name}", field, owner, False, has_moved))
+                if type(item) not in skipped:
+                    found.append(Position(item, data, name, f"{path}.{name}", field, at.owner, False, has_moved))
         elif type(data) is dict:
-            keys = {name: name for name in data}  # the keys of `data` carry the marks
             for field in fields_of(kind):
-                name = next((keys[name] for name in (field.written_as, *field.read_as) if name in keys), None)
-                if name is not None:
-                    item = getattr(value, field.name, None)
+                item = getattr(value, field.name, None)
+                if type(item) not in skipped and (name := _key_of(field, data)) is not None:
                     found.append(Position(item, data, name, f"{path}.{field.name}", field, value, True, has_moved))
-            found += [
-                Position(
-                    item, data, name, f"{path}.{name}", Field(name, name, [], is_custom=True), value, False, has_moved
-                )
-                for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items()
-                if name in data
-            ]
+            for name, item in (getattr(value, "__pydantic_extra__", None) or {}).items():
+                if name in data:
+                    field = Field(name, name, [], is_custom=True)
+                    found.append(Position(item, data, name, f"{path}.{name}", field, value, False, has_moved))
     return found
+
+
+def _key_of(field: Field, data: dict[str, Any]) -> str | None:
+    for key in field.keys:
+        if key in data:
+            return key
+    return None
 
 
 def is_set(position: Position) -> bool:
@@ -150,56 +166,66 @@ def is_set(position: Position) -> bool:
 def is_validated_again(position: Position) -> bool:
     """Whether the sender has already run this field's validators."""
     mark = position.field.validated_mark
-    return bool(mark) and position.is_field and not position.may_have_moved and marks.mark_of(position.key) == mark
+    if not mark or not position.is_field or position.may_have_moved:
+        return False
+    return any(key == position.key and marks.mark_of(key) == mark for key in position.container)
 
 
-def add_marks(found: list[Position], validated: tuple[type, ...]) -> None:
-    """Change the parsed JSON of a value so that a receiver can restore the value. Fields are marked as validated only
-    if their values have one of the types in `validated`.
+def add_marks(value: Any, raw: bytes, field: Field, validated: tuple[type, ...]) -> bytes:
+    """Return the JSON of a value with the marks from which a receiver can restore the value. Fields are marked as
+    validated only if their values have one of the types in `validated`.
     """
-    marked_keys: dict[int, tuple[Any, dict[str, str]]] = {}
-    for position in reversed(found):  # parts first, because the keys that lead to them may be renamed
-        value, container, key = position[:3]
-        data = container[key]
-        if isinstance(value, bytes) and isinstance(data, str) and data:
-            if data.encode() == value:
-                container[key] = marks.marked(data, marks.UTF8)
-            elif data.encode() in (b64encode(value), urlsafe_b64encode(value)):
-                container[key] = marks.marked(data, marks.BASE64)
-        elif isinstance(data, str) and not position.field.has_serializer:
-            container[key] = exact_time(value, f" at {position.path}") or data
-        if position.is_field:
-            mark = (
-                marks.UNSET
-                if not is_set(position)
-                else position.field.validated_mark
-                if isinstance(value, validated)
-                else b""
-            )
-            for name in _readable_keys(position):
-                if mark:
-                    marked_keys.setdefault(id(container), (container, {}))[1][name] = marks.marked(name, mark)
-    for data, keys in marked_keys.values():
-        items = [(keys.get(name, name), item) for name, item in data.items()]
-        data.clear()
-        data.update(items)
+    root = [marks.parse_suffixed(raw)]
+    for at in reversed(positions(value, root, field, PLAIN)):  # parts first, because their keys may be renamed
+        value, data = at.value, at.container[at.key]
+        if type(data) is dict:
+            if not getattr(value, "__pydantic_root_model__", False):
+                at.container[at.key] = _with_marked_keys(value, data, validated)
+        elif type(data) is not str:
+            continue
+        elif isinstance(value, bytes):
+            if data and data.encode() == value:
+                at.container[at.key] = marks.with_suffix(data, marks.UTF8)
+            elif data and data.encode() in (b64encode(value), urlsafe_b64encode(value)):
+                at.container[at.key] = marks.with_suffix(data, marks.BASE64)
+        elif not at.field.has_serializer:
+            at.container[at.key] = exact_time(value, f" at {at.path}") or data
+    return marks.write_suffixed(root[0])
 
 
-def _readable_keys(position: Position) -> list[str]:
+def _with_marked_keys(owner: Any, data: dict[str, Any], validated: tuple[type, ...]) -> dict[str, Any]:
+    given, renamed = getattr(owner, "__pydantic_fields_set__", None), {}
+    for field in fields_of(owner.__class__):
+        keys = _readable_keys(owner, field, data) if len(field.keys) > 2 else (field.written_as,)
+        if given is not None and field.name not in given:
+            for key in keys:
+                renamed[key] = key + marks.UNSET_SUFFIX
+        elif field.validated_mark and isinstance(getattr(owner, field.name, None), validated):
+            for key in keys:
+                renamed[key] = marks.with_suffix(key, field.validated_mark)
+    return dict(zip(map(renamed.get, data, data), data.values(), strict=True)) if renamed else data
+
+
+def _readable_keys(owner: Any, field: Field, data: dict[str, Any]) -> tuple[str, ...]:
     """Make sure that a field is also under the alias that pydantic reads, and return the field's keys."""
-    data, key, read_as = position.container, position.key, position.field.read_as
-    if not read_as or key in read_as or read_as[0] in data:
-        return [key]
-    ignores_extra = getattr(position.owner, "model_config", {}).get("extra") in (None, "ignore")
+    key, read_as = _key_of(field, data), field.read_as
+    if key is None:
+        return ()
+    if key in read_as or read_as[0] in data:
+        return (key,)
+    ignores_extra = getattr(owner, "model_config", {}).get("extra") in (None, "ignore")
     data[read_as[0]] = data[key] if ignores_extra else data.pop(key)
-    return [key, read_as[0]]
+    return key, read_as[0]
 
 
-def restore_unset(found: list[Position]) -> None:
+def restore_unset(value: Any, payload: bytes, field: Field) -> None:
     """Make the fields of a decoded value unset that were unset when it was sent."""
-    for position in found:
-        if position.is_field and not position.may_have_moved and marks.mark_of(position.key) == marks.UNSET:
-            getattr(position.owner, "__pydantic_fields_set__", set()).discard(position.field.name)
+    for at in positions(value, [marks.parse_unset(payload)], field, PLAIN):
+        given, data = getattr(at.value, "__pydantic_fields_set__", None), at.container[at.key]
+        if given and type(data) is dict and not at.may_have_moved:
+            for field in fields_of(at.value.__class__):
+                if field.name in given and (_key_of(field, data) or "").endswith(marks.UNSET_SUFFIX):
+                    given.discard(field.name)
 
 
 def restore_validated(position: Position) -> None:
@@ -215,6 +241,26 @@ def restore_validated(position: Position) -> None:
             sent = msgspec.convert(_unmarked(data), hint, str_keys=True)  # msgspec ignores pydantic's validators
         if type(sent) is kind:
             vars(position.owner)[position.field.name] = sent
+
+
+def without_order(data: Any) -> str:
+    """Return a text that is equal for two parsed JSON values if they differ at most in the order of their lists."""
+    if type(data) is dict:
+        return f"{{{','.join(sorted(f'{key!r}:{without_order(item)}' for key, item in data.items()))}}}"
+    return f"[{','.join(sorted(map(without_order, data)))}]" if type(data) is list else repr(data)
+
+
+def in_order(value: Any, data: Any, wanted: Any) -> Any:
+    """Return a value whose JSON is `data`, with its lists in the order that they have in the JSON `wanted`."""
+    if type(value) is dict and type(data) is dict and len(value) == len(data):
+        pairs = zip(value.items(), data, strict=True)
+        return {key: in_order(item, data[name], wanted[name]) for (key, item), name in pairs}
+    if type(value) not in (list, tuple) or type(data) is not list or len(value) != len(data):
+        return value
+    unused = defaultdict(list)
+    for item, part in zip(value, data, strict=True):
+        unused[without_order(part)].append((item, part))
+    return type(value)(in_order(*unused[without_order(part)].pop(), part) for part in wanted)
 
 
 def _unmarked(data: Any) -> Any:
