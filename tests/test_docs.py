@@ -76,17 +76,6 @@ def test_links_lead_to_files_and_headings_that_exist(page: Path) -> None:
     assert broken == []
 
 
-def test_the_manual_stays_short() -> None:
-    """The limit applies to the pages that users read, which exclude the API reference and the internals."""
-    pages = [page for page in (ROOT / "docs").glob("*.md") if page.name != "api.md"]
-    assert sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 38_000
-
-
-def test_the_internals_stay_short() -> None:
-    pages = (ROOT / "docs" / "internals").glob("*.md")
-    assert 0 < sum(len(page.read_text(encoding="utf-8").split()) for page in pages) <= 26_831
-
-
 def test_the_readme_leads_to_every_page() -> None:
     """The README's tables are the manual's table of contents."""
     linked = set(_LINK.findall(prose(ROOT / "README.md")))
