@@ -1,4 +1,4 @@
-"""Settings for all tests, the option `--workers` (see tools/test.sh), and a report of their CPU time.
+"""Settings for all tests, their distribution among pytest-xdist's workers, and a report of their CPU time.
 
 Dead letters and the default journal go to temporary folders instead of the user's state directory. Hypothesis has no
 deadline, because the machine may be busy, and generates the same examples every time, so that a failure points to the
@@ -15,12 +15,16 @@ import os
 import re
 import signal
 import sys
+import threading
 import time
 from collections import Counter
 from collections.abc import Generator, Iterator
+from pathlib import Path
 from types import FunctionType, ModuleType
 
+import psutil
 import pytest
+import pytest_timeout
 from hypothesis import Phase, settings
 
 from palm.sim.kernel import GC_THRESHOLDS
@@ -35,7 +39,6 @@ from tests.support.services import (  # noqa: F401  # fixtures
     redis_url,
     replicated_postgres,
 )
-from tests.support.workers import run_in_workers
 
 settings.register_profile("palm", deadline=None, derandomize=True)
 settings.register_profile("first", settings.get_profile("palm"), phases=[Phase.explicit, Phase.generate])
@@ -67,6 +70,13 @@ def temporary_state_folders(tmp_path_factory: pytest.TempPathFactory) -> Iterato
         patch.setitem(os.environ, "XDG_STATE_HOME", str(tmp_path_factory.mktemp("state")))
         patch.delenv("PALM_JOURNAL", raising=False)
         yield
+
+
+@pytest.fixture(scope="session")
+def run_folder(tmp_path_factory: pytest.TempPathFactory, pytestconfig: pytest.Config) -> Path:
+    """A temporary folder that all workers of this run share."""
+    own = tmp_path_factory.getbasetemp()
+    return own.parent if hasattr(pytestconfig, "workerinput") else own
 
 
 @pytest.fixture(scope="module", autouse=True)
@@ -136,18 +146,30 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
-def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption("--workers", type=int, default=1, metavar="N", help="number of processes that run the tests")
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_make_scheduler(config: pytest.Config, log: object) -> object:
+    from tests.support.scheduling import Scheduling
+
+    config.option.loadscopereorder = False
+    return Scheduling(config, log)
 
 
-def pytest_runtestloop(session: pytest.Session) -> bool | None:
-    count = session.config.getoption("--workers", 1)
-    if count == 1 or session.testsfailed or session.config.option.collectonly:
+@pytest.hookimpl(trylast=True)
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    if hasattr(config, "workerinput"):
+        from tests.support.scheduling import start_order
+
+        items.sort(key=lambda item: start_order(item.nodeid))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_timeout_set_timer(item: pytest.Item, settings: pytest_timeout.Settings) -> bool | None:
+    """Abort a worker that hangs, so that faulthandler shows its stacks. pytest-xdist discards pytest-timeout's."""
+    if not hasattr(item.config, "workerinput"):
         return None
-    session.config.pluginmanager.getplugin("terminalreporter").showfspath = False  # the files are interleaved
-    with sandbox.installed():  # the first installation searches all libraries, which each worker would repeat
-        pass
-    run_in_workers(session, count)
+    timer = threading.Timer(settings.timeout, os.abort)
+    timer.start()
+    item.cancel_timeout = lambda: (timer.cancel(), timer.join())  # pytest-timeout calls this
     return True
 
 
@@ -157,7 +179,8 @@ REPORT_THRESHOLD_S = 60.0
 
 def cpu_s() -> float:
     """Return the CPU time of this process, its finished children, and its fork server's children."""
-    return sum([*os.times()[:4], *(sum(server.process.cpu_times()[:4]) for server in fork_servers.values())])
+    servers = [psutil.Process(server.pid) for server in fork_servers.values()]
+    return sum(os.times()[:4]) + sum(sum(server.cpu_times()[:4]) for server in servers)
 
 
 _CPU_S_AT_SETUP = pytest.StashKey[float]()

@@ -20,7 +20,7 @@ locked=(--requirement requirements.lock --editable '.[dev]')
 # `long` are left to `nox -s whole`. The two plugins would slow down every test, and none here needs them. Any arguments
 # replace these defaults.
 if [ $# -eq 0 ]; then
-  set -- --workers=6 -m "not long" -p no:anyio -p no:django
+  set -- --numprocesses=6 -m "not long" -p no:anyio -p no:django
   # Collecting the tests occupies only one core, so fill mypy's cache on the other.
   .venv/bin/python -c 'from tests.support.type_check import run_mypy; run_mypy()' &
 fi

@@ -10,14 +10,11 @@ from __future__ import annotations
 import json
 import os
 import re
-import socket
 import subprocess
 import sys
 import tempfile
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-
-import psutil
 
 from palm.net.children.fork_server import ForkedProcess, ForkServer
 
@@ -26,26 +23,8 @@ HostNamespace = tuple[str, str]
 
 _SIMULATES = re.compile(r"-m pytest|import pytest|palm simulate|palm\.(testing|lab|scenario|sim)\b|planted")
 
-_templates: dict[str, ForkServer] = {}
-"""The fork servers that all workers share, so that PALM is imported only once. The key says what each imports."""
-fork_servers: dict[str, _CopyOfTemplate] = {}
-"""This process's copies of the templates. `functools.cache` would lose them: `explore` clears caches."""
-
-
-class _CopyOfTemplate(ForkServer):
-    """A fork server for one worker, so that the CPU time of its programs is charged to that worker's tests."""
-
-    def __init__(self, template: ForkServer) -> None:
-        self._requests, server_end = socket.socketpair()
-        with server_end:
-            self._process = template.start([server_end.fileno()])
-        self.process = psutil.Process(self.pid)
-
-
-def start_templates() -> None:
-    """Start the templates unless they exist. They import PALM when they are first used."""
-    for kind in {"cluster", "simulator"} - _templates.keys():
-        _templates[kind] = ForkServer([sys.executable, "-P", "-m", "tests.support.forked_main", kind])
+fork_servers: dict[str, ForkServer] = {}
+"""The key says what each one imports. `functools.cache` would lose them, because `explore` clears caches."""
 
 
 def fork(
@@ -60,8 +39,7 @@ def fork(
     assert words[0] == sys.executable, f"{words[0]} is not this Python"
     kind = "simulator" if _SIMULATES.search(" ".join(words)) else "cluster"
     if kind not in fork_servers:
-        start_templates()
-        fork_servers[kind] = _CopyOfTemplate(_templates[kind])
+        fork_servers[kind] = ForkServer([sys.executable, "-P", "-m", "tests.support.forked_main", kind])
     with tempfile.TemporaryFile("w+") as request:
         variables = dict(os.environ if env is None else env)
         folder = os.path.abspath(str(cwd or "."))

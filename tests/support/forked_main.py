@@ -113,9 +113,6 @@ def exit_code_of(words: list[str]) -> int:
 
 
 def serve(kind: str, requests: int) -> None:
-    with socket.socket(fileno=os.dup(requests)) as first_request:
-        if not first_request.recv(1, socket.MSG_PEEK):
-            return
     gc.disable()
     for name in PRELOADED[kind]:
         import_module(name)
@@ -128,8 +125,7 @@ def serve(kind: str, requests: int) -> None:
     from palm.process.parent import PARENT
     from tests.support.unused_grpc import keep_inherited_grpc
 
-    [requests_of_worker] = run_fork_server(requests)
-    request_fd, *fds = run_fork_server(requests_of_worker)
+    request_fd, *fds = run_fork_server(requests)
     keep_inherited_grpc()
     with open(request_fd) as file:
         words, numbers, folder, variables, host, tests_pid = json.load(file)

@@ -29,8 +29,8 @@ START_S = 120.0
 _DATA = "/dev/shm" if os.access("/dev/shm", os.W_OK) and shutil.disk_usage("/dev/shm").free > 4 << 30 else "/tmp"
 """The folder for PostgreSQL's data, of which a run writes up to a gigabyte. Its user may have no access to TMPDIR."""
 
-_PYTEST = psutil.Process()
-"""pytest's main process, which imports this module before it forks the workers."""
+_PYTEST = psutil.Process(int(os.environ.setdefault("PALM_TEST_MAIN_PID", str(os.getpid()))))
+"""pytest's main process, which imports this module before it starts the workers."""
 
 # Runs a server until pytest's main process has exited, however it exits, and then removes the server's folder.
 _UNTIL_PYTEST_EXITS = """

@@ -1,4 +1,4 @@
-"""With `--workers`, every test runs once and every kind of failure fails the run."""
+"""With several workers, every test runs once and every kind of failure fails the run."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def test_hangs(): threading.Event().wait()
 def test_failures_deaths_output_and_warnings_are_reported(tmp_path: Path) -> None:
     (tmp_path / "test_one.py").write_text(TESTS)
     (tmp_path / "test_two.py").write_text(OTHER_TESTS)
-    done = command(tmp_path, "pytest -p tests.conftest -p pytest_timeout --workers=2 -rA")
+    done = command(tmp_path, "pytest -p tests.conftest -p pytest_timeout -p xdist.plugin -n 2 -rA")
     assert done.returncode == 1
     assert sorted(re.findall(r"^([A-Z]+) \S+::(\w+)", done.stdout, re.MULTILINE)) == [
         ("ERROR", "test_follows_a_death"),
@@ -44,6 +44,11 @@ def test_failures_deaths_output_and_warnings_are_reported(tmp_path: Path) -> Non
         ("PASSED", "test_in_another_worker"),
         ("PASSED", "test_passes"),
     ]
-    for text in ("\nits output\n", "exited with code 3", "RuntimeError: session teardown", "RuntimeWarning: a warning"):
+    for text in (
+        "\nits output\n",
+        "crashed while running",
+        "RuntimeError: session teardown",
+        "RuntimeWarning: a warning",
+    ):
         assert text in done.stdout
-    assert re.search(r"\+ Timeout \+.*Stack of MainThread.*in test_hangs", done.stdout, re.DOTALL)
+    assert re.search(r"line \d+ in test_hangs", done.stderr)

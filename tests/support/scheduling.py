@@ -1,22 +1,17 @@
-"""The order in which worker processes run the tests.
+"""How pytest-xdist distributes the tests: file by file, so that fixtures start once, and the slowest files first.
 
-Tests on real processes spend most of their time waiting, so they start first, and two workers use the spare CPU time
-for tests in the simulator. The run ends with many short simulator tests, which keep all cores busy to the end. Workers
-that would then only compete for the cores and their caches exit early.
+Tests on real processes spend much of their time waiting, so they start first. The run ends with many short simulator
+tests, which keep all cores busy to the end.
 """
 
 from __future__ import annotations
 
-import os
-from collections import deque
-from collections.abc import Sequence
+from xdist.scheduler import LoadScopeScheduling
+from xdist.workermanage import WorkerController
 
-import pytest
-
-CPU_BOUND_WORKERS = 2
 CPU_BOUND = (
     *(f"tests/{name}/" for name in ("budgets", "core", "fake_etcd", "fuzz", "lab", "observe", "runtime", "scenario")),
-    *(f"tests/{name}/" for name in ("scenarios", "sim", "streams", "system", "testing", "wire")),
+    *(f"tests/{name}/" for name in ("payloads", "scenarios", "sim", "system", "testing", "wire")),
     "examples/",
     "tests/test_house.py",
 )
@@ -50,39 +45,29 @@ SLOWEST = (
 """The groups and folders that start first, so that none is left running alone at the end."""
 
 
-class WorkQueues:
-    """Groups of tests, as indexes into `items`. A group runs in one process, so that its fixtures start only once."""
+class Scheduling(LoadScopeScheduling):
+    def _split_scope(self, nodeid: str) -> str:
+        return _group_of(nodeid)
 
-    def __init__(self, items: Sequence[pytest.Item]) -> None:
-        groups: dict[str, list[int]] = {}
-        for index, item in enumerate(items):
-            groups.setdefault(_group_of(item.nodeid), []).append(index)
-        names = sorted(groups, key=_rank)
-        self._cpu_bound = deque(groups[name] for name in names if name.startswith(CPU_BOUND))
-        self._others = deque(groups[name] for name in names if not name.startswith(CPU_BOUND))
+    def remove_node(self, node: WorkerController) -> str | None:
+        """Return the test that ended its worker, if any. The base class would also run that test again."""
+        groups = self.assigned_work[node].values()
+        crashed = next((nodeid for group in groups for nodeid, is_done in group.items() if not is_done), None)
+        if crashed:
+            self.assigned_work[node][_group_of(crashed)][crashed] = True
+        super().remove_node(node)
+        return crashed
 
-    def has_work_for(self, worker: int) -> bool:
-        return bool(self._queue_of(worker))
 
-    def pop(self, worker: int) -> list[int]:
-        """Remove and return the next group for the worker with this number, or an empty list if it should exit."""
-        queue = self._queue_of(worker)
-        return queue.popleft() if queue else []
-
-    def put_back(self, group: list[int]) -> None:
-        if group:
-            self._others.appendleft(group)
-
-    def _queue_of(self, worker: int) -> deque[list[int]]:
-        if worker < CPU_BOUND_WORKERS:
-            return self._cpu_bound or self._others
-        return self._others if self._others or worker > (os.cpu_count() or 1) else self._cpu_bound
+def start_order(nodeid: str) -> tuple[bool, int]:
+    group = _group_of(nodeid)
+    return group.startswith(CPU_BOUND), _rank(group)
 
 
 def _group_of(nodeid: str) -> str:
     file = nodeid.partition("::")[0]
     if file.endswith("_in_containers.py"):
-        return "containers"
+        return "containers"  # they share the engine and an image
     if file.startswith("tests/browser/"):
         return "tests/browser/"  # its files share a browser
     return nodeid if file in INDEPENDENT_TESTS else file
