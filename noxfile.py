@@ -31,6 +31,15 @@ LOWEST_TESTS = (
     "tests/payloads",
 )
 """The tests that `lowest` runs by default."""
+QUICK_LOWEST_TESTS = (
+    "tests/wire/test_codec.py",
+    "tests/payloads/test_pydantic_and_numpy.py",
+    "tests/tasks/test_schedules.py",
+    "tests/conformance/test_storage_real.py",
+    "tests/connectors/test_examples.py",
+    "tests/gateway/test_http.py",
+)
+"""The tests that CI runs with the lowest versions. They use most of the libraries in a few seconds."""
 IN_HINTS = ("numpy", "pandas", "pydantic")
 """The libraries that PALM does not install, but whose types it encodes."""
 
@@ -68,14 +77,18 @@ def tests(session: nox.Session) -> None:
 
 @nox.session(python="3.11")
 def lowest(session: nox.Session) -> None:
-    """Run tests with the lowest version that pyproject.toml allows of each library that users install."""
+    """Run tests with the lowest version that pyproject.toml allows of each library that users install.
+
+    `-- --quick` runs the short set of CI, and other arguments are passed to pytest.
+    """
     project = tomllib.loads(Path("pyproject.toml").read_text())["project"]
     extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("dev", "bench")]
     pins = [name.replace(">=", "==") for names in (project["dependencies"], *extras) for name in names]
     pins += [name.replace(">=", "==") for name in project["optional-dependencies"]["dev"] if name.startswith(IN_HINTS)]
     prepare(session)
     session.install(*pins)  # a second step, because some development tools declare higher minimums
-    session.run("pytest", "-m", "not long", *(session.posargs or LOWEST_TESTS))
+    tests = QUICK_LOWEST_TESTS if session.posargs == ["--quick"] else session.posargs or LOWEST_TESTS
+    session.run("pytest", "-m", "not long", *tests)
 
 
 @nox.session(reuse_venv=False)

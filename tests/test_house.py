@@ -44,7 +44,9 @@ def own_files() -> list[Path]:
     """Return the project's own files, without build output, caches, virtual environments or git's files."""
     files = []
     for at, folders, names in os.walk(ROOT):
-        folders[:] = sorted(name for name in folders if name == ".ci" or not GENERATED_FOLDER.fullmatch(name))
+        folders[:] = sorted(
+            name for name in folders if name in (".ci", ".github") or not GENERATED_FOLDER.fullmatch(name)
+        )
         files += [Path(at, name) for name in sorted(names) if not name.endswith(".pyc") and name != ".git"]
     return files
 
