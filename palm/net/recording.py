@@ -196,12 +196,7 @@ class RecordedExecutor:
         return getattr(self._inner, name)
 
     def execute(
-        self,
-        label: str,
-        run: Callable[[Any], Any],
-        items: Sequence[Any],
-        done: Callable[[list[Any]], None],
-        run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
+        self, label: str, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[list[Any]], None]
     ) -> None:
         self._inner.execute(label, self._timed(label, run), items, done)
 

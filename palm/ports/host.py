@@ -61,25 +61,15 @@ class Executor(Protocol):
     """
 
     def execute(
-        self,
-        label: str,
-        run: Callable[[Any], Any],
-        items: Sequence[Any],
-        done: Callable[[list[Any]], None],
-        run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
+        self, label: str, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[list[Any]], None]
     ) -> None:
         """Call `run(item)` for each item, one at a time and in order, after all previously submitted work.
 
-        `run_all(items)` must be equivalent to calling `run` for each item, except that it may stop after any item. The
-        executor may call it instead of `run`, so pass it only if no outcome is needed before the later ones.
-
-        `label` identifies the kind of work. The executor may choose a thread based on how long earlier work with this
-        label took.
+        All items of all calls run on the same thread. `label` names the work in recordings.
 
         `done` receives the return values of `run` in item order. `done` may be called several times, each time with
-        some of the results, so that finished items do not wait long for the rest. `done` may also be called before this
-        method returns. In the simulator, the clock advances for each item by that item's run time, rather than once for
-        all items.
+        some of the results, so that finished items do not wait long for the rest. In the simulator, the clock advances
+        for each item by that item's run time, rather than once for all items.
         """
         ...
 
@@ -91,6 +81,8 @@ class Executor(Protocol):
         within: int | None = None,
     ) -> Callable[[], None]:
         """Run a coroutine function for all items concurrently, calling `done(index, outcome)` as each one finishes.
+
+        The coroutines start in the order in which they were submitted, each in its own task.
 
         If an item is still running after `within` nanoseconds, its coroutine is cancelled. `run` must catch the
         cancellation and return an outcome anyway. This method returns a function that cancels all items. Items that are
@@ -104,13 +96,6 @@ class Executor(Protocol):
         """Call `run(item)` for all items concurrently, each on its own thread.
 
         `run` must be thread-safe. The caller is responsible for limiting concurrency.
-        """
-        ...
-
-    def mark_blocking(self, label: str) -> None:
-        """Declare that work with this label may block.
-
-        Such work never runs on the event loop's thread, even if it has been fast so far.
         """
         ...
 

@@ -166,7 +166,7 @@ class PaddedExecutor:
         tape: Tape | None = None,
         main: MainThread | None = None,
     ) -> None:
-        inner = ThreadExecutor(loop, name, inline=False, main=main)  # never inline: sleeping would block the event loop
+        inner = ThreadExecutor(loop, name, main=main)
         self._inner: Executor = inner if tape is None else RecordedExecutor(inner, tape)
         self._service = service
 
@@ -174,12 +174,7 @@ class PaddedExecutor:
         return getattr(self._inner, name)
 
     def execute(
-        self,
-        label: str,
-        run: Callable[[Any], Any],
-        items: Sequence[Any],
-        done: Callable[[list[Any]], None],
-        run_all: Callable[[Sequence[Any]], list[Any]] | None = None,
+        self, label: str, run: Callable[[Any], Any], items: Sequence[Any], done: Callable[[list[Any]], None]
     ) -> None:
         self._inner.execute(label, self._padded(run), items, done)
 

@@ -10,7 +10,7 @@ handling for cancellation, draining, duplicates or failures. See docs/internals/
 from __future__ import annotations
 
 from functools import partial
-from typing import Any, Callable, Sequence
+from typing import Any, Callable, Iterator, Sequence
 
 from msgspec import Struct
 
@@ -46,9 +46,9 @@ class _Plan(Struct):
     """
 
 
-_Prepared = tuple[DirectCall, Callable[[int], Any], Callable[[list[Any]], None]]
-"""A tuple of three objects for one call: a `DirectCall` that has no message yet, and the `run` and `done` callbacks to
-pass to the executor.
+_Prepared = tuple[DirectCall, Iterator[Any], Callable[[list[Any]], None]]
+"""A tuple of three objects for one call: a `DirectCall` that has no message yet, the generator that will run the
+message, and the `done` callback to pass to the executor.
 """
 
 
@@ -89,7 +89,7 @@ class IdleFastPath:
         invoke_id = self._node.begin_unrecorded(plan.table, peer, batch, now)
         if invoke_id is None:
             return False
-        call, run, done = plan.prepared or self._prepare(plan, batch.header)
+        call, outcomes, done = plan.prepared or self._prepare(plan, batch.header)
         plan.prepared, self._unrecorded, work = None, call, call.work
         work.batch = batch
         work.expires = expires = None if batch.remaining is None else now + batch.remaining
@@ -97,12 +97,12 @@ class IdleFastPath:
         if self._driver.instrument is not None:
             self._driver.instrument.step(now, BatchReceived(peer, batch), [call.effect])
         plan.stats.in_flight += 1
-        plan.queue.context.executor.execute(plan.queue.name, run, (0,), done)
+        plan.queue.context.executor.execute(plan.queue.name, next, (outcomes,), done)
         return True
 
     def _prepare(self, plan: _Plan, header: Header) -> _Prepared:
         call = DirectCall(plan.queue, Invoke(0, Batch(header, 0, (0,), []), None))
-        return call, partial(plan.queue.runner.run_one, call, call.work), partial(self._done, plan, call)
+        return call, plan.queue.runner.run_each(call, call.work, (0,)), partial(self._done, plan, call)
 
     def _plan(self, header: Header) -> _Plan | None:
         known = self._node.plan_unrecorded(header)

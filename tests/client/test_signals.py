@@ -47,8 +47,8 @@ class Echo(palm.RegisteredServer):
         # From now on, send a signal at every call and return that the main thread makes outside a function.
         def on_event(frame, event, argument):
             names = {caller.f_code.co_name for caller, _ in traceback.walk_stack(frame)}
-            is_edge = (event, frame.f_code.co_name) in {("call", "_error_outcome"), ("return", "run_one")}
-            if is_edge or event in ("call", "return") and not names & {"run_one", "_call_batch"}:
+            is_edge = (event, frame.f_code.co_name) in {("call", "_error_outcome"), ("return", "run_each")}
+            if is_edge or event in ("call", "return") and not names & {"run_each", "_call_batch"}:
                 signal.raise_signal(signal.SIGUSR1)
 
         def on_signal(*_):

@@ -1,9 +1,8 @@
-"""Coroutines share a task only while none of them could tell."""
+"""Each coroutine has its own task, context and time limit."""
 
 from __future__ import annotations
 
 import asyncio
-import weakref
 from contextvars import ContextVar
 
 import pytest
@@ -39,12 +38,11 @@ def outcomes_of(run, count: int, within: int | None = None, task_factory=None) -
     return asyncio.run(main())
 
 
-def test_coroutines_that_do_not_wait_share_one_task() -> None:
+def test_each_coroutine_has_its_own_task() -> None:
     async def run(index):
-        async with asyncio.timeout(60), asyncio.TaskGroup():
-            return id(asyncio.current_task())
+        return asyncio.current_task()
 
-    assert len(set(outcomes_of(run, 50))) == 1
+    assert len(set(outcomes_of(run, 50))) == 50
 
 
 def test_context_variables_survive_a_wait_and_do_not_leak() -> None:
@@ -91,26 +89,12 @@ def test_timeout_and_task_group_cancel_only_their_own_coroutine() -> None:
     assert outcomes_of(lambda index: run(2 * index), 3) == ["done", (2,), "timed out"]
 
 
-USES = {
-    "keep": lambda task: task,
-    "weak": weakref.ref,
-    "cancel": asyncio.Task.cancel,
-    "attribute": lambda task: setattr(task, "user", "ann"),
-    "callback": lambda task: task.add_done_callback(lambda _: None),
-}
-
-
-@pytest.mark.parametrize("use", USES.values(), ids=USES)
-def test_task_that_a_coroutine_keeps_or_changes_is_not_reused(use) -> None:
-    kept = []
-
+def test_coroutine_that_cancels_its_task_and_returns_keeps_its_outcome() -> None:
     async def run(index):
-        if index == 1:
-            kept.append(use(asyncio.current_task()))
-        return id(asyncio.current_task())
+        asyncio.current_task().cancel()
+        return index
 
-    first, second, third = outcomes_of(run, 3)
-    assert first == second != third
+    assert outcomes_of(run, 3) == [0, 1, 2]
 
 
 def test_time_limit_applies_to_each_coroutine() -> None:
@@ -121,15 +105,6 @@ def test_time_limit_applies_to_each_coroutine() -> None:
             return "cancelled"
 
     assert outcomes_of(run, 3, within=1_000) == [0, "cancelled", "cancelled"]
-
-
-def test_each_coroutine_has_its_own_task_name() -> None:
-    async def run(index):
-        name = asyncio.current_task().get_name()
-        asyncio.current_task().set_name("ann")
-        return name
-
-    assert len({"ann", *outcomes_of(run, 5)}) == 6
 
 
 def test_task_factory_isolates_each_coroutine() -> None:

@@ -1,18 +1,15 @@
-"""The executor runs quick work on the event loop without starving it, and other work on threads whose death it
-reports.
-"""
+"""The executor runs work on threads whose death it reports."""
 
 from __future__ import annotations
 
 import asyncio
-from itertools import count
 from threading import get_ident
 from time import sleep
 from typing import Any, Callable
 
 import pytest
 
-from palm.net.threads.executor import INLINE_BUDGET_NS, ThreadExecutor
+from palm.net.threads.executor import ThreadExecutor
 
 
 def _interrupted(item: object) -> object:
@@ -83,88 +80,16 @@ def test_busy_clock_advances_only_while_items_run(items: int) -> None:
     asyncio.run(main())
 
 
-async def _run_until_classified_as_quick(executor: ThreadExecutor) -> None:
-    """Run work until the executor classifies it as quick. A few hundred items suffice unless the CPU is contended."""
-    for _ in range(50):
-        threads, _ = await _threads_of(executor, abs, 300)
-        if set(threads) == {get_ident()}:
-            return
-    raise AssertionError("quick work never ran on the loop")
-
-
-def test_quick_work_runs_on_the_loop_in_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """All work classified as quick runs on the loop, even in a burst. Timers and sockets are served between slices."""
-    clock_ns = count(step=INLINE_BUDGET_NS // 10)
-    # On a virtual machine, steal time counts as this thread's CPU time.
-    monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", lambda: 0)
-
-    async def main() -> tuple[list[int], int]:
+def test_quick_work_stays_on_the_worker_thread_while_coroutines_wait() -> None:
+    async def main() -> set[int]:
         executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _run_until_classified_as_quick(executor)
-        monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: next(clock_ns))
-        return await _threads_of(executor, abs, 20_000)
-
-    threads, turns = asyncio.run(main())
-    assert set(threads) == {get_ident()} and turns >= 5
-
-
-def test_batch_is_not_split_by_preemption_before_its_first_item(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Results that finish together share a frame. Time lost before the first item is not charged to the items."""
-    clock_ns = 0
-
-    def taken_away() -> int:
-        nonlocal clock_ns
-        clock_ns += 10_000_000
-        return 0
-
-    async def main() -> list[int]:
-        executor, pieces = ThreadExecutor(asyncio.get_running_loop(), "letters"), []
-        await _run_until_classified_as_quick(executor)
-        monkeypatch.setattr("palm.net.threads.executor.perf_counter_ns", lambda: clock_ns)
-        monkeypatch.setattr("palm.net.threads.executor.thread_time_ns", taken_away)
-        executor.execute("f", abs, range(512), lambda outcomes: pieces.append(len(outcomes)))
-        return pieces
-
-    assert asyncio.run(main()) == [512]
-
-
-def test_preempted_work_is_not_classified_as_slow() -> None:
-    """A busy machine can pause a process for longer than a quick item may take, which says nothing about the work."""
-
-    async def main() -> list[int]:
-        executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _run_until_classified_as_quick(executor)
-        for _ in range(5):
-            await _threads_of(executor, lambda item: sleep(0.021), 1)
-        return (await _threads_of(executor, abs, 300))[0]
-
-    assert set(asyncio.run(main())) == {get_ident()}
-
-
-def test_slow_work_moves_back_to_the_thread() -> None:
-    """After a few items that would block the loop for too long, that function never runs on the loop again."""
-
-    async def main() -> list[int]:
-        executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _run_until_classified_as_quick(executor)
-        for _ in range(3):
-            await _threads_of(executor, lambda item: sum(range(10_000_000)), 1)
-        return (await _threads_of(executor, abs, 20_000))[0]
-
-    assert get_ident() not in asyncio.run(main())
-
-
-def test_quick_work_does_not_wait_for_pending_coroutines() -> None:
-
-    async def main() -> list[int]:
-        executor = ThreadExecutor(asyncio.get_running_loop(), "letters")
-        await _run_until_classified_as_quick(executor)
         cancel = executor.execute_async(asyncio.sleep, [60], lambda index, outcome: None)
-        threads, _ = await asyncio.wait_for(_threads_of(executor, abs, 300), 20)
+        threads = {thread for _ in range(5) for thread in (await _threads_of(executor, abs, 300))[0]}
         cancel()
         return threads
 
-    assert set(asyncio.run(main())) == {get_ident()}
+    [thread] = asyncio.run(main())
+    assert thread != get_ident()
 
 
 def test_endless_outcomes_do_not_starve_the_loop() -> None:
@@ -186,14 +111,3 @@ def test_endless_outcomes_do_not_starve_the_loop() -> None:
         return turns
 
     assert asyncio.run(main()) >= 50
-
-
-def test_worker_thread_continues_after_a_chunk_that_stops_early() -> None:
-    async def main() -> list[int]:
-        executor, ended = ThreadExecutor(asyncio.get_running_loop(), "letters"), []
-        executor.mark_blocking("f")
-        executor.execute("f", _interrupted, range(700), ended.extend, lambda items: list(items[:99]))
-        assert await executor.aclose(20)
-        return ended
-
-    assert asyncio.run(main()) == list(range(700))

@@ -113,27 +113,6 @@ def test_caller_sends_and_reads_on_its_own_thread() -> None:
         assert all(threads_of_a_call(shared) == {threading.get_ident()} for _ in range(50))
 
 
-@needs_epoll
-def test_worker_thread_reads_the_sockets_while_single_messages_run_inline(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("palm.net.threads.executor._FunctionTiming.is_fast", True)
-    monkeypatch.setattr("palm.net.threads.executor.LISTEN_S", LONG_S)
-    threads: SimpleQueue[int] = SimpleQueue()
-    with running() as shared:
-        executor = ThreadExecutor(shared.loop, "letters")
-
-        def run_message() -> None:
-            executor.execute("f", lambda item: threading.get_ident(), [0], lambda outcomes: threads.put(*outcomes))
-
-        with watched_socket(shared, run_message) as ours:
-            seen: set[int] = set()
-            until = time.monotonic() + LONG_S
-            while len(seen) < 2 and time.monotonic() < until:
-                ours.send(b"x")
-                seen.add(threads.get(timeout=LONG_S))
-        assert asyncio.run_coroutine_threadsafe(executor.aclose(LONG_S), shared.loop).result(LONG_S)
-    assert len(seen) == 2, "first the loop's thread, and then the worker thread"
-
-
 @pytest.mark.parametrize(("size", "is_borrowed"), [(4, True), (MAX_BORROWING_ITEMS + 1, False)])
 def test_worker_thread_reports_only_a_small_batch_itself(
     size: int, is_borrowed: bool, monkeypatch: pytest.MonkeyPatch

@@ -319,25 +319,6 @@ def test_batches_that_wait_together_share_a_table() -> None:
     assert [value for _, value in tables[2:]] == [b"a7", b"a8", b"a9"]
 
 
-def test_batch_folded_in_chunks_has_the_same_outcomes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A real executor passes several messages at once, and continues after the last one that has an outcome."""
-
-    def execute(executor, label, run, items, done, run_all):
-        outcomes = []
-        while len(outcomes) < len(items):
-            outcomes += run_all(items[len(outcomes) : len(outcomes) + 4])
-        done(outcomes)
-
-    messages = [b"a0", b"no key", b"a2", b"b3", b"a4", b"a!", b"a!", b"b7", b"a odd"]
-    plain = dict(reversed(list(enumerate(messages))))
-    parts = {**{sequence: encode_parts([b"c", b"b", payload]) for sequence, payload in plain.items()}, 3: b"\xff"}
-    for batch in ((plain,), (parts, PayloadForm.PARTS)):
-        scene, expected = Scene(Joins), Scene(Joins).outcomes(*batch)
-        with monkeypatch.context() as patch:
-            patch.setattr(type(scene.invoker.executor), "execute", execute)
-            assert copy_context().run(scene.outcomes, *batch) == expected
-
-
 @both
 def test_message_after_a_rejected_first_value_starts_a_new_table(
     kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch

@@ -186,7 +186,6 @@ def test_shared_resources_are_closed_with_the_instance_within_two_seconds() -> N
 async def test_hook_does_not_see_the_last_message_of_its_thread() -> None:
     """Otherwise `self.call` in `on_stop` would inherit that message's deadline."""
     executor, seen, ended = ThreadExecutor(asyncio.get_running_loop(), "one"), list[object](), asyncio.Event()
-    executor.mark_blocking("f")
     executor.execute("f", CURRENT.set, [Work(batch_of(0), 1, lambda: 2)], lambda outcomes: None)
     run_hook(executor, lambda: seen.append(CURRENT.get()), (), lambda error: ended.set())
     await ended.wait()

@@ -23,7 +23,6 @@ from palm.runtime.user_code.queues.fold import ReductionSettings
 from palm.sim.draws import Fixed
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
-from palm.sim.user_code.executor import SimExecutor
 from palm.sim.world import World
 from palm.testing.harness import Item
 
@@ -580,23 +579,6 @@ def test_function_logs_reach_the_instance_log(options: dict[str, Any], awaits: b
     first, last = "message 0", "message 1"
     expected = [first] if "batch" in options else [last] if "reducing" in options else [first, last]
     assert [line.text for line in ring.query()] == expected
-
-
-def test_possibly_slow_functions_do_not_run_on_the_host_thread(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The executor is told about them. Coroutines do not block the thread."""
-    waits = list[str]()
-    monkeypatch.setattr(SimExecutor, "mark_blocking", lambda self, label: waits.append(label))
-
-    def short(payload: bytes) -> bytes:
-        return payload
-
-    def long(payload: bytes) -> bytes:
-        return palm.Client().call("other.f", payload)
-
-    scene = Scene({"short": short, "long": long, "upper": upper})
-    assert waits == ["long"]
-    scene.invoker.call_hook(print, (), lambda raised: None)
-    assert waits == ["long", "_hook"]
 
 
 @pytest.mark.parametrize("kind", ["plain", "async", "async with options", "retried", "batched"])

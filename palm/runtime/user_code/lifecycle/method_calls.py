@@ -12,8 +12,6 @@ from palm.observe.log_ring import RING, LogRing, restore_logging
 from palm.ports.host import Executor
 from palm.runtime.user_code.envelope import CURRENT
 
-_LABEL = "_hook"
-
 
 def call_method(
     executor: Executor,
@@ -62,6 +60,5 @@ def call_method(
 
     if inspect.iscoroutinefunction(method):
         return executor.execute_async(run_async, [None], lambda _, text: done(text or ""))
-    executor.mark_blocking(_LABEL)
-    executor.execute(_LABEL, run, [None], lambda texts: done(texts[0]))
+    executor.execute("_hook", run, [None], lambda texts: done(texts[0]))
     return lambda: None

@@ -7,7 +7,6 @@ message.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from functools import partial
 from typing import Any
 
 from palm.core.effect import Invoke
@@ -33,9 +32,8 @@ class DirectQueue:
         if self.runner.awaits:
             context.executor.execute_async(call.run_async, indices, call.done_async, context.time_limit(effect))
         else:
-            run_one = partial(self.runner.run_one, call, call.work)
-            run_each = partial(self.runner.run_each, call, call.work) if self.runner.is_short else None
-            context.executor.execute(self.name, run_one, indices, call.done, run_each)
+            outcomes = self.runner.run_each(call, call.work, indices)
+            context.executor.execute(self.name, next, [outcomes] * len(indices), call.done)
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         if not self.runner.awaits:  # coroutines all begin at once

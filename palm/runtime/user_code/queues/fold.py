@@ -232,7 +232,7 @@ class FoldCall(RunningFold):
             self._may_wait_until = min(self._may_wait_until, previous._may_wait_until)
 
     def start(self) -> None:
-        self._context.executor.execute(self._name, self.run, self.order, self.done, self.run_all)
+        self._context.executor.execute(self._name, self.run, self.order, self.done)
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 
