@@ -103,6 +103,7 @@ RUN = [
     "clients",
     "store",
     "how-to",
+    "load",
     "from-pylm",
     "from-celery-dask-ray",
 ]
@@ -158,6 +159,18 @@ def test_the_server_and_the_client_of_the_readme_run(tmp_path: Path) -> None:
         variables = {**environment(), "PALM_ETCD": made.endpoint, "PALM_JOURNAL": journal}
         done = forked.run(client, env=variables, capture_output=True, text=True)
     assert (done.returncode, done.stdout, done.stderr) == (0, "HELLO\n100000 results\nLATER\n", "")
+
+
+def test_the_asyncio_example_of_the_clients_page_runs(tmp_path: Path) -> None:
+    page = ROOT / "docs" / "clients.md"
+    (program,) = [text for text in blocks(page, "py") if "AsyncClient" in text]
+    (tmp_path / "server.py").write_text("import palm\nfrom palm import RegisteredServer\n" + blocks(page, "python")[0])
+    (tmp_path / "client.py").write_text("from palm import AsyncClient\n" + program)
+    with cluster() as made:
+        made.serve(script=str(tmp_path / "server.py"))
+        variables = {**environment(), "PALM_ETCD": made.endpoint}
+        done = forked.run([sys.executable, str(tmp_path / "client.py")], env=variables, capture_output=True, text=True)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "ONE\nTWO\nTHREE\n", "")
 
 
 def test_examples_of_the_testing_page_pass() -> None:
