@@ -73,8 +73,11 @@ class FileSink:
             import_pyarrow()
         with self._translate_errors():  # fails before any work is done if the directory is not writable
             location.check_bucket()
-            with location.open_for_writing(f"{self._scratch}/opened", self._scratch):
-                pass
+            # Only `finish` removes "opened". If outputs have been written since, the file holds their results, even if
+            # the journal has lost the record of that merge.
+            if self._is_single_file and self._has_outputs() and "opened" not in location.names_in(self._scratch):
+                self._leave_marker("append")
+            self._leave_marker("opened")
 
     def write(self, output: Output) -> None:
         with self._translate_errors():
@@ -122,17 +125,16 @@ class FileSink:
         location, scratch = self._location, self._scratch
         merged = self._last_merged()
         names = location.names_in(scratch)
+        has_merged = merged is not None or "append" in names
         if f"{merged}.merged" in names:
             location.rename(f"{scratch}/{merged}.merged", self._target)
         ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
         ids = [part_id for part_id in ids if not merged or part_id > merged]
-        if not ids and (
-            merged is not None or self._has_failures() and location.fs.exists(location.root + self._target)
-        ):
+        if not ids and (has_merged or self._has_failures() and location.fs.exists(location.root + self._target)):
             return
         last = ids[-1] if ids else ""
         parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
-        is_appending = merged is not None and location.fs.exists(location.root + self._target)
+        is_appending = has_merged and location.fs.exists(location.root + self._target)
         open_existing = partial(location.open_for_reading, self._target) if is_appending else None
         with location.open_for_writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
             self._write_file(file, parts, self._job.types.result() if self._job.types else None, open_existing)
@@ -151,6 +153,14 @@ class FileSink:
                 self._location.url,
                 self._csv.formula,
             )
+
+    def _leave_marker(self, name: str) -> None:
+        with self._location.open_for_writing(f"{self._scratch}/{name}", self._scratch):
+            pass
+
+    def _has_outputs(self) -> bool:
+        with self._job.journal.transaction(read_only=True) as tx:
+            return bool(tx.execute("SELECT 1 FROM palm_sinks WHERE job = ? LIMIT 1", [self._job.id]))
 
     def _has_failures(self) -> bool:
         with self._job.journal.transaction(read_only=True) as tx:

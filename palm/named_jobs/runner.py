@@ -26,7 +26,7 @@ from palm.named_jobs.reader import Reader
 from palm.named_jobs.records import escape_for_storage
 from palm.named_jobs.sender import SendOptions, reduce_all, send_all
 from palm.named_jobs.sender_context import SenderContext
-from palm.named_jobs.shared_state import OpenChunk, SharedState
+from palm.named_jobs.shared_state import CommitsLost, OpenChunk, SharedState
 from palm.named_jobs.streams.sender import StreamSender
 from palm.ports.journal import Transaction
 
@@ -92,7 +92,7 @@ class NamedJobRunner:
 
     def _run_until_finished(self) -> JobInfo:
         core, source = self._core, self._spec.source
-        while True:  # repeats if failures were queued for a retry after the source had ended
+        while True:  # repeats if commits were lost, or failures were queued for a retry after the source had ended
             shared = SharedState(core, self._spec.name)
             job, position = shared.transact(self._find_job, read_only=True, retry_for_s=START_JOURNAL_RETRY_S)
             if job is not None and job.state == "finished":
@@ -101,9 +101,16 @@ class NamedJobRunner:
                 return job
             core.run_steps(core.connect)
             claim = shared.transact(partial(self._claim, shared, os.urandom(8).hex()))
-            shared.prefix = claim.job.prefix
+            shared.prefix, shared.claimed = claim.job.prefix, (claim.job.id, claim.job.token)
             try:
-                self._run_threads(shared, claim)
+                if (job := self._run_threads(shared, claim)).state == "finished":
+                    return job
+            except CommitsLost as error:
+                self._stop(shared, claim, error)
+                # An iterator cannot go back, and a thread that is still blocked would share its source or sink.
+                if isinstance(source, IterableSource) or shared.threads.total() or self.is_cancelled:
+                    raise JournalError(f"{error}: run the job again to repeat their work") from None
+                shared.warn(f"repeating some work, because {error}")
             except Exception as error:  # re-raised
                 self._stop(shared, claim, error)
                 raise
@@ -155,7 +162,11 @@ class NamedJobRunner:
             row = insert()
             job, position = self._find_job(tx)
         assert job is not None, "the job has just been inserted"
-        [(is_read, shared.commits, shared.retries, shared.acked)] = row
+        [(is_read, commits, shared.retries, shared.acked)] = row
+        # Commit numbers become the ids of outputs, so those of lost commits must not be used again. No run commits more
+        # often than this clock ticks.
+        shared.commits = max(commits + 1, int(now / MIN_COMMIT_INTERVAL_S))
+        tx.execute("UPDATE palm_jobs SET commits = ? WHERE id = ?", [shared.commits, job.id])
         chunks = tx.execute("SELECT start, position FROM palm_open_inputs WHERE job = ? ORDER BY start", [job.id])
         shared.open_chunks = {start: OpenChunk(json.loads(previous)) for start, previous in chunks}
         for sink, size in tx.execute(
@@ -170,7 +181,7 @@ class NamedJobRunner:
 
     # -- running the job ----------------------------------------------------------------------------------------------
 
-    def _run_threads(self, shared: SharedState, claim: Claim) -> None:
+    def _run_threads(self, shared: SharedState, claim: Claim) -> JobInfo:
         job, journal, sinks = claim.job, self._core.journal, self._spec.sinks
         journal_sinks = {i: sink for i, sink in enumerate(sinks) if isinstance(sink, Connector) and sink.is_in(journal)}
         claim.journal_sinks, claim.external_sinks = (
@@ -192,12 +203,19 @@ class NamedJobRunner:
             self._commit_until_drained(shared, claim, reader)
             for sink in claim.journal_sinks:
                 sink.finish()
-        shared.transact(partial(_record_end, claim, "finished", ""))
+        ended = shared.transact(partial(self._record_finish, claim))
         if sinks and claim.sent and not claim.has_output and not job.ledger.sent:
             shared.warn(
                 f"nothing was written, because none of its {claim.sent} messages had a result. "
                 "Check run.failures(), and the payloads in run.outcomes()"
             )
+        return ended
+
+    def _record_finish(self, claim: Claim, tx: Transaction) -> JobInfo:
+        _record_end(claim, "finished", "", tx)
+        job = find_job(tx, self._core.namespace, self._spec.name, time.time())
+        assert job is not None, "the job has just been updated"
+        return job
 
     def _commit_until_drained(self, shared: SharedState, claim: Claim, reader: Reader) -> None:
         threads = shared.threads

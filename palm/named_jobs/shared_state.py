@@ -11,7 +11,7 @@ from typing import Any, Callable, Literal, Sequence, TypeVar
 
 from palm.client_core.core import ClientCore
 from palm.core.backoff import Backoff
-from palm.errors import JournalError, PalmError
+from palm.errors import JobTakenOver, JournalError, PalmError
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.progress import CaughtUp, Inputs, JobStopped, Progress
 from palm.named_jobs.records import results_of
@@ -34,6 +34,10 @@ instead.
 """
 JOURNAL_BACKOFF = Backoff(first_ns=50_000_000, max_ns=1_000_000_000)
 FOREVER_S = 1e9
+
+
+class CommitsLost(JournalError):
+    """The journal has gone back to a state before the last commit of this run, as after a failover or a restore."""
 
 
 @dataclass(slots=True)
@@ -90,6 +94,8 @@ class SharedState:
         self.name = name
         self.prefix = ""
         """The job's name and token, with which numbered ids start. It is set once the job has been claimed."""
+        self.claimed: tuple[int, str] | None = None
+        """The job's id and token, once it has been claimed. An id alone may be given out again after a failover."""
         self.changed = threading.Condition()
         self.error: BaseException | None = None
         self.is_stopping = False
@@ -126,6 +132,7 @@ class SharedState:
         """The serial number of the last commit whose effects have been applied to this object."""
         self.retries = 0
         """The number of times that a user has asked to retry the job's failed messages, as of the last commit."""
+        self._seen_retries = 0
         self.ackable: tuple[int, Any] = (0, None)
         """How far the source can be acknowledged, as a pair `(sequence, position)`. Every message numbered below
         `sequence` has a committed outcome, and `position` is the corresponding position in the source.
@@ -195,14 +202,19 @@ class SharedState:
     def transact(
         self, work: Callable[[Transaction], Value], *, read_only: bool = False, retry_for_s: float = JOURNAL_RETRY_S
     ) -> Value:
-        """Run `work` in a transaction, retrying while the journal is unavailable. `work` must be idempotent."""
+        """Run `work` in a transaction, retrying while the journal is unavailable. `work` must be idempotent.
+
+        Raises CommitsLost, and does not run `work`, if the journal lacks something that this run has already seen.
+        """
         deadline, failures = None, 0
         while True:
+            commits, retries = self.commits, self._seen_retries  # before the transaction takes its snapshot
             try:
                 with (
                     journal_timeout(self.core.timeout or JOURNAL_RETRY_S),
                     self.core.journal.transaction(read_only=read_only) as tx,
                 ):
+                    self._check_history(tx, commits, retries)
                     return work(tx)
             except JournalError as error:
                 if error.reason != "unavailable" or self.is_stopping or self.core.is_closed:
@@ -215,6 +227,22 @@ class SharedState:
                     raise
             failures += 1
             time.sleep(JOURNAL_BACKOFF.delay_ns(failures) / 1e9)
+
+    def _check_history(self, tx: Transaction, commits: int, retries: int) -> None:
+        if self.claimed is None:
+            return
+        rows = tx.execute("SELECT commits, retries FROM palm_jobs WHERE id = ? AND token = ?", self.claimed)
+        if not rows:
+            raise JobTakenOver(
+                f"the job {self.name!r} was deleted while it was running, or the journal has lost it in a failover"
+            )
+        [(stored_commits, stored_retries)] = rows
+        if stored_commits < commits or stored_retries < retries:
+            raise CommitsLost(
+                f"the journal {self.core.journal.url} has lost the last commits of the job {self.name!r}, as it can "
+                "in a failover or a restore"
+            )
+        self._seen_retries = stored_retries
 
     def warn(self, text: str) -> None:
         if self.core.world.warn is not None:

@@ -23,6 +23,13 @@ BUGS = (
         {"durable/batch": "program"},
     ),
     Planted(
+        "lost-commits-go-unnoticed",
+        "named_jobs.shared_state:SharedState._check_history",
+        prepend("return"),
+        "a job takes the commits that the journal has lost for applied, and skips all later ones",
+        {"durable/failover": "program"},
+    ),
+    Planted(
         "acknowledged-before-the-commit",
         "named_jobs.commit:ackable_position",
         replace_result("(claim.sent, claim.position)"),

@@ -27,6 +27,8 @@ def bank(environ, start_response):
 def batch(client):
     for name in range(3):
         client.run(str(name), [b"slow"] * 2, "marked.work")
+    time.sleep(1)
+    client.run("2", [b"slow"] * 2, "marked.work")  # in case the journal has lost the end of the job
 
 class Marked(RegisteredServer):
     def work(self, message):
@@ -132,6 +134,7 @@ EFFECTIVE_STEPS: dict[str, list[tuple[str, str]]] = {
     "client.freeze": [("client: batch, for: 400ms", "")],
     "journal.down": [("for: 400ms", "")],
     "journal.full": [("for: 400ms", "")],
+    "journal.lose-commits": [("for: 400ms", "")],
     "secure": [("", "")],
     "open": [("", "at: 100ms, do: secure")],
     "revoke": [("job: main", "at: 100ms, do: secure")],
@@ -139,8 +142,8 @@ EFFECTIVE_STEPS: dict[str, list[tuple[str, str]]] = {
 """The keys of each action, and an extra script step. All run at 1.1 s, during the job, except those in
 `LATER_START_TIMES`."""
 
-LATER_START_TIMES = {"open": "at: 5s"}
-"""Actions that must wait for a slow earlier step."""
+LATER_START_TIMES = {"open": "at: 5s", "journal.lose-commits": "at: 1500ms"}
+"""Actions that must wait for a slow earlier step, or for the journal to list the last job."""
 
 INEFFECTIVE_STEPS: dict[str, str] = {
     "restart": "do: restart, who: idle",

@@ -170,7 +170,7 @@ KEYS: dict[str, dict[str, object]] = {
     "intercept": {"effect": "COMMIT", "fault": "crash"},
     "client.crash": {"client": "client-0"},
     "client.freeze": {"client": "client-0", "seconds": 1},
-    **dict.fromkeys(["journal.down", "journal.full"], {"seconds": 1}),
+    **dict.fromkeys(["journal.down", "journal.full", "journal.lose-commits"], {"seconds": 1}),
     "registry.lag-watch": {"by": 1, "seconds": 1},
 }
 

@@ -68,6 +68,20 @@ class JournalFull:
         return _fail_journal(journal, "full_disks")
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JournalLosesCommits:
+    """Makes the journal lose its last commits, as in a failover to an asynchronous standby. Commits succeed during the
+    time in the key `for`, and are all undone at its end.
+    """
+
+    report_text: ClassVar[ReportText] = ReportText("{} lost its last commits", "commit was lost", "commits were lost")
+    for_ns: Annotated[int, FieldKey("for", DURATION)]
+
+    def perform(self, journal: SimJournal) -> ActionResult:
+        standby = journal.detach_standby()
+        return ActionResult(lambda: standby.missed_commits, (lambda: journal.fail_over(standby),))
+
+
 def _fail_journal(journal: SimJournal, counter: str) -> ActionResult:
     def add(change: int) -> None:
         setattr(journal, counter, getattr(journal, counter) + change)
