@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import operator
 from functools import reduce
 
 import pytest
@@ -52,7 +53,7 @@ def test_consecutive_messages_form_one_partial_result() -> None:
     """A missing sequence number ends it."""
     made = folding()
     for sequence in (3, 4, 5, 7):
-        made.add([(sequence, [b"a%d" % sequence])])
+        made.add(sequence, [b"a%d" % sequence])
     assert spans(made) == [(3, 3), (7, 1)]
     assert table_of(made.partials[0]) == [FoldEntry(b"a", b"a3a4a5", 3)]
 
@@ -60,11 +61,11 @@ def test_consecutive_messages_form_one_partial_result() -> None:
 def test_group_boundary_or_a_full_table_ends_a_partial_result() -> None:
     made = folding(every=4)
     for sequence in range(10):
-        made.add([(sequence, [b"a"])])
+        made.add(sequence, [b"a"])
     assert spans(made) == [(0, 4), (4, 4), (8, 2)]
     made = folding(limit_bytes=40)
     for sequence in range(6):
-        made.add([(sequence, [b"%d" % sequence])])
+        made.add(sequence, [b"%d" % sequence])
     assert [run.count for run in made.partials] == [3, 3]
 
 
@@ -72,25 +73,25 @@ def test_table_that_does_not_grow_accepts_any_number_of_messages(monkeypatch: py
     """The limits are the length of a span and the number of keys."""
     made = Folding(lambda _, latest: latest, None, every=0, limit_bytes=18)
     for sequence in range(9):
-        made.add([(sequence, [b"x"])])
+        made.add(sequence, [b"x"])
     assert spans(made) == [(0, 9)]
     for limit, keys in (("MAX_SPAN", b"aaaaaaaaa"), ("MAX_KEYS", b"abcdefghi")):
         with monkeypatch.context() as patch:
             patch.setattr(f"palm.core.reduction.folding.{limit}", 4)
             made = folding()
             for sequence in range(9):
-                made.add([(sequence, [keys[sequence : sequence + 1]])])
+                made.add(sequence, [keys[sequence : sequence + 1]])
         assert spans(made) == [(0, 4), (4, 4), (8, 1)]
 
 
 def test_message_that_fails_to_fold_contributes_nothing() -> None:
     """The failure names the key, and earlier results are unchanged."""
     made = folding()
-    made.add([(0, [b"a0"])])
+    made.add(0, [b"a0"])
     with pytest.raises(UserCodeError) as caught:
-        made.add([(1, [b"a1", b"b1", b"a!"])])
+        made.add(1, [b"a1", b"b1", b"a!"])
     assert caught.value.key == b"a" and isinstance(caught.value.__cause__, ValueError)
-    made.add([(2, [b"b2"])])
+    made.add(2, [b"b2"])
     assert spans(made) == [(0, 1), (2, 1)]
     assert table_of(made.partials[0]) == [FoldEntry(b"a", b"a0", 0)] and table_of(made.partials[1]) == [
         FoldEntry(b"b", b"b2", 2)
@@ -100,11 +101,38 @@ def test_message_that_fails_to_fold_contributes_nothing() -> None:
 def test_value_is_validated_before_it_is_first_folded() -> None:
     """It may stay the only value for its key."""
     made = Folding(joined, None, every=0, limit_bytes=17, check=int)
-    made.add([(0, [b"1"])])
-    made.add([(1, [b"x"])])
+    made.add(0, [b"1"])
+    made.add(1, [b"x"])
     with pytest.raises(UserCodeError):
-        made.add([(2, [b"x"])])
+        made.add(2, [b"x"])
     assert spans(made) == [(0, 2)]
+
+
+@given(st.lists(st.sampled_from([1, 1, 1, "7", None]), min_size=1, max_size=12))
+@example(["7", 1, 1, 1])
+@example(["7", "7", 1, 1, 1])
+@example(["7", 1, "7", 1, 1])
+@example([1, "7", 1, None, 1])
+def test_message_fails_only_if_the_others_combine_without_it(amounts: list[object]) -> None:
+    """No call has a message on both sides, and a message between two good ones is always found."""
+
+    def add(one: bytes, other: bytes) -> bytes:
+        calls.append((one, other))
+        sum_of = [amounts[sequence] for sequence in one + other]
+        return one + other if reduce(operator.add, sum_of) else b""
+
+    calls: list[tuple[bytes, bytes]] = []
+    made = Folding(add, None, every=0, limit_bytes=1 << 20)
+    for sequence in range(len(amounts)):
+        made.add(sequence, [bytes([sequence])])
+    failed = made.settle()
+    kept = [amount for sequence, amount in enumerate(amounts) if sequence not in failed]
+    assert all(max(one) < min(other) for one, other in calls)
+    assert not failed or len(set(kept)) == 1 and kept[0] not in [amounts[sequence] for sequence in failed]
+    assert sum(partial.count for partial in made.partials) == len(kept)
+    bad = [sequence for sequence, amount in enumerate(amounts) if amount != 1]
+    if all(0 < sequence < len(amounts) - 1 and sequence + 1 not in bad for sequence in bad):
+        assert list(failed) == bad
 
 
 @settings(max_examples=scaled(100))
@@ -121,7 +149,7 @@ def test_any_split_into_partial_results_equals_the_serial_fold(
         if sequence in cuts:
             tables += [encode_partial(run) for run in made.partials]
             made = folding()
-        made.add([(sequence, parts)])
+        made.add(sequence, parts)
     tables += [encode_partial(run) for run in made.partials]
     while len(tables) > 1:
         at = data.draw(st.integers(0, len(tables) - 2))
@@ -198,19 +226,15 @@ def called(rows: list[tuple[bytes, ...]]) -> list[object]:
 def test_rounds_give_the_same_results_and_failures_as_a_serial_fold(messages: list[bytes | None], every: int) -> None:
     """This holds wherever the failures and gaps are."""
     numbered = {sequence: one for sequence, one in enumerate(messages) if one is not None}
-    serial, blamed = folding(every), []
+    serial = folding(every)
     for sequence, payload in numbered.items():
-        try:
-            serial.add([(sequence, [payload])])
-        except UserCodeError:
-            blamed.append(sequence)
+        serial.add(sequence, [payload])
     rounds = TreeFold(
         [(sequence, {one[:1]: one}) for sequence, one in numbered.items()], every=every, limit_bytes=1 << 20
     )
-    failed: list[int] = []
     while rows := rounds.rows():
-        failed += [sequence for sequence, _ in rounds.record_results(called(rows))]
-    assert sorted(failed) == blamed
+        rounds.record_results(called(rows))
+    assert rounds.suspects.errors.keys() == serial._suspects.errors.keys()
     assert [(run.span_from(0), run.count, table_of(run)) for run in rounds.partials] == [
         (run.span_from(0), run.count, table_of(run)) for run in serial.partials
     ]

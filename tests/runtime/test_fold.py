@@ -187,7 +187,7 @@ def test_without_a_key_all_messages_are_folded_together(kind: Callable[[], Reduc
 def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServer]) -> None:
     """The error names the responsible function, and the next message starts a new table."""
     scene = Scene(kind)
-    outcomes = scene.outcomes({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd"})
+    outcomes = scene.outcomes({0: b"a0", 1: b"no key", 2: b"7", 3: b"a3", 4: b"a!", 5: b"a5", 6: b"a odd", 7: b"a7"})
     assert "'key' of server 'one' returned int, but bytes " in str(outcomes.pop(2))
     assert "'both' of server 'one' returned int, but bytes " in str(outcomes.pop(6))
     assert outcomes == {
@@ -196,10 +196,11 @@ def test_message_that_cannot_be_folded_fails_alone(kind: Callable[[], ReduceServ
         3: {b"a": (b"a3", 3)},
         4: "both: not that",
         5: {b"a": (b"a5", 5)},
+        7: {b"a": (b"a7", 7)},
     }
-    assert scene.begun == [(sequence, 1) for sequence in range(7)]
+    assert scene.begun == [(sequence, 1) for sequence in range(8)]
     stats = scene.invoker.stats()["both"]
-    assert (stats["count"], stats["failed"], stats["in_flight"]) == (7, 4, 0)
+    assert (stats["count"], stats["failed"], stats["in_flight"]) == (8, 4, 0)
 
 
 @both
@@ -281,7 +282,7 @@ def test_messages_that_expire_while_waiting_for_a_child_are_not_folded() -> None
 
 def test_function_in_a_child_must_return_exactly_one_result() -> None:
     scene = Scene(JoinsInChild)
-    outcomes = scene.outcomes({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys"})
+    outcomes = scene.outcomes({0: b"a", 1: b"a none", 2: b"a", 3: b"a two", 4: b"two keys", 5: b"a"})
     assert [str(outcomes[sequence]).partition(" returned ")[2].partition(" (")[0] for sequence in (1, 3, 4)] == [
         "nothing, but exactly one result is needed",
         "2 results, but exactly one result is needed",
@@ -320,16 +321,16 @@ def test_batches_that_wait_together_share_a_table() -> None:
 
 
 @both
-def test_message_after_a_rejected_first_value_starts_a_new_table(
+def test_no_message_fails_if_the_earlier_value_may_be_the_bad_one(
     kind: Callable[[], ReduceServer], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The function here rejects a bad value on either side. A second bad message still fails."""
+    """The function here rejects a bad value on either side. The key fails when these tables are merged."""
     join = Joins.both
     monkeypatch.setattr(Joins, "both", lambda self, one, other: join(self, b"", one + other))
     assert Scene(kind).outcomes({0: b"b0", 1: b"a!", 2: b"a2", 3: b"a3", 4: b"a!"}) == {
         0: {b"b": (b"b0", 0), b"a": (b"a!", 1)},
         1: Status.ABSORBED,
-        2: {b"a": (b"a2a3", 2)},
-        3: Status.ABSORBED,
-        4: "both: not that",
+        2: {b"a": (b"a2", 2)},
+        3: {b"a": (b"a3", 3)},
+        4: {b"a": (b"a!", 4)},
     }

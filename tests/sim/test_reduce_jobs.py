@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import time
 
@@ -156,17 +157,38 @@ def test_group_that_kills_its_reducers_is_dead_lettered() -> None:
 
 
 def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
-    """An instance also dies during the job. The two messages of key "d" reach one worker, so they meet in one fold."""
+    """An instance also dies during the job. The three messages of key "d" reach one worker, and meet in one fold."""
     with simulate(JoinInChild, name="join", instances=3, seed=3, service_s=0.001) as sim:
         client = sim.client(timeout=300)
         messages = [b"a%d;" % number for number in range(600)]
-        job = client.job([*messages, b"die", b"d"], ["join.both"], errors="yield")
+        job = client.job([*messages, b"d1", b"die", b"d2"], ["join.both"], errors="yield")
         sim.at(0.5, lambda: sim.crash("join[1]"))
         results = list(client.submit(job))
         [error] = [result for result in results if isinstance(result, Exception)]
-        assert sorted(result for result in results if isinstance(result, bytes)) == [b"".join(messages), b"die"]
+        assert sorted(result for result in results if isinstance(result, bytes)) == [b"".join(messages), b"d1d2"]
         assert isinstance(error, DeadLettered) and error.sequence == 601
-        assert tuple(job.ledger) == (602, 601, 0, 0, 1, 0)
+        assert tuple(job.ledger) == (603, 602, 0, 0, 1, 0)
+
+
+class Amounts(ReduceServer):
+    def add(self, one: dict, other: dict) -> dict:
+        return {"amount": one["amount"] + other["amount"]}
+
+
+@pytest.mark.parametrize(
+    ("amounts", "named", "totals"),
+    [
+        ([1] * 200 + ["7", 1, None] + [1] * 99, [200, 202], [300]),
+        (["7", 1, 1], [None], []),
+        (["7", "7", 1, 1], [None], []),
+    ],
+)
+def test_error_names_a_bad_message_or_none(amounts: list, named: list, totals: list) -> None:
+    with simulate(Amounts, name="total", instances=1) as sim:
+        records = [json.dumps({"amount": amount}).encode() for amount in amounts]
+        results = list(sim.client().map(records, "total.add", returns=dict, errors="yield"))
+        assert [result.sequence for result in results if isinstance(result, Exception)] == named
+        assert [result["amount"] for result in results if isinstance(result, dict)] == totals
 
 
 @pytest.mark.parametrize("kind", [Join, JoinInChild])

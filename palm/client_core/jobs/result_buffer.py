@@ -15,7 +15,7 @@ from palm.client_core.message_errors import error_of
 from palm.client_core.payloads import ResultDecoder
 from palm.core.message import Payload, Status, results_bytes
 from palm.core.route import Route
-from palm.errors import PalmError
+from palm.errors import MessageFailed, PalmError
 
 Chunk = tuple[Sequence[int], list[Payload], "list[int] | None"]
 """A batch of outcomes, as sequence numbers, payloads and statuses. The statuses are None if all messages succeeded."""
@@ -36,12 +36,17 @@ def endings_of(chunk: Chunk, route: Route) -> list[Ending]:
     sequences, payloads, statuses = chunk
     if statuses is None:
         return payloads  # type: ignore[return-value]  # without statuses, all are results
-    return [
+    endings: list[Ending] = [
         payload  # type: ignore[misc]  # bytes, or a tuple of them
         if status in (Status.OK, Status.MANY)
         else error_of(sequence, status, payload, route)
         for sequence, payload, status in zip(sequences, payloads, statuses, strict=True)
     ]
+    if isinstance(sequences, ReducedIndexes):
+        for ending in endings:
+            if isinstance(ending, MessageFailed):
+                ending.sequence = None
+    return endings
 
 
 def totals_of(chunk: Chunk) -> tuple[int, int, int]:

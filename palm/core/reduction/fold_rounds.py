@@ -12,7 +12,7 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
-from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult
+from palm.core.reduction.folding import MAX_KEYS, MAX_SPAN, PartialResult, Suspects
 from palm.core.reduction.keys import Key
 
 FAN_IN = 32
@@ -99,8 +99,7 @@ class TreeFold:
         """
         self._every = every
         self._limit_bytes = limit_bytes
-        self._boundaries: set[int] = set()
-        """The messages that start a partial result, because the reduce function rejects a value before them."""
+        self.suspects = Suspects[object](every)
         self._groups = [
             [_Node(PartialResult(sequence, 1, dict(values), [sequence] * len(values), _size(values)))]
             for sequence, values in messages
@@ -124,38 +123,30 @@ class TreeFold:
             self.record_results([])  # the grouped nodes have no key in common
         return []
 
-    def record_results(self, results: Sequence[object]) -> list[tuple[int, object]]:
-        """Record one result for each group of values that `rows()` last returned.
-
-        A result of any type other than `bytes` means that the reduce function failed for that group. None stands
-        for a failure that the first of two values caused. Returns the sequence number and the error of each message
-        that was found to cause a failure.
+    def record_results(self, results: Sequence[object]) -> None:
+        """Record one result for each group of values that `rows()` last returned. A result of any type other than
+        `bytes` means that the reduce function failed for that group.
         """
         outcomes = iter(results)
-        failed: list[tuple[int, object]] = []
         nodes: list[_Node] = []
         for group in self._groups:
             if len(group) == 1:
                 nodes += group
                 continue
             values: dict[Key, bytes] = {}
-            failures: list[object] = []
+            failures: list[tuple[Key, object]] = []
             for key, row in _by_key(group).items():
                 result = next(outcomes) if len(row) > 1 else row[0]
                 if isinstance(result, bytes):
                     values[key] = result
                 else:
-                    failures.append(result)
+                    failures.append((key, result))
             if not failures:
                 nodes.append(_Node(_parent(group, values), group, group[0].fan_in))
                 continue
             first, *others = group
-            errors = [failure for failure in failures if failure is not None]
-            if len(others) == 1 and not errors:
-                self._boundaries.add(others[0].partial.first)
-            elif len(others) == 1 and not others[0].children:
-                failed.append((others[0].partial.first, errors[0]))
-                others = []
+            if len(others) == 1 and not others[0].children:
+                self.suspects.errors[others[0].partial.first] = failures[0]
             elif len(others) == 1:
                 others = list(others[0].children)
             first.fan_in = max(2, (len(others) + 1) // 2)
@@ -163,7 +154,6 @@ class TreeFold:
                 node.is_pinned = True
             nodes += [first, *others]
         self._groups = [[node] for node in nodes]
-        return failed
 
     def _form_groups(self) -> bool:
         """Group adjacent tree nodes for the next round of the reduction. Return False if no further nodes can be
@@ -189,7 +179,8 @@ class TreeFold:
         last, partial = group[-1].partial, node.partial
         return (
             last.first + last.count == partial.first
-            and partial.first not in self._boundaries
+            and partial.first not in self.suspects.errors
+            and last.first not in self.suspects.errors
             and not (self._every and partial.first % self._every == 0)
             and partial.first + partial.count - group[0].partial.first <= MAX_SPAN
         )

@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass, field
-from typing import Callable, Iterable, NamedTuple, Sequence
+from functools import reduce
+from typing import Callable, Collection, Generic, NamedTuple, Sequence, TypeVar
 
 import msgspec
 
@@ -38,6 +39,8 @@ Pack = Callable[[Sequence[bytes]], bytes]
 """A function that packs several payloads, all derived from one input message, into a single payload."""
 
 Function = Callable[[bytes, bytes], bytes]
+
+Error = TypeVar("Error")
 
 
 class Span(int):
@@ -133,6 +136,47 @@ class PartialResult:
         del self.firsts[key_count:]
 
 
+class Suspects(Generic[Error]):
+    """The messages whose value the reduce function refused to add to the earlier values of its key.
+
+    Either side of such a call can be the bad one. So each suspect becomes a partial result of its own, and fails only
+    if its key has values on both sides of it that the function does combine. Otherwise the suspect stays, and the
+    result of the key fails when the partial results are merged.
+    """
+
+    def __init__(self, every: int) -> None:
+        self.errors: dict[int, tuple[Key, Error]] = {}
+        """The rejected key and the function's error, by sequence number."""
+        self._every = every
+
+    def other_values(self, partials: Sequence[PartialResult]) -> dict[tuple[int, Key], list[bytes]]:
+        """Return the values around the suspects, by group of `every` messages and by key. A key is left out if no value
+        follows its last suspect.
+        """
+        keys = {key for key, _ in self.errors.values()}
+        values: dict[tuple[int, Key], list[bytes | None]] = {}
+        for partial in partials:
+            rejected_key, _ = self.errors.get(partial.first, (None, None))
+            for key in filter(keys.__contains__, partial.values):
+                value = None if key == rejected_key else partial.values[key]
+                values.setdefault((self._group_of(partial.first), key), []).append(value)
+        return {
+            group: [value for value in row if value is not None]
+            for group, row in values.items()
+            if None in row and row[-1] is not None
+        }
+
+    def settle(self, partials: list[PartialResult], combined: Collection[tuple[int, Key]]) -> dict[int, Error]:
+        """Remove from `partials` the suspects whose `other_values` were combined, and return their errors."""
+        errors, self.errors = self.errors.items(), {}
+        failed = {sequence: error for sequence, (key, error) in errors if (self._group_of(sequence), key) in combined}
+        partials[:] = [partial for partial in partials if partial.first not in failed]
+        return failed
+
+    def _group_of(self, sequence: int) -> int:
+        return self._every and sequence // self._every
+
+
 class Folding:
     """Combines messages, added in order of sequence number, into as few partial results as possible.
 
@@ -164,87 +208,88 @@ class Folding:
         self._every = every
         self._limit_bytes = limit_bytes
         self._check = check
+        self._suspects = Suspects[UserCodeError](every)
+        self._next = self._stop = 0
+        """The sequence number that would continue the last partial result, and the first that is too high for it."""
 
-    def add(self, messages: Iterable[tuple[int, Sequence[bytes]]], *, starts_partial: bool = False) -> None:
-        """Add messages, each given as its sequence number and all of its payloads.
+    def add(self, sequence: int, payloads: Sequence[bytes]) -> None:
+        """Add all payloads of a message. Call `settle` after the last message of a batch.
 
-        If the user's reduce or key function raises an exception, this method raises `UserCodeError` without reading
-        further messages. The earlier messages have then been added, and none of the payloads of the last one.
-
-        A key's first payload enters a partial result without passing through the reduce function. If the function
-        later rejects that value, the message at hand does not fail but starts a new partial result, as the first
-        message does if `starts_partial` is set. The key then fails when the partial results are merged.
+        Raises `UserCodeError`, and adds none of the payloads, if user code raises for this message alone.
         """
-        key_of, function, limit_bytes = self._key, self._function, self._limit_bytes
-        partial = self.partials[-1] if self.partials and not starts_partial else PartialResult(-1)
-        values, stop = partial.values, self._stop(partial)
-        for sequence, payloads in messages:
-            size_bytes = partial.size_bytes
+        if sequence == self._next < self._stop:
+            partial = self.partials[-1]
             if (
-                partial.first + partial.count != sequence
-                or sequence >= stop
-                or size_bytes > limit_bytes
-                or size_bytes + sum(map(len, payloads)) > PAYLOAD_CEILING_BYTES
-                or len(values) >= MAX_KEYS
+                partial.size_bytes <= self._limit_bytes
+                and partial.size_bytes + sum(map(len, payloads)) <= PAYLOAD_CEILING_BYTES
+                and len(partial.values) < MAX_KEYS
             ):
-                partial = PartialResult(sequence)
-                values, stop, size_bytes = partial.values, self._stop(partial), 0
-            replaced: dict[Key, bytes] = {}
-            key_count = len(values)
+                try:
+                    self._add_to(partial, sequence, payloads)
+                except UserCodeError as error:
+                    if error.key is None or error.key not in partial.values:
+                        raise
+                    self._start_partial(sequence, payloads)
+                    self._suspects.errors[sequence], self._stop = (error.key, error), 0
+                return
+        self._start_partial(sequence, payloads)
+
+    def settle(self) -> dict[int, UserCodeError]:
+        """Remove the added messages that the later ones have shown to be bad, and return their errors by sequence
+        number. See `Suspects`.
+        """
+        if not self._suspects.errors:
+            return {}
+        combined = set()
+        for group, values in self._suspects.other_values(self.partials).items():
             try:
-                for payload in payloads:
-                    key = None
-                    key = b"" if key_of is None else key_of(payload)
-                    before = values.get(key)
-                    if before is not None:
-                        payload = function(before, payload)
-                        size_bytes += len(payload) - len(before)
-                        replaced.setdefault(key, before)
-                    else:
-                        if self._check is not None:
-                            self._check(payload)
-                        size_bytes += len(key) + len(payload) + 16
-                        partial.firsts.append(sequence)
-                    values[key] = payload
-            except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
+                reduce(self._function, values)
+                combined.add(group)
+            except KeyboardInterrupt:  # as in `_add_to`
                 raise
-            except BaseException as error:  # anything that user code raises fails these payloads
-                partial.roll_back(replaced, key_count)
-                if key is None or key not in values or not self._rejects(values[key]) or self._rejects(payload):
-                    raise UserCodeError(key) from error
-                self.add([(sequence, payloads)], starts_partial=True)
-                partial = self.partials[-1]
-                values, stop = partial.values, self._stop(partial)
+            except BaseException:  # the merge will report this key's error
                 continue
-            partial.size_bytes = size_bytes
-            if not partial.count:
-                self.partials.append(partial)
-            partial.count += 1
+        return self._suspects.settle(self.partials, combined)
 
     def open_keys(self, sequence: int) -> int:
         """Return the number of keys in the partial result that would accept this message, if it is the only one."""
-        if len(self.partials) != 1:
-            return 0
-        [partial] = self.partials
-        return len(partial.values) if partial.first + partial.count == sequence < self._stop(partial) else 0
+        return len(self.partials[0].values) if len(self.partials) == 1 and sequence == self._next < self._stop else 0
 
-    def _rejects(self, value: bytes) -> bool:
-        """Return whether the reduce function raises for this value alone, by combining the value with itself.
+    def _start_partial(self, sequence: int, payloads: Sequence[bytes]) -> None:
+        partial = PartialResult(sequence)
+        self._add_to(partial, sequence, payloads)
+        self.partials.append(partial)
+        self._stop = sequence + MAX_SPAN
+        if self._every:
+            self._stop = min(self._stop, (sequence // self._every + 1) * self._every)
 
-        This is only evidence after a failure, because some functions reject any two equal values.
-        """
+    def _add_to(self, partial: PartialResult, sequence: int, payloads: Sequence[bytes]) -> None:
+        key_of, function, values, size_bytes = self._key, self._function, partial.values, partial.size_bytes
+        replaced: dict[Key, bytes] = {}
+        key_count = len(values)
         try:
-            self._function(value, value)
-        except KeyboardInterrupt:  # as in `add`
+            for payload in payloads:
+                key = None
+                key = b"" if key_of is None else key_of(payload)
+                before = values.get(key)
+                if before is not None:
+                    payload = function(before, payload)
+                    size_bytes += len(payload) - len(before)
+                    if key not in replaced:
+                        replaced[key] = before
+                else:
+                    if self._check is not None:
+                        self._check(payload)
+                    size_bytes += len(key) + len(payload) + 16
+                    partial.firsts.append(sequence)
+                values[key] = payload
+        except KeyboardInterrupt:  # Ctrl-C is not a failure of the message
             raise
-        except BaseException:  # only the exception of the original call is reported
-            return True
-        return False
-
-    def _stop(self, partial: PartialResult) -> int:
-        """Return the first sequence number that is too high for this partial result."""
-        stop = partial.first + MAX_SPAN
-        return min(stop, (partial.first // self._every + 1) * self._every) if self._every else stop
+        except BaseException as error:  # anything that user code raises fails these payloads
+            partial.roll_back(replaced, key_count)
+            raise UserCodeError(key) from error
+        partial.size_bytes, self._next = size_bytes, sequence + 1
+        partial.count += 1
 
 
 def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeError, bytes], bytes]) -> list[FoldEntry]:
@@ -267,9 +312,9 @@ def fold_tables(tables: Table, function: Function, failed: Callable[[UserCodeErr
         try:
             if not has_failed:
                 value = function(value, entry.value)
-        except KeyboardInterrupt:  # as in `Folding.add`
+        except KeyboardInterrupt:  # as in `Folding._add_to`
             raise
-        except BaseException as error:  # as in `Folding.add`
+        except BaseException as error:  # as in `Folding._add_to`
             user_error = UserCodeError(before.key)
             user_error.__cause__ = error
             value, has_failed = failed(user_error, before.key), True

@@ -149,16 +149,14 @@ class FoldInChildren(RunningFold):
             limit_bytes=self._partial_bytes,
         )
         while rows := tree.rows():
-            results = yield from self._fold_rows(rows)
-            for index, row in enumerate(rows):
-                if len(row) == 2 and isinstance(results[index], Failure):
-                    # Find out which value the function rejects, as `Folding.add` does.
-                    earlier, later = yield from self._fold_rows([(value, value) for value in row])
-                    if isinstance(earlier, Failure) and isinstance(later, bytes):
-                        results[index] = None
-            for sequence, reason in tree.record_results(results):
-                self._item_outcomes[position_of[sequence]] = reason
-        self._partials = tree.partials
+            tree.record_results((yield from self._fold_rows(rows)))
+        partials = tree.partials
+        others = ListFolds(tree.suspects.other_values(partials))
+        while rows := others.rows():
+            others.record_results((yield from self._fold_rows(rows)))
+        for sequence, reason in tree.suspects.settle(partials, others.values).items():
+            self._item_outcomes[position_of[sequence]] = reason
+        self._partials = partials
 
     def _fold_tables(self, tables: dict[int, list[FoldEntry]]) -> Steps:
         """Combine messages that hold per-key partial results. If the values for one key cannot be combined, the failure

@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from palm.core.message import Failure
+from palm.core.message import Failure, PayloadForm
 from palm.core.text.printable import printable_lines
 from palm.observe.log_ring import restore_logging
 from palm.observe.logged_exception import LoggedException
@@ -78,6 +78,8 @@ def _describe_current_message() -> tuple[str, dict[str, object]]:
     header, sequence = work.batch.header, int(work.batch.sequences[work.index])
     job = f"{header.job.client}/{header.job.number}"
     trace = Envelope(work, work.index).trace.hex()
+    if header.form == PayloadForm.TABLES:
+        return " while merging partial results", {"palm_trace": trace}
     if len(work.together) > 1:
         return f" in a batch of job {job}", {"palm_job": job, "palm_trace": trace}
     fields = {"palm_job": job, "palm_sequence": sequence, "palm_trace": trace}

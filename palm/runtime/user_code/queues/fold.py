@@ -212,6 +212,8 @@ class FoldCall(RunningFold):
         may_wait = effect.invoke_id < 0 and effect.batch.header.form == PayloadForm.PARTS and effect.expires is None
         self._may_wait_until = self.started_at + MAX_TABLE_AGE_NS if may_wait else 0
         self._work = Work(effect.batch, effect.expires, context.host.now)
+        self._late_failures: dict[int, Failure] = {}
+        """The messages that were added first and then found to be bad, by position in `order`."""
         self._sharing: list[FoldCall] = [self]
         """The unreported batches that share `_folding`, in order. All are reported when the last has been handled."""
 
@@ -232,50 +234,41 @@ class FoldCall(RunningFold):
             self._may_wait_until = min(self._may_wait_until, previous._may_wait_until)
 
     def start(self) -> None:
-        self._context.executor.execute(self._name, self.run, self.order, self.done)
+        self._context.executor.execute(self._name, next, [self._run_each()] * len(self.order), self.done)
 
     # -- where user code runs -----------------------------------------------------------------------------------------
 
-    def run(self, index: int) -> object:
-        return self.run_all((index,))[0]
-
-    def run_all(self, indices: Sequence[int]) -> list[object]:
-        """Add the messages at these indices to the reduction, and return their outcomes in the format described for
-        `_item_outcomes`. Stops after a message for which user code raises an exception.
-        """
-        if CURRENT.get() is not self._work:
-            CURRENT.set(self._work)
-            RING.set(self._context.ring)
-        own: dict[int, object] = {}
-        try:
-            self._folding.add(self._messages(indices, own))
-        except UserCodeError as user_error:
-            failed = self._work.index
-            own[failed] = self._user_failure(user_error, self.attempt(failed))
-            indices = indices[: indices.index(failed) + 1]
-        return list(map(own.get, indices))
-
-    def _messages(self, indices: Sequence[int], own: dict[int, object]) -> Iterator[tuple[int, Sequence[bytes]]]:
-        """Make each message the current one, and yield its sequence number and payloads. If a message is not to be
-        added to a partial result, store its outcome in `own` instead.
-        """
-        work, batch = self._work, self.effect.batch
-        is_checked = work.expires is not None or self._context.begins is not None
+    def _run_each(self) -> Iterator[object]:
+        """Add each message to the reduction, and yield its outcome in the format described for `_item_outcomes`."""
+        work, batch, add, last = self._work, self.effect.batch, self._folding.add, self.order[-1]
+        CURRENT.set(work)
+        RING.set(self._context.ring)
+        must_admit = work.expires is not None or self._context.begins is not None
         form, sequences = batch.header.form, batch.sequences
         payloads = cast(list[bytes], batch.payloads)  # failures never get here
-        for index in indices:
-            if (is_checked or self.abandoned) and (skip := self._begin(index)) is not None:
-                own[index] = skip
-                continue
+        for index in self.order:
             work.index = index
-            try:
-                if form and form == PayloadForm.TABLES:
-                    own[index] = self._fold_tables(index, payloads[index], self.attempt(index))
-                else:
-                    yield int(sequences[index]), decode_parts(payloads[index]) if form else (payloads[index],)
-            except BadFrame as error:
-                text = f"received invalid input: {error}"
-                own[index] = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
+            outcome: object = self._begin(index) if must_admit or self.abandoned else None
+            if outcome is None:
+                try:
+                    if form and form == PayloadForm.TABLES:
+                        outcome = self._fold_tables(index, payloads[index], self.attempt(index))
+                    else:
+                        add(int(sequences[index]), decode_parts(payloads[index]) if form else (payloads[index],))
+                except UserCodeError as user_error:
+                    outcome = self._user_failure(user_error, self.attempt(index))
+                except BadFrame as error:
+                    text = f"received invalid input: {error}"
+                    outcome = self._failure("BAD_REQUEST", "BadFrame", text, self.attempt(index))
+            if index == last and (errors := self._folding.settle()):
+                self._fail_added(errors)
+            yield outcome
+
+    def _fail_added(self, errors: dict[int, UserCodeError]) -> None:
+        for position, index in enumerate(self.order):
+            if (error := errors.get(self.effect.batch.sequences[index])) is not None:
+                self._work.index = index
+                self._late_failures[position] = self._user_failure(error, self.attempt(index))
 
     def _fold_tables(self, index: int, payload: bytes, attempt: int) -> bytes | Failure:
         def failed(user_error: UserCodeError, key: bytes) -> bytes:
@@ -322,7 +315,11 @@ class FoldCall(RunningFold):
         handled.
         """
         self._item_outcomes += outcomes
-        if len(self._item_outcomes) < len(self.order) or self is not self._sharing[-1]:
+        if len(self._item_outcomes) < len(self.order):
+            return
+        for position, failure in self._late_failures.items():
+            self._item_outcomes[position] = failure
+        if self is not self._sharing[-1]:
             return
         host, keys = self._context.host, self._folding.open_keys(self._last_sequence + 1)
         if keys >= MIN_KEYS_TO_WAIT and host.now() < self._may_wait_until:
