@@ -184,6 +184,8 @@ def _to_encodable(value: Any) -> Any:
         if getattr(getattr(value, "dtype", None), "str", "").endswith(("[ns]", "[ps]", "[fs]", "[as]")):
             raise TypeError(f"{value.dtype} would become a plain integer: convert it to microseconds")
         return value.tolist()
+    if isinstance(value, msgspec.Raw):  # only `check_finite` asks, and this part has been checked as it was encoded
+        return None
     if isinstance(value, os.PathLike):
         raise TypeError("a path is ambiguous, so send str(path) for its name, or path.read_bytes() for its content")
     raise TypeError(f"Encoding objects of type {type(value).__name__} is unsupported")

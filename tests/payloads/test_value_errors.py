@@ -2,6 +2,7 @@
 
 import dataclasses
 import enum
+import json
 import traceback
 import uuid
 from typing import Annotated, Literal
@@ -13,7 +14,7 @@ import pyarrow
 import pydantic
 import pytest
 
-from palm.payloads.codecs import BadPayload, codec_of
+from palm.payloads.codecs import BadPayload, codec_of, encode_value
 
 SECRET = "hunter2"
 
@@ -103,3 +104,11 @@ def test_arrow_stream_is_refused_before_it_expands():
         pyarrow.set_memory_pool(original)
     assert pool.max_memory() < 1 << 20
     assert codec_of(pyarrow.Table).decode(stream(zeros, compression="zstd"))["a"].chunk(0) == zeros
+
+
+def test_bytes_do_not_disturb_the_search_for_nan():
+    """An integer over 64 bits and a None make the search take its slow path."""
+    value = {"raw": b"x", "large": 2**70, "note": None}
+    assert json.loads(encode_value(value)) == value | {"raw": "eA=="}
+    with pytest.raises(ValueError, match=r"nan, which is at \$.real"):
+        encode_value(value | {"real": float("nan")})
