@@ -75,6 +75,11 @@ _SCHEMAS = {
             },
             "detail": _STRING | {"description": "Why an unfinished task has no result yet"},
             "results": {"type": "array", "items": {"$ref": "#/components/schemas/Result"}},
+            "result_sizes": {
+                "type": "array",
+                "items": {"type": "integer"},
+                "description": "Replaces results if they are large: the size of each in bytes",
+            },
         },
     },
     "Result": {

@@ -143,6 +143,8 @@ class TaskRoutes:
             status["detail"] = await self._client.use_tasks(lambda table: table.explain(info))
         elif info.error is None and sum(map(len, results)) <= MAX_INLINE_BYTES:
             status["results"] = list(map(as_json, results))
+        elif info.error is None:
+            status["result_sizes"] = list(map(len, results))
         return _respond(request, status, "wait")
 
     async def _result(self, request: web.Request) -> web.StreamResponse:

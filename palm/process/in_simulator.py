@@ -218,9 +218,7 @@ def _result(outcome: Outcome) -> Any:
     if isinstance(outcome, Threw):
         if outcome.kind == BAD_PAYLOAD:
             raise RefusedResult("BAD_REQUEST", "BadPayload", outcome.text)
-        raise (RetriableForeignError if outcome.may_retry else ForeignError)(
-            outcome.kind, outcome.text, outcome.traceback
-        )
+        raise (RetriableForeignError if outcome.may_retry else ForeignError)(outcome)
     return iter(outcome.results) if isinstance(outcome, CallResults) else outcome
 
 

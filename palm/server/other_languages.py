@@ -47,6 +47,8 @@ def _function(declared: FunctionDescription, *, reduces: bool) -> Any:
     options: dict[str, Any] = {
         "retries": declared.retries,
         "backoff": declared.backoff_s,
+        "max_backoff": declared.max_backoff_s,
+        "rate": declared.rate,
         "timeout": declared.timeout_s,
         "at_most_once": declared.at_most_once,
         "concurrency": declared.concurrency,

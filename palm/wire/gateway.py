@@ -8,7 +8,7 @@ from urllib.parse import quote
 from google.protobuf.message import DecodeError
 
 from palm.core.delivery.sequence_ranges import as_range
-from palm.errors import BadFrame, BadRequest, DeadlineExpired, HandlerFailed, PalmError, WaitTimeout
+from palm.errors import BadFrame, BadRequest, DeadlineExpired, HandlerFailed, Overloaded, PalmError, WaitTimeout
 from palm.wire import gateway_pb2 as pb
 from palm.wire.consecutive import packed_field
 from palm.wire.failure import shorten
@@ -196,7 +196,12 @@ def error_name(kind: type[PalmError]) -> str:
 
 def _error_message(error: PalmError) -> pb.Error:
     encoded = pb.Error(name=error_name(type(error)), text=_valid_utf8(str(error)), definite=error.definite)
+    if isinstance(error, Overloaded | HandlerFailed) and error.retry_after is not None:
+        encoded.retry_after_us = max(0, round(error.retry_after * 1e6))
+    if isinstance(error, Overloaded) and encoded.name != "Overloaded":
+        encoded.cause = "Overloaded"
     if isinstance(error, HandlerFailed):
+        encoded.cause = error.cause or ""
         encoded.handler.kind = _valid_utf8(error.kind)
         encoded.handler.text = _valid_utf8(error.text)
         encoded.handler.traceback = _valid_utf8(error.remote_traceback)

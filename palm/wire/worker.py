@@ -9,9 +9,11 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
+from palm import errors
 from palm.core.delivery.parts import MAX_PARTS, path_of, sequences_of
 from palm.core.message import Batch, Header, Joined, PartFailed, Peer
 from palm.errors import BadFrame, PalmError
+from palm.wire import gateway_pb2
 from palm.wire import worker_pb2 as pb
 from palm.wire.consecutive import packed_field, varint
 from palm.wire.gateway import encode_error
@@ -25,6 +27,7 @@ from palm.wire.worker_messages import (
     Logged,
     MessageRef,
     Native,
+    NestedError,
     Outcome,
     OutcomesReady,
     RequestKind,
@@ -38,7 +41,7 @@ from palm.wire.worker_messages import (
 )
 
 VERSION = 1
-REVISION = 1
+REVISION = 2
 """The revision number of the worker protocol. A worker process uses this number to determine which optional protocol
 features it may use.
 """
@@ -283,9 +286,27 @@ def _decode_outcome(kind: int, payload: bytes) -> Outcome:
             named = list(zip(results.output, results.result, strict=True)) if results.output else list(results.result)
             return CallResults(named)
         failure = pb.Failure.FromString(payload)
+        nested = _decode_nested_error(failure)
     except (DecodeError, ValueError) as error:
         raise BadFrame("a worker process sent an outcome that cannot be read") from error
-    return Threw(failure.kind, failure.text, failure.traceback, failure.may_retry)
+    delay_s = (
+        min(failure.retry_delay_us / 1e6, errors.MAX_RETRY_DELAY_S) if failure.HasField("retry_delay_us") else None
+    )
+    return Threw(failure.kind, failure.text, failure.traceback, failure.may_retry, nested, delay_s)
+
+
+def _decode_nested_error(failure: pb.Failure) -> NestedError | None:
+    if failure.error:
+        error = gateway_pb2.Error.FromString(failure.error)
+        return NestedError(error.name, error.definite, error.cause, error.retry_after_us / 1e6, failure.wraps_error)
+    # The libraries of release 0.4.0 and earlier report only the exception's type.
+    name = failure.kind.removeprefix("io.palm.PalmException$")
+    if name != failure.kind:
+        return NestedError(name, definite=False)
+    known = getattr(errors, name, None)
+    if isinstance(known, type) and issubclass(known, PalmError):  # in JavaScript, the user's class may have this name
+        return NestedError(name, known.definite, is_wrapped=True)
+    return None
 
 
 def _decode_description(message: pb.Offers) -> ServerDescription:
@@ -303,6 +324,8 @@ def _decode_description(message: pb.Offers) -> ServerDescription:
             tuple(function.callers.name) if function.HasField("callers") else None,
             function.shares_process,
             function.optional_result,
+            function.max_backoff_us / 1e6 or None,
+            function.rate or None,
         )
         for function in message.function
     )

@@ -23,6 +23,8 @@ class FunctionDescription(NamedTuple):
     callers: tuple[str, ...] | None
     shares_process: bool = False
     optional_result: bool = False
+    max_backoff_s: float | None = None
+    rate: str | None = None
 
 
 class ServerDescription(NamedTuple):
@@ -193,11 +195,24 @@ the function was never called.
 """
 
 
+class NestedError(NamedTuple):
+    """The PALM error, such as that of a nested call, that made a function fail."""
+
+    name: str
+    definite: bool
+    cause: str = ""
+    retry_after_s: float = 0.0
+    is_wrapped: bool = False
+    """Whether the function raised an exception of its own, which has this error in its chain of causes."""
+
+
 class Threw(NamedTuple):
     kind: str
     text: str
     traceback: str
     may_retry: bool
+    nested: NestedError | None = None
+    retry_delay_s: float | None = None
 
 
 class Expired(NamedTuple):

@@ -117,7 +117,7 @@ class Outputs(_message.Message):
     def __init__(self, function: _Optional[str] = ..., name: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Function(_message.Message):
-    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process", "optional_result")
+    __slots__ = ("name", "retries", "backoff_us", "timeout_us", "at_most_once", "concurrency", "batch", "callers", "shares_process", "optional_result", "max_backoff_us", "rate")
     NAME_FIELD_NUMBER: _ClassVar[int]
     RETRIES_FIELD_NUMBER: _ClassVar[int]
     BACKOFF_US_FIELD_NUMBER: _ClassVar[int]
@@ -128,6 +128,8 @@ class Function(_message.Message):
     CALLERS_FIELD_NUMBER: _ClassVar[int]
     SHARES_PROCESS_FIELD_NUMBER: _ClassVar[int]
     OPTIONAL_RESULT_FIELD_NUMBER: _ClassVar[int]
+    MAX_BACKOFF_US_FIELD_NUMBER: _ClassVar[int]
+    RATE_FIELD_NUMBER: _ClassVar[int]
     name: str
     retries: int
     backoff_us: int
@@ -138,7 +140,9 @@ class Function(_message.Message):
     callers: Callers
     shares_process: bool
     optional_result: bool
-    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ..., optional_result: bool = ...) -> None: ...
+    max_backoff_us: int
+    rate: str
+    def __init__(self, name: _Optional[str] = ..., retries: _Optional[int] = ..., backoff_us: _Optional[int] = ..., timeout_us: _Optional[int] = ..., at_most_once: bool = ..., concurrency: _Optional[int] = ..., batch: _Optional[int] = ..., callers: _Optional[_Union[Callers, _Mapping]] = ..., shares_process: bool = ..., optional_result: bool = ..., max_backoff_us: _Optional[int] = ..., rate: _Optional[str] = ...) -> None: ...
 
 class Callers(_message.Message):
     __slots__ = ("name",)
@@ -329,16 +333,22 @@ class Results(_message.Message):
     def __init__(self, result: _Optional[_Iterable[bytes]] = ..., output: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("kind", "text", "traceback", "may_retry")
+    __slots__ = ("kind", "text", "traceback", "may_retry", "error", "wraps_error", "retry_delay_us")
     KIND_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     TRACEBACK_FIELD_NUMBER: _ClassVar[int]
     MAY_RETRY_FIELD_NUMBER: _ClassVar[int]
+    ERROR_FIELD_NUMBER: _ClassVar[int]
+    WRAPS_ERROR_FIELD_NUMBER: _ClassVar[int]
+    RETRY_DELAY_US_FIELD_NUMBER: _ClassVar[int]
     kind: str
     text: str
     traceback: str
     may_retry: bool
-    def __init__(self, kind: _Optional[str] = ..., text: _Optional[str] = ..., traceback: _Optional[str] = ..., may_retry: bool = ...) -> None: ...
+    error: bytes
+    wraps_error: bool
+    retry_delay_us: int
+    def __init__(self, kind: _Optional[str] = ..., text: _Optional[str] = ..., traceback: _Optional[str] = ..., may_retry: bool = ..., error: _Optional[bytes] = ..., wraps_error: bool = ..., retry_delay_us: _Optional[int] = ...) -> None: ...
 
 class Failed(_message.Message):
     __slots__ = ("why",)

@@ -13,6 +13,7 @@ from palm.ports.child import ChildConfig
 from palm.runtime.user_code.queues.invocation import Invocation
 from palm.runtime.user_code.results.outcomes import ForeignError, Outcomes
 from palm.runtime.user_code.results.routing import RefusedResult
+from palm.wire.worker_messages import Threw
 from tests.core.nodes import JOB, batch_of, peer_of
 
 TWO = Split(1, (1, 1), (b"a", b"b"))
@@ -71,7 +72,9 @@ def test_each_task_kind_has_its_own_outcome_rules() -> None:
 
 def test_foreign_exception_keeps_its_type_text_and_trace(caplog: pytest.LogCaptureFixture) -> None:
     """This holds for both the caller and the log."""
-    failure = outcomes().exception_failure("f", ForeignError("IllegalState", "no more", "at Shop.java:7"), 2)
+    failure = outcomes().exception_failure(
+        "f", ForeignError(Threw("IllegalState", "no more", "at Shop.java:7", False)), 2
+    )
     assert failure[:4] == ("HANDLER_RAISED", "IllegalState", "no more", "at Shop.java:7")
     assert failure[4:8] == ("one", "f", peer_of("one"), 2)
     assert "one.f raised IllegalState" in caplog.text and "at Shop.java:7" in caplog.text

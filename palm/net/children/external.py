@@ -286,8 +286,8 @@ class ExternalAdapter:
                 return self._outcomes.exception_failure(
                     name, RefusedResult("BAD_REQUEST", "BadPayload", outcome.text), attempt
                 )
-            failure = self._outcomes.foreign_failure(name, outcome.kind, outcome.text, outcome.traceback, attempt)
-            return Raised(failure) if outcome.may_retry else failure
+            failure = self._outcomes.foreign_failure(name, outcome, attempt)
+            return Raised(failure, outcome.retry_delay_s) if outcome.may_retry else failure
         if isinstance(outcome, Expired):
             return Status.EXPIRED
         if isinstance(outcome, Cancelled):  # see `Work.status_if_unwanted`
