@@ -12,11 +12,13 @@ from bench.processes import REPOSITORY
 
 @contextmanager
 def bench_class() -> Iterator[list[str]]:
-    """Compile the benchmark class, and yield the command that runs it. Needs a JDK."""
+    """Compile the benchmark class, and yield the command that runs it. Needs a JDK and Maven."""
     sources = [*(REPOSITORY / "java/src/main/java").rglob("*.java"), REPOSITORY / "bench/java/Bench.java"]
+    fetch = ["bash", str(REPOSITORY / "java/fetch_dependencies.sh")]
+    jackson = f"{subprocess.check_output(fetch, text=True).strip()}/*"
     with TemporaryDirectory(prefix="palm-bench-") as classes:
-        subprocess.run(["javac", "--release", "17", "-d", classes, *sources], check=True)
-        yield ["java", "-cp", classes, "Bench"]
+        subprocess.run(["javac", "--release", "17", "-cp", jackson, "-d", classes, *sources], check=True)
+        yield ["java", "-cp", f"{classes}:{jackson}", "Bench"]
 
 
 @contextmanager

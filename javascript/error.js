@@ -1,4 +1,4 @@
-import { read, text } from "./wire.js";
+import { read, text, Writer } from "./wire.js";
 
 const HANDLER_FIELDS = { 1: "kind", 2: "text", 3: "traceback", 4: "place", 5: "server", 6: "function", 7: "instance", 8: "attempt" };
 
@@ -16,6 +16,8 @@ export class PalmError extends Error {
       if (field === 1) error.name = text(value);
       else if (field === 2) error.message = text(value);
       else if (field === 3) error.definite = value !== 0;
+      else if (field === 5) error.cause = text(value);
+      else if (field === 6) error.retryAfterMs = value / 1000;
       else if (field === 4) {
         error.handler = {};
         for (const [key, detail] of read(value)) {
@@ -25,4 +27,20 @@ export class PalmError extends Error {
     }
     return error;
   }
+}
+
+/** Encodes the fields of Error (protos/gateway.proto) that the instance needs if a function throws a PalmError. */
+export function encodeError({ name, definite, cause, retryAfterMs }) {
+  return new Writer().text(1, name).flag(3, definite).text(5, typeof cause === "string" && cause).microseconds(6, retryAfterMs).data();
+}
+
+/** Converts the problem details of an HTTP response or a failed task. */
+export function errorOfProblem(problem) {
+  const error = new PalmError(problem.error, problem.detail, problem.definite);
+  if (problem.cause) error.cause = problem.cause;
+  if (problem.retry_after !== undefined) error.retryAfterMs = problem.retry_after * 1000;
+  if (problem.error === "HandlerFailed") {
+    error.handler = Object.fromEntries(Object.values(HANDLER_FIELDS).filter((key) => problem[key]).map((key) => [key, problem[key]]));
+  }
+  return error;
 }

@@ -1,5 +1,6 @@
 /** Calls a server's function: decodes its payloads, and encodes what it returns or throws as outcomes. */
 
+import { BadPayload, encodeFailure } from "./failure.js";
 import { decoderFor, encodeJson } from "./payloads.js";
 import { varint, Writer } from "./wire.js";
 
@@ -24,11 +25,6 @@ export class PartFailed {
   }
 }
 
-/** The caller sent a payload that the function cannot take. See Failure in protos/worker.proto. */
-class BadPayload extends Error {
-  name = "palm.BadPayload";
-}
-
 /** Makes one call of a function, and resolves to an encoded Ended with an outcome for each message. */
 export async function callFunction(definition, call) {
   const { payloads, messages } = call;
@@ -51,7 +47,7 @@ export async function callFunction(definition, call) {
       }
       await writeResults(outcomes, value, folds ? "bytes" : definition.returns, call, !definition.batch);
     } catch (error) {
-      writeFailure(outcomes, error, definition);
+      writeOutcome(outcomes, FAILED, encodeFailure(error, definition, call.worker.settings));
     }
   }
   return outcomes.data();
@@ -154,12 +150,6 @@ function encodeResult(result, encoding) {
   }
   const kind = result?.constructor?.name ?? String(result);
   throw new TypeError(`a function returned ${kind}; it may return a Uint8Array, a string, an Output, several of them, or nothing. For other values, set returns: "json"`);
-}
-
-function writeFailure(outcomes, thrown, { retries, retryOn = () => true }) {
-  const error = thrown instanceof Error ? thrown : new Error(String(thrown));
-  const failure = new Writer().text(1, error.name).text(2, error.message).text(3, error.stack);
-  writeOutcome(outcomes, FAILED, failure.flag(4, retries && !(error instanceof BadPayload) && retryOn(thrown)).data());
 }
 
 function writeOutcome(outcomes, kind, payload) {

@@ -54,8 +54,91 @@ export class PalmClient {
    * results are unread.
    */
   job(route: string, payloads: Iterable<Value> | AsyncIterable<Value>, options?: JobOptions): PalmJob;
+  /** Stores a background task in the journal, and resolves when it is committed. */
+  enqueue(route: string, payload: Value, options?: TaskOptions): Promise<PalmTask>;
+  /** Returns the handle of a task that any client has enqueued. It does not check that the task exists. */
+  task(id: string): PalmTask;
   /** Closes the client. Open jobs and calls fail with ClientClosed. */
   close(): void;
+}
+
+export interface TaskOptions {
+  /** The task's id. If a task with this id exists, that task is returned and no other is stored. */
+  id?: string;
+  /** Start the task no earlier than this long from now. */
+  delayMs?: number;
+  /** Start the task no earlier than this time. */
+  at?: Date;
+  /** Fail the task with DeadlineExpired unless it starts within this time. */
+  expiresMs?: number;
+  /** Like `expiresMs`, as a point in time. */
+  expiresAt?: Date;
+  /** Tasks with the same key run one at a time, in the order in which they were enqueued. */
+  key?: string;
+  /** Start the task only when these tasks are done. */
+  after?: string | PalmTask | readonly (string | PalmTask)[];
+  /** How long the task and its result are kept after it has finished. */
+  keepMs?: number;
+  /** Tasks with a higher priority start first. The default is 0. */
+  priority?: number;
+  /** The trace id (W3C Trace Context, 16 bytes). */
+  trace?: Uint8Array;
+  /** HTTP headers. One reaches the function only if the gateway has `--forward-header` with its name. */
+  headers?: Readonly<Record<string, string>>;
+}
+
+export interface WaitOptions {
+  /** How long to wait for the task to finish, or 0 to not wait. The default is a minute. */
+  timeoutMs?: number;
+  /** Stops waiting when aborted. The task continues. */
+  signal?: AbortSignal;
+}
+
+/** A background task. Every method asks a gateway, and fails with NoSuchTask if the task does not exist. */
+export class PalmTask {
+  private constructor();
+  /** The task's id, which its function sees as `message.id`. */
+  readonly id: string;
+  state(): Promise<TaskInfo["state"]>;
+  info(): Promise<TaskInfo>;
+  /**
+   * Waits for the task to finish, and resolves to its result, or to undefined if it has none. It fails with the task's
+   * error, with MessageFailed if there are several results, and with WaitTimeout if the task has not finished in time.
+   */
+  result(options?: WaitOptions & { returns?: "bytes" }): Promise<Uint8Array>;
+  result(options: WaitOptions & { returns: "text" }): Promise<string>;
+  result<T = unknown>(options: WaitOptions & { returns: "json" }): Promise<T>;
+  /** Like `result`, for a task that can have any number of results. */
+  results(options?: WaitOptions & { returns?: "bytes" }): Promise<Uint8Array[]>;
+  results(options: WaitOptions & { returns: "text" }): Promise<string[]>;
+  results<T = unknown>(options: WaitOptions & { returns: "json" }): Promise<T[]>;
+  /** Cancels the task, so that it does not start or its result is discarded. Resolves to false if it had already finished. */
+  cancel(): Promise<boolean>;
+  /** Runs a failed or cancelled task again, with the same id and payload. It fails with BadRequest for any other. */
+  replay(): Promise<void>;
+}
+
+/** The state of a background task at one moment. */
+export interface TaskInfo {
+  readonly id: string;
+  /** A cancelled task has failed with JobCancelled. */
+  readonly state: "waiting" | "running" | "done" | "failed";
+  /** The route as text, such as "mail.render -> mail.send". */
+  readonly route: string;
+  readonly priority: number;
+  readonly key?: string;
+  readonly enqueuedAt: Date;
+  /** When a delayed task becomes due. */
+  readonly dueAt?: Date;
+  /** When a dispatcher last claimed the task. */
+  readonly startedAt?: Date;
+  readonly finishedAt?: Date;
+  /** When a finished task will be deleted. */
+  readonly expiresAt?: Date;
+  /** How often a dispatcher has claimed the task, including for retries. */
+  readonly attempts: number;
+  /** The error that `result` fails with. */
+  readonly error?: PalmError;
 }
 
 export class PalmJob implements AsyncIterable<Result> {
@@ -89,8 +172,19 @@ export interface Result {
 export class PalmError extends Error {
   /** The error's name, as in Python, such as "HandlerFailed" or "NoSuchServer". */
   readonly name: string;
-  /** True if the operation definitely did not and will not take effect, and false if it may have. */
+  /**
+   * False if the outcome is unknown, so that the operation may have taken effect or may still do so. If it is true, the
+   * function did not start, or ran once and threw. Its effects before it threw remain.
+   */
   readonly definite: boolean;
+  /**
+   * The name of the PALM error behind this one. For HandlerFailed it is the error of a nested call or store operation,
+   * at any depth. For WaitTimeout and DeadlineExpired it is "Overloaded" if a server rejected the message without
+   * running it.
+   */
+  readonly cause?: string;
+  /** An estimate of how long to wait before trying again, if the error or its cause is Overloaded. */
+  readonly retryAfterMs?: number;
   /** For HandlerFailed: the exception, and where it was raised. */
   readonly handler?: {
     kind?: string;

@@ -3,20 +3,25 @@
 import { Call } from "./call.js";
 import { PalmError } from "./error.js";
 import { Gateways } from "./gateways.js";
+import { GatewayHttp } from "./http.js";
 import { PalmJob } from "./job.js";
 import { encode, encodeHeaders, resultDecoderFor } from "./payloads.js";
+import { enqueue, PalmTask } from "./task.js";
 import { Writer } from "./wire.js";
 
-export { PalmError, PalmJob };
+export { PalmError, PalmJob, PalmTask };
 
 const MAX_PAYLOAD_BYTES = 32 << 20;
 
 export class PalmClient {
   #gateways;
+  #http;
 
   constructor(urls = [], { token = "" } = {}) {
-    const urlList = [urls].flat();
-    this.#gateways = new Gateways(urlList.length ? urlList : ["http://127.0.0.1:8080/"], token);
+    const given = [urls].flat();
+    const urlList = given.length ? given : ["http://127.0.0.1:8080/"];
+    this.#gateways = new Gateways(urlList, token);
+    this.#http = new GatewayHttp(urlList, token);
   }
 
   async call(route, payload, options = {}) {
@@ -34,7 +39,16 @@ export class PalmClient {
     return new PalmJob(this.#gateways, encodeBegin(route, options), payloads, encodePayload, options.timeoutMs);
   }
 
+  async enqueue(route, payload, options = {}) {
+    return enqueue(this.#http, route, encodePayload(payload), options);
+  }
+
+  task(id) {
+    return new PalmTask(this.#http, id);
+  }
+
   close() {
+    this.#http.close();
     this.#gateways.close();
   }
 }

@@ -121,6 +121,16 @@ export class Output<Result extends Value = Payload> {
   readonly result: Result;
 }
 
+/**
+ * Throw this in a function to run it again later, whatever its `retryOn` says. The try counts against its `retries`. If
+ * none are left, the message fails with HandlerFailed.
+ */
+export class Retry extends Error {
+  /** `delayMs` applies whatever `maxBackoffMs` is. By default the function's backoff applies. */
+  constructor(reason?: string, options?: { delayMs?: number; cause?: unknown });
+  readonly delayMs?: number;
+}
+
 type One = Payload | Output;
 
 /** One result, none, or several. */
@@ -140,9 +150,13 @@ export type Batch = (payloads: Buffer[], messages: Message[]) => (Results | Erro
 export interface FunctionOptions {
   /** How many times to retry a message when the function throws. */
   retries?: number;
-  /** The delay before the first retry. It doubles for each further retry. */
+  /** The delay before the first retry. It doubles for each further retry, up to `maxBackoffMs`. */
   backoffMs?: number;
-  /** Returns whether to retry after this error. By default, all errors are retried. */
+  /** The longest delay between retries. By default it is a minute or `backoffMs`, whichever is larger. */
+  maxBackoffMs?: number;
+  /** The limit on calls across all instances, such as "50/s", "600/min" or "1000/h". */
+  rate?: string;
+  /** Returns whether to retry after this error. By default, all errors are retried. `Retry` always is. */
   retryOn?: (error: unknown) => boolean;
   /** The time limit for one call. A process that exceeds it is killed, but see `concurrentCalls`. */
   timeoutMs?: number;

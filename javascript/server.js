@@ -4,6 +4,7 @@ import { decoderFor } from "./payloads.js";
 import { Writer } from "./wire.js";
 import { SOCKET_VARIABLE, WorkerProcess } from "./worker.js";
 
+export { Retry } from "./failure.js";
 export { Output, PartFailed } from "./functions.js";
 
 const PROTOCOL_VERSION = 1;
@@ -35,6 +36,12 @@ function checkFunction([name, definition]) {
   if (concurrentCalls !== undefined && !(Number.isSafeInteger(concurrentCalls) && concurrentCalls > 0)) {
     throw new TypeError(`cannot serve ${name}: concurrentCalls is ${concurrentCalls}; it must be a positive integer`);
   }
+  if (definition.maxBackoffMs !== undefined && !(Number.isFinite(definition.maxBackoffMs) && definition.maxBackoffMs > 0)) {
+    throw new TypeError(`cannot serve ${name}: maxBackoffMs is ${definition.maxBackoffMs}; it must be a positive number`);
+  }
+  if (definition.rate !== undefined && typeof definition.rate !== "string") {
+    throw new TypeError(`cannot serve ${name}: rate is ${definition.rate}; it must be a string such as "50/s"`);
+  }
   if (concurrentCalls && concurrency > 1) {
     throw new TypeError(`cannot serve ${name}: it has both concurrentCalls and concurrency; set only one of them`);
   }
@@ -48,6 +55,7 @@ function encodeOffers(serverName, functions, options) {
     encoded.microseconds(3, definition.backoffMs).microseconds(4, definition.timeoutMs).flag(5, definition.atMostOnce);
     encoded.number(6, definition.concurrentCalls ?? definition.concurrency).number(7, definition.batch);
     encoded.flag(9, definition.concurrentCalls).flag(10, definition.optionalResult);
+    encoded.microseconds(11, definition.maxBackoffMs).text(12, definition.rate);
     if (definition.callers) {
       encoded.bytes(8, new Writer().texts(1, definition.callers).data());
     }

@@ -3,6 +3,7 @@
 import { openSync, readSync, writeSync } from "node:fs";
 import { connect } from "node:net";
 import { Worker } from "node:worker_threads";
+import { WITH_RETRY_OPTIONS } from "./failure.js";
 import { frameReader, framed } from "./frames.js";
 import { callFunction } from "./functions.js";
 import { Message } from "./message.js";
@@ -93,13 +94,22 @@ export class WorkerProcess {
   async #start() {
     this.#claimPipe = openSync(`${this.#path}.turns`);
     this.#outcomePipe = openSync(`${this.#path}.ended`, "w");
+    const [unsupported] = Object.entries(this.#functions).find(([, { maxBackoffMs, rate }]) => maxBackoffMs || rate) ?? [];
+    if (unsupported && this.settings.revision < WITH_RETRY_OPTIONS) {
+      this.#failToStart(`${unsupported} has maxBackoffMs or rate, which need a \`palm run\` that is newer than release 0.4.0`);
+      return;
+    }
     try {
       await this.#options.start?.({ db: this.settings.db });
       this.#send(READY, new Writer().flag(2, true));
     } catch (error) {
-      this.reportFailure(`start threw ${error}`);
-      this.#socket.end(() => process.exit(1));
+      this.#failToStart(`start threw ${error}`);
     }
+  }
+
+  #failToStart(reason) {
+    this.reportFailure(reason);
+    this.#socket.end(() => process.exit(1));
   }
 
   async #run(work) {

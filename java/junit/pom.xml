@@ -2,8 +2,8 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.palm</groupId>
   <artifactId>palm-junit</artifactId>
-  <version>0.1.0</version>
-  <name>PALM for JUnit 5</name>
+  <version>0.5.0-SNAPSHOT</version>
+  <name>PALM for JUnit</name>
   <description>Runs server classes in PALM's simulator, with faults and a seed.</description>
   <properties>
     <maven.compiler.source>17</maven.compiler.source>
@@ -14,12 +14,14 @@
     <dependency>
       <groupId>io.palm</groupId>
       <artifactId>palm-java</artifactId>
-      <version>0.1.0</version>
+      <version>0.5.0-SNAPSHOT</version>
     </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>
       <artifactId>junit-jupiter-api</artifactId>
       <version>5.9.2</version>
+      <!-- The project under test chooses its own version of JUnit. -->
+      <scope>provided</scope>
     </dependency>
     <dependency>
       <groupId>org.junit.jupiter</groupId>

@@ -1,7 +1,8 @@
-"""Compiles the Java library, its examples and the test programs. Without a JDK, the tests are skipped except in CI."""
+"""Compiles the Java library, its examples and the test programs."""
 
 from __future__ import annotations
 
+import os
 import subprocess
 from fcntl import LOCK_EX, flock
 from pathlib import Path
@@ -29,22 +30,31 @@ JUNIT = [
 
 
 @pytest.fixture(scope="package")
-def classes(tmp_path_factory: pytest.TempPathFactory) -> str:
+def classes(run_folder: Path, tmp_path_factory: pytest.TempPathFactory) -> str:
     """Return the class path. The first process of a test run compiles everything, with warnings as errors."""
     require("java")
-    folder = tmp_path_factory.getbasetemp() / "classes"
+    require("maven")
+    folder = run_folder / "classes"
     with open(f"{folder}.lock", "w") as lock:
         flock(lock, LOCK_EX)
+        jackson = _fetch_dependencies()
         if not folder.exists():
-            _compile(tmp_path_factory.mktemp("compiled")).rename(folder)
-    return str(folder)
+            _compile(tmp_path_factory.mktemp("compiled"), jackson).rename(folder)
+    return f"{folder}:{jackson}"
 
 
-def _compile(folder: Path) -> Path:
+def _fetch_dependencies() -> str:
+    fetched = subprocess.run(["bash", JAVA / "fetch_dependencies.sh"], capture_output=True, text=True)
+    if fetched.returncode:
+        print(fetched.stderr)
+        (pytest.fail if os.environ.get("CI") else pytest.skip)("Maven cannot download Jackson")
+    return ":".join(sorted(map(str, Path(fetched.stdout.strip()).glob("*.jar"))))
+
+
+def _compile(folder: Path, path: str) -> Path:
     sources = [*(JAVA / "src/main/java").rglob("*.java"), *(JAVA / "examples").glob("*.java"), *HERE.glob("*.java")]
-    path = ""
     if is_expected("junit"):
-        path = ":".join(map(str, JUNIT))
+        path = ":".join([path, *map(str, JUNIT)])
         sources += [*(JAVA / "junit/src").rglob("*.java"), *(HERE / "junit").glob("*.java")]
     lint = "-Xlint:all,-path"  # one of Debian's jars refers to a missing jar
     options = [*(f"-J{option}" for option in JVM_OPTIONS), "-proc:none", "--release", "17", lint, "-Werror"]

@@ -365,7 +365,7 @@ def test_every_gateway_error_has_a_java_class_of_the_same_name(classes: str) -> 
         for name, error in inspect.getmembers(errors, inspect.isclass)
         if issubclass(error, errors.MessageFailed) or (error in STATUS and not name.startswith("Store"))
     }
-    # Only named jobs and tasks raise these, and Java clients have neither.
-    names -= {"LateEvent", "ResultRejected", "UnreadableRecord", "JournalError", "NoSuchTask", "DependencyFailed"}
+    names -= {"ResultRejected", "UnreadableRecord"}  # only named jobs raise these
     assert len(names) > 12
-    assert {name for name in names if not Path(classes, f"io/palm/PalmException${name}.class").exists()} == set()
+    folder = classes.partition(":")[0]
+    assert {name for name in names if not Path(folder, f"io/palm/PalmException${name}.class").exists()} == set()

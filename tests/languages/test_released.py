@@ -1,4 +1,4 @@
-"""Programs and instances of release 0.2.0, taken from the git history, together with the current ones."""
+"""Programs and instances of earlier releases, taken from the git history, together with the current ones."""
 
 from __future__ import annotations
 
@@ -8,23 +8,31 @@ from pathlib import Path
 
 import pytest
 
-from palm import Client, HandlerFailed
+from palm import Client, HandlerFailed, MessageFailed
+from palm.payloads.codecs import encode_value
 from tests.gateway.conftest import gateway
 from tests.languages.conftest import HERE, JAVA_COMMAND
+from tests.languages.generated_values import Generator, paths_in, replaced
+from tests.languages.test_typed import simulated_client
 from tests.support.cluster import cluster
 from tests.support.tools import require
 
-RELEASE = "111f6cd"
+RELEASES = {"0.2.0": "111f6cd", "0.4.0": "b3be1ae2"}
+OLDEST = pytest.mark.parametrize("released", ["0.2.0"], indirect=True, scope="module")
+NEWEST = pytest.mark.parametrize("released", ["0.4.0"], indirect=True, scope="module")
+"""The last release with its own JSON code, and without `rate`, `max_backoff` and `Retry`."""
 
 pytestmark = pytest.mark.long
 
 
-@pytest.fixture(scope="module")
-def released(classes: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
+@pytest.fixture(scope="module", params=RELEASES)
+def released(request: pytest.FixtureRequest, classes: str, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The release's files, with its Java library compiled into `library` and its test programs into `programs`."""
     folder = tmp_path_factory.mktemp("released")
     paths = "palm", "java", "javascript", "tests/languages"
-    archive = subprocess.run([require("git"), "-C", HERE.parents[1], "archive", RELEASE, *paths], capture_output=True)
+    archive = subprocess.run(
+        [require("git"), "-C", HERE.parents[1], "archive", RELEASES[request.param], *paths], capture_output=True
+    )
     if archive.returncode:
         pytest.skip(f"the history here does not have the release: {archive.stderr.decode().strip()}")
     subprocess.run(["tar", "-x", "-C", folder], input=archive.stdout, check=True)
@@ -54,6 +62,7 @@ def test_released_programs_work_with_current_instances(released: Path, classes: 
             assert called.stdout.startswith(b"0 x\n"), called.stderr
 
 
+@OLDEST
 @pytest.mark.parametrize("language", ["java", "node"])
 def test_released_instance_runs_current_programs_but_refuses_a_ttl(released: Path, classes: str, language: str) -> None:
     """That release would otherwise ignore the ttl."""
@@ -66,3 +75,48 @@ def test_released_instance_runs_current_programs_but_refuses_a_ttl(released: Pat
         assert json.loads(client.call("odd.identity", b""))["id"].endswith("/0")
         with pytest.raises(HandlerFailed, match="newer than release 0.2.0"):
             client.call("odd.expires", b"x")
+
+
+@NEWEST
+@pytest.mark.parametrize("language", ["java", "node"])
+def test_released_instance_refuses_the_options_that_it_would_ignore(
+    released: Path, classes: str, language: str
+) -> None:
+    command = [*JAVA_COMMAND, "-cp", classes, "Table"] if language == "java" else [require("node"), f"{HERE}/table.mjs"]
+    with cluster() as deployment:
+        running = deployment.start("run", f"exec: {' '.join(command)}", script=str(released / "released.py"))
+        assert running.wait() != 0 and "newer than release 0.4.0" in running.output
+
+
+@NEWEST
+def test_java_accepts_and_writes_the_same_json_as_before_jackson(released: Path, classes: str, tmp_path: Path) -> None:
+    """Valid values are corrupted in one place, by other values and by raw text."""
+    library = released / "library"
+    subprocess.run(["javac", "-cp", library, "-d", tmp_path, HERE / "Records.java"], check=True)
+    texts = ["1.0", "1e2", "-0", "1e999", "1e39", "128", "1" * 4300, "1" * 4301, "NaN", "01", "[" * 200 + "]" * 200]
+    texts += ["[" * 300 + "]" * 300, '"\\ud800"', '{"value":"a","value":"b"}', '{"value":"a","more":{"value":1}}']
+    others = [None, ..., True, 0, 2**40, 1.5, "", " ", "0", "1.5", "true", "NaN", " SMALL", "small", "YQ", "a", "-_8="]
+    others += ["A" * 22 + "==", "2024-02-29", "2024-02-29T00:00", "2024-02-29T00:00+02:00", [], [1], [None], ["a"]]
+    others += [
+        [2024, 2, 29],
+        {},
+        {"1": None},
+        {"x": "SMALL"},
+        {"k" * 60_000: ""},
+        "\\xff",
+    ]
+    generate, cases = Generator(4), {}
+    for value in (json.loads(encode_value(generate.all() | {"next": None})) for _ in range(3)):
+        for path, _ in paths_in(value):
+            cases |= {(path, repr(other)[:50]): json.dumps(replaced(value, path, other)) for other in others}
+            cases |= {
+                (path, text[:50]): json.dumps(replaced(value, path, "<>")).replace('"<>"', text) for text in texts
+            }
+    payloads = list(cases.values())
+    seen = []
+    for path in (f"{tmp_path}:{library}", classes):
+        with simulated_client([*JAVA_COMMAND, "-cp", path, "Records"], "records") as client:
+            outcomes = client.map(payloads, "records.all", ordered=True, errors="yield")
+            seen.append([type(one) if isinstance(one, MessageFailed) else one for one in outcomes])
+    assert [case for case, before, after in zip(cases, *seen, strict=True) if before != after] == []
+    assert 0.05 < seen[0].count(MessageFailed) / len(payloads) < 0.95

@@ -205,12 +205,27 @@ def test_java_server_lists_every_function_that_it_cannot_serve(program: list[str
         assert f"cannot serve Unservable.{problem}" in str(caught.value)
 
 
+def test_java_server_is_found_through_subclasses_interfaces_and_proxies(classes: str) -> None:
+    found = subprocess.check_output([*JAVA_COMMAND, "-cp", classes, "io.palm.Discovery"], text=True)
+    assert found.splitlines() == [
+        "named BUTTERFLY [greet]",  # a subclass
+        "renamed REGISTERED [greet]",  # with its own annotation
+        "named BUTTERFLY [greet]",  # generated
+        "named BUTTERFLY [greet]",  # anonymous
+        "polite BUTTERFLY [bow]",  # a class with an annotated interface
+        "polite BUTTERFLY [bow]",  # its generated subclass
+        "textgreeter BUTTERFLY [greet]",  # a proxy of interfaces
+        "textgreeter BUTTERFLY [greet]",  # a lambda
+    ]
+
+
 @NODE
 @pytest.mark.parametrize(
     ("options", "problem"),
     [
         ('{"takes": "xml"}', "takes is xml"),
         ('{"concurrentCalls": true}', "concurrentCalls is true; it must be a positive integer"),
+        ('{"rate": 5}', "rate is 5; it must be a string"),
         ('{"concurrentCalls": 2, "concurrency": 2}', "it has both"),
     ],
 )

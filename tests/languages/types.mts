@@ -1,7 +1,7 @@
 /** Valid and invalid uses of the library's types. This file is type-checked but never run. */
 
 import { PalmClient } from "../../javascript/palm.js";
-import { Output, PartFailed, serve } from "../../javascript/server.js";
+import { Output, PartFailed, Retry, serve } from "../../javascript/server.js";
 
 serve("words", {
   count: (line) => String(line.length),
@@ -81,3 +81,10 @@ serve("visits", {
 });
 // @ts-expect-error: a header's value must be a string
 client.call("shop.upper", "tar", { headers: { user: 7 } });
+
+serve("mail", { send: { run: () => Promise.reject(new Retry("busy", { delayMs: 500 })), retries: 3, maxBackoffMs: 900, rate: "5/s" } });
+const task = await new PalmClient().enqueue("mail.send", { to: "ann" }, { delayMs: 5, after: ["first"], at: new Date() });
+const receipt: string = await task.result({ returns: "text", timeoutMs: 0 });
+const retryAfterMs: number | undefined = (await task.info()).error?.retryAfterMs;
+// @ts-expect-error: the option is `delayMs`
+await new PalmClient().enqueue("mail.send", receipt, { delay: retryAfterMs });

@@ -60,7 +60,7 @@ ALTERNATIVES = {"chromium": ("chromium-headless-shell", "chromium", "chromium-br
 
 BASIC_PROGRAMS = (
     *("bash", "sh", "awk", "find", "grep", "gzip", "hostname", "sed", "tar", "which", "xargs"),
-    *("basename", "cat", "chmod", "cp", "cut", "date", "dirname", "echo", "env", "expr", "false", "head", "id"),
+    *("basename", "cat", "chmod", "cksum", "cp", "cut", "date", "dirname", "echo", "env", "expr", "false", "head", "id"),
     *(
         "install",
         "ldd",

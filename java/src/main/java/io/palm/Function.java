@@ -2,12 +2,9 @@ package io.palm;
 
 import io.palm.Signature.BadPayload;
 import io.palm.Wire.Writer;
-import java.io.PrintWriter;
-import java.io.StringWriter;
 import java.lang.reflect.InvocationTargetException;
 import java.lang.reflect.Method;
 import java.util.ArrayList;
-import java.util.Arrays;
 import java.util.Collections;
 import java.util.Iterator;
 import java.util.List;
@@ -18,8 +15,6 @@ import java.util.stream.Stream;
 /** One function of a server. Decodes its arguments, calls it, and encodes its results. */
 final class Function {
     private static final byte[] NOTHING = {};
-    /** The failure kind that reports an invalid payload, rather than an error in the function. See protos/worker.proto. */
-    private static final String BAD_PAYLOAD = "palm.BadPayload";
     static final int RESULT = 0;
     static final int FAILED = 1;
     static final int NONE = 2;
@@ -33,17 +28,18 @@ final class Function {
     private final Method method;
     private final Signature signature;
 
-    Function(Object server, PalmServer serverOptions, Method method, PalmFunction options) {
+    /** {@code declared} is the annotated method, and {@code method} calls it on the server. They differ if the server is a proxy. */
+    Function(Object server, Method method, PalmServer serverOptions, Method declared, Types types) {
+        options = declared.getAnnotation(PalmFunction.class);
         if (options.threads() < 0 || options.threads() > 0 && options.concurrency() > 1) {
             throw new IllegalArgumentException(
                 "it has threads = " + options.threads() + " and concurrency = " + options.concurrency() + ": set only one of them, to a positive number");
         }
         this.server = server;
         this.method = method;
-        this.options = options;
         name = options.name().isEmpty() ? method.getName() : options.name();
-        signature = new Signature(serverOptions, name, method, options.batch() > 0);
-        mayReturnNothing = List.of(void.class, Void.class, Optional.class).contains(method.getReturnType());
+        signature = new Signature(serverOptions, name, declared, types, options.batch() > 0);
+        mayReturnNothing = signature.mayReturnNothing;
         method.setAccessible(true); // the class may not be public
     }
 
@@ -137,16 +133,7 @@ final class Function {
     }
 
     private void writeFailure(Writer outcomes, Throwable error) {
-        StringWriter trace = new StringWriter();
-        error.printStackTrace(new PrintWriter(trace));
-        boolean mayRetry = !(error instanceof BadPayload)
-            && options.retries() > 0 && Arrays.stream(options.retryOn()).anyMatch(kind -> kind.isInstance(error));
-        Writer failure = new Writer()
-            .text(1, error instanceof BadPayload ? BAD_PAYLOAD : error.getClass().getName())
-            .text(2, error.getMessage() == null ? "" : error.getMessage())
-            .text(3, trace.toString())
-            .flag(4, mayRetry);
-        writeOutcome(outcomes, FAILED, Arrays.copyOf(failure.data(), failure.size()));
+        writeOutcome(outcomes, FAILED, Failure.encode(error, options));
     }
 
     static void writeOutcome(Writer outcomes, int kind, byte[] payload) {

@@ -11,10 +11,9 @@ final class Offers {
 
     private Offers() {}
 
-    static Writer encode(Class<?> server, Collection<Function> functions) {
-        PalmServer options = server.getAnnotation(PalmServer.class);
-        String name = options == null || options.name().isEmpty() ? server.getSimpleName().toLowerCase(Locale.ROOT) : options.name();
-        Writer offers = new Writer().number(1, PROTOCOL_VERSION).text(3, name);
+    static Writer encode(ServerClass server, Collection<Function> functions) {
+        PalmServer options = server.options;
+        Writer offers = new Writer().number(1, PROTOCOL_VERSION).text(3, server.name);
         if (options != null) {
             offers
                 .text(2, options.kind().pythonClass)
@@ -45,7 +44,9 @@ final class Offers {
             .number(6, options.threads() > 0 ? options.threads() : options.concurrency())
             .number(7, options.batch())
             .flag(9, options.threads() > 0)
-            .flag(10, function.mayReturnNothing);
+            .flag(10, function.mayReturnNothing)
+            .number(11, (long) (options.maxBackoff() * 1e6))
+            .text(12, options.rate());
         return List.of(options.callers()).contains(PalmFunction.ALL) ? encoded : encoded.message(8, texts(1, options.callers()));
     }
 

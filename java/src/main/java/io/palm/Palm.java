@@ -31,6 +31,11 @@ public final class Palm {
         Worker.serve(path, factory, false);
     }
 
+    /** Returns the name under which a class is served, unless {@code palm run --name} overrides it. */
+    public static String nameOf(Class<?> server) {
+        return new ServerClass(server).name;
+    }
+
     /** Serves inside a test JVM, in a separate class loader. Returns when the simulated process ends. */
     static void visit(String path, Supplier<?> factory) { // palm-junit finds this method by its name
         Worker.serve(path, factory, true);

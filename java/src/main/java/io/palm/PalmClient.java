@@ -21,6 +21,7 @@ public final class PalmClient implements AutoCloseable {
     private static final int MAX_PAYLOAD_BYTES = 32 << 20;
 
     private final Gateways gateways;
+    private final GatewayHttp tasks;
 
     /** Creates a client for the URLs that {@code palm gateway} prints. The default is http://127.0.0.1:8080/. */
     public PalmClient(String... urls) {
@@ -29,7 +30,9 @@ public final class PalmClient implements AutoCloseable {
 
     /** Creates a client for gateways that require a bearer token. */
     public PalmClient(String token, List<String> urls) {
-        gateways = new Gateways(urls.isEmpty() ? List.of("http://127.0.0.1:8080/") : List.copyOf(urls), token);
+        List<String> all = urls.isEmpty() ? List.of("http://127.0.0.1:8080/") : List.copyOf(urls);
+        gateways = new Gateways(all, token);
+        tasks = new GatewayHttp(all, token);
     }
 
     /**
@@ -127,10 +130,28 @@ public final class PalmClient implements AutoCloseable {
         return new PalmJob(gateways, encodeBegin(route, options), options, payloads);
     }
 
+    /**
+     * Stores a background task in the journal, and returns when it is committed. The payload can have any
+     * {@link PayloadType}. The gateway and the server need the same {@code --journal}.
+     */
+    public PalmTask enqueue(String route, Object payload) {
+        return enqueue(route, payload, new TaskOptions());
+    }
+
+    public PalmTask enqueue(String route, Object payload, TaskOptions options) {
+        return PalmTask.enqueue(tasks, route, PayloadType.encode(payload), options);
+    }
+
+    /** Returns the handle of a task that any client has enqueued. It does not check that the task exists. */
+    public PalmTask task(String id) {
+        return new PalmTask(tasks, id);
+    }
+
     /** Closes the client. Open jobs and calls fail with {@link PalmException.ClientClosed}. */
     @Override
     public void close() {
         gateways.close();
+        tasks.close();
     }
 
     static void checkSize(byte[] payload) {

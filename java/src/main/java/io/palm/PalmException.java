@@ -1,6 +1,11 @@
 package io.palm;
 
 import io.palm.Wire.Reader;
+import io.palm.Wire.Writer;
+import java.time.Duration;
+import java.time.temporal.ChronoUnit;
+import java.util.Optional;
+import java.util.concurrent.TimeUnit;
 
 /**
  * The base class of PALM's errors. Each error is a nested class with the same name as in Python, as in {@code catch
@@ -9,15 +14,41 @@ import io.palm.Wire.Reader;
 @SuppressWarnings("serial") // never serialized
 public class PalmException extends RuntimeException {
     private final boolean definite;
+    private String name = getClass().getSimpleName();
+    private String cause = "";
+    private Duration retryAfter;
 
     PalmException(String text, boolean definite) {
         super(text);
         this.definite = definite;
     }
 
-    /** Returns true if the operation definitely did not and will not take effect, and false if it may have. */
+    /**
+     * Returns false if the outcome is unknown, so that the operation may have taken effect or may still do so. If it is
+     * true, the function did not start, or ran once and threw. Its effects before it threw remain.
+     */
     public boolean isDefinite() {
         return definite;
+    }
+
+    /**
+     * Returns the name of the PALM error behind this one. For {@link HandlerFailed} it is the error of a nested call or
+     * store operation, at any depth. For {@link WaitTimeout} and {@link DeadlineExpired} it is {@code "Overloaded"} if
+     * a server rejected the message without running it.
+     */
+    public Optional<String> cause() {
+        return cause.isEmpty() ? Optional.empty() : Optional.of(cause);
+    }
+
+    /** Returns an estimate of how long to wait before trying again, if the error or its cause is {@code Overloaded}. */
+    public Optional<Duration> retryAfter() {
+        return Optional.ofNullable(retryAfter);
+    }
+
+    /** Encodes the fields of Error (protos/gateway.proto) that the instance needs if a function throws this. */
+    Writer encode() {
+        Writer error = new Writer().text(1, name).flag(3, definite).text(5, cause);
+        return retryAfter == null ? error : error.entry(6, TimeUnit.MICROSECONDS.convert(retryAfter));
     }
 
     static PalmException read(Reader error) {
@@ -25,15 +56,27 @@ public class PalmException extends RuntimeException {
         String text = "";
         boolean definite = false;
         Reader handler = null;
+        String cause = "";
+        Duration retryAfter = null;
         while (error.next()) {
             switch (error.field) {
                 case 1 -> name = error.text();
                 case 2 -> text = error.text();
                 case 3 -> definite = error.number() != 0;
                 case 4 -> handler = error.nested();
+                case 5 -> cause = error.text();
+                case 6 -> retryAfter = Duration.of(error.number(), ChronoUnit.MICROS);
                 default -> { } // added by a later release
             }
         }
+        PalmException created = create(name, text, definite, handler);
+        created.name = name;
+        created.cause = cause;
+        created.retryAfter = retryAfter;
+        return created;
+    }
+
+    private static PalmException create(String name, String text, boolean definite, Reader handler) {
         return switch (name) {
             case "BadRequest" -> new BadRequest(text, definite);
             case "BadName" -> new BadName(text, definite);
@@ -56,6 +99,10 @@ public class PalmException extends RuntimeException {
             case "JobCancelled" -> new JobCancelled(text, definite);
             case "StoreRefused" -> new StoreRefused(text, definite);
             case "StoreUnavailable" -> new StoreUnavailable(text, definite);
+            case "NoSuchTask" -> new NoSuchTask(text, definite);
+            case "JournalError" -> new JournalError(text, definite);
+            case "DependencyFailed" -> new DependencyFailed(text, definite);
+            case "LateEvent" -> new LateEvent(text, definite);
             case "HandlerFailed" -> new HandlerFailed(text, definite, handler);
             default -> new PalmException(name + ": " + text, definite);
         };
@@ -117,7 +164,7 @@ public class PalmException extends RuntimeException {
         }
     }
 
-    /** The gateway has no memory for the request at the moment. Retry later. */
+    /** The gateway or a server has too much work, and the message did not run. Try again after {@link #retryAfter}. */
     public static class Overloaded extends PalmException {
         Overloaded(String text, boolean definite) {
             super(text, definite);
@@ -204,6 +251,34 @@ public class PalmException extends RuntimeException {
     /** The message's job was cancelled. */
     public static class JobCancelled extends MessageFailed {
         JobCancelled(String text, boolean definite) {
+            super(text, definite);
+        }
+    }
+
+    /** The journal has no such task. It was never enqueued, or has expired or been deleted. */
+    public static class NoSuchTask extends PalmException {
+        NoSuchTask(String text, boolean definite) {
+            super(text, definite);
+        }
+    }
+
+    /** The journal's database could not be read or written. */
+    public static class JournalError extends PalmException {
+        JournalError(String text, boolean definite) {
+            super(text, definite);
+        }
+    }
+
+    /** A task did not run, because a task in its {@link TaskOptions#after} failed, was cancelled or was deleted. */
+    public static class DependencyFailed extends MessageFailed {
+        DependencyFailed(String text, boolean definite) {
+            super(text, definite);
+        }
+    }
+
+    /** An event reached a windowed server after its window had closed. */
+    public static class LateEvent extends MessageFailed {
+        LateEvent(String text, boolean definite) {
             super(text, definite);
         }
     }

@@ -25,10 +25,13 @@ public @interface PalmFunction {
     /** How many times to retry a message when the function throws one of {@link #retryOn}. */
     int retries() default 0;
 
-    /** Seconds before the first retry. The delay doubles for each further retry. */
+    /** Seconds before the first retry. The delay doubles for each further retry, up to {@link #maxBackoff}. */
     double backoff() default 0.1;
 
-    /** The exception types that are retried. */
+    /** The longest delay between retries in seconds. With 0, it is 60 or {@link #backoff}, whichever is larger. */
+    double maxBackoff() default 0;
+
+    /** The exception types that are retried. {@link Retry} always is. */
     Class<? extends Throwable>[] retryOn() default {Exception.class};
 
     /** The time limit for one call in seconds, or 0 for none. A process that exceeds it is killed, but see {@link #threads}. */
@@ -53,6 +56,9 @@ public @interface PalmFunction {
      * message, and a thrown exception fails the whole batch.
      */
     int batch() default 0;
+
+    /** The limit on calls across all instances, such as {@code "50/s"}, {@code "600/min"} or {@code "1000/h"}. */
+    String rate() default "";
 
     /** The servers and clients that may call the function in a secure cluster. */
     String[] callers() default {ALL};

@@ -5,7 +5,10 @@ import java.lang.annotation.Retention;
 import java.lang.annotation.RetentionPolicy;
 import java.lang.annotation.Target;
 
-/** Sets the name, kind and options of a server class. Every element is optional. */
+/**
+ * Sets the name, kind and options of a server class. Every element is optional. A class without this annotation uses
+ * that of its nearest superclass, or else of an interface.
+ */
 @Retention(RetentionPolicy.RUNTIME)
 @Target(ElementType.TYPE)
 public @interface PalmServer {

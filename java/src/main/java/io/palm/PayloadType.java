@@ -10,7 +10,7 @@ import java.util.Optional;
 
 /**
  * The type of a payload or result, which determines its encoding. A {@code byte[]} travels unchanged, a {@code String}
- * as UTF-8, and everything else as JSON.
+ * as UTF-8, and everything else as JSON, through the mapper of {@link Json}.
  *
  * <p>Create one for a generic type with {@code new PayloadType<List<Order>>() {}}, and keep it in a constant.
  *
@@ -26,7 +26,7 @@ public class PayloadType<T> {
 
     private final Type type;
     /** Null if the payload is bytes or text. */
-    private final JsonDecoder json;
+    private final JsonReader json;
 
     /** Captures the type argument of an anonymous subclass. Throws IllegalArgumentException if it has no encoding. */
     protected PayloadType() {
@@ -34,12 +34,12 @@ public class PayloadType<T> {
             throw new IllegalArgumentException("a PayloadType needs a type argument, as in new PayloadType<List<String>>() {}");
         }
         type = generic.getActualTypeArguments()[0];
-        json = jsonDecoder(type);
+        json = jsonReader(type);
     }
 
     PayloadType(Type type) {
         this.type = type;
-        json = jsonDecoder(type);
+        json = jsonReader(type);
     }
 
     /** Returns the payload type for a class. Throws IllegalArgumentException if it has no encoding. */
@@ -55,7 +55,7 @@ public class PayloadType<T> {
         } else if (value instanceof Optional<?> optional && optional.isPresent()) {
             return encode(optional.get());
         }
-        String text = value instanceof String plain ? plain : JsonEncoder.encode(value);
+        String text = value instanceof String plain ? plain : Json.write(value);
         try {
             ByteBuffer encoded = StandardCharsets.UTF_8.newEncoder().encode(CharBuffer.wrap(text));
             byte[] bytes = new byte[encoded.remaining()];
@@ -70,7 +70,7 @@ public class PayloadType<T> {
     @SuppressWarnings("unchecked") // the decoder was built for T
     public final T decode(byte[] payload) {
         if (json != null) {
-            return (T) json.decode(Json.parse(text(payload)));
+            return (T) json.read(text(payload));
         }
         Object value = unwrapped(type) == String.class ? text(payload) : payload;
         return (T) (Types.raw(type) == Optional.class ? Optional.of(value) : value);
@@ -107,8 +107,8 @@ public class PayloadType<T> {
         return Types.raw(Types.raw(type) == Optional.class ? Types.argument(type, 0) : type);
     }
 
-    private static JsonDecoder jsonDecoder(Type type) {
+    private static JsonReader jsonReader(Type type) {
         Class<?> raw = unwrapped(type);
-        return raw == String.class || raw == Void.class || raw.isAssignableFrom(byte[].class) ? null : JsonDecoder.of(type);
+        return raw == String.class || raw == Void.class || raw.isAssignableFrom(byte[].class) ? null : new JsonReader(type);
     }
 }

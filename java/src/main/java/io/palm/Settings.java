@@ -5,6 +5,9 @@ import java.nio.file.Path;
 
 /** The settings that the instance sends at startup. See Birth in protos/worker.proto. */
 record Settings(Path db, long revision, long maxResults, long maxResultsBytes) {
+    /** The first revision of the protocol with maxBackoff, rate and the delay of a {@link Retry}. */
+    static final int WITH_RETRY_OPTIONS = 2;
+
     static Settings read(Reader reader) {
         Path db = null;
         long revision = 0;

@@ -6,6 +6,7 @@ import java.lang.reflect.Type;
 import java.lang.reflect.TypeVariable;
 import java.nio.charset.StandardCharsets;
 import java.util.ArrayList;
+import java.util.Arrays;
 import java.util.Iterator;
 import java.util.List;
 import java.util.Optional;
@@ -17,6 +18,7 @@ final class Signature {
     final boolean folds;
     /** Whether a returned collection is one JSON result, rather than a result for each item. */
     final boolean returnsOneValue;
+    final boolean mayReturnNothing;
     private final boolean takesTerm;
     /** Whether the function takes {@link Part} objects instead of plain results. */
     private final boolean takesPartObjects;
@@ -25,7 +27,7 @@ final class Signature {
     private final NamedParameters named;
 
     /** Throws IllegalArgumentException if the method's types do not suit its role in the server. */
-    Signature(PalmServer server, String name, Method method, boolean isBatch) {
+    Signature(PalmServer server, String name, Method method, Types types, boolean isBatch) {
         PalmServer.Kind kind = server == null ? PalmServer.Kind.REGISTERED : server.kind();
         boolean gathers = kind == PalmServer.Kind.SCATTER_GATHER && name.equals("gather");
         boolean scatters = kind == PalmServer.Kind.SCATTER_GATHER && name.equals("scatter");
@@ -34,8 +36,9 @@ final class Signature {
         folds = kind == PalmServer.Kind.REDUCE && !name.equals("key") && !takesTerm;
         takesPartObjects = gathers && server.partial() == PalmServer.Partial.SHOW;
 
-        Type[] parameters = method.getGenericParameterTypes();
-        named = takesTerm || folds || joins || isBatch || !NamedParameters.areUsedBy(method) ? null : new NamedParameters(method);
+        Type[] parameters = Arrays.stream(method.getGenericParameterTypes()).map(types::resolve).toArray(Type[]::new);
+        boolean hasNames = parameters.length != 1 || method.getParameters()[0].isAnnotationPresent(Param.class);
+        named = takesTerm || folds || joins || isBatch || !hasNames ? null : new NamedParameters(method, parameters);
         Type payload = parameters.length == 0 ? Object.class : parameters[0];
         if (takesTerm) {
             require(parameters.length == 1 && payload == long.class, "it must take (long)");
@@ -43,15 +46,20 @@ final class Signature {
             require(parameters.length == 2 && payload.equals(parameters[1]), "a reducer must take two parameters of the same type");
         } else if (joins || isBatch) {
             require(parameters.length == 1 && Types.raw(payload) == List.class, "it must take one List");
-            require(!NamedParameters.areUsedBy(method), "@Param does not apply to a batch or to parts: take a List of records");
+            require(!hasNames, "@Param does not apply to a batch or to parts: take a List of records");
             payload = Types.argument(joins && isBatch ? Types.argument(payload, 0) : payload, 0);
             require(!takesPartObjects || payload == Part.class, "it must take (List<Part>)");
         } else {
             require(!(payload instanceof TypeVariable), "its parameter has the type variable " + payload + ": override it with a concrete type");
         }
+        if (Arrays.stream(parameters).anyMatch(Types::hasErasedArgument)) { // not refused, because it works for strings, longs and maps
+            System.err.println("palm: " + name + " gets plain JSON values, because the server's type argument is not known at run time: "
+                + "serve a subclass that names it, as in new " + method.getDeclaringClass().getSimpleName() + "<UUID>() {}");
+        }
         payloadType = named != null ? null : new PayloadType<>(takesPartObjects ? byte[].class : payload);
 
-        Type result = method.getGenericReturnType();
+        Type result = types.resolve(method.getGenericReturnType());
+        mayReturnNothing = List.of(void.class, Void.class, Optional.class).contains(Types.raw(result));
         if (isBatch) {
             require(List.class.isAssignableFrom(Types.raw(result)) || Types.raw(result).isAssignableFrom(List.class), "it must return a List");
             result = Types.argument(result, 0);
@@ -107,8 +115,9 @@ final class Signature {
             return false;
         }
         boolean several = raw == Iterable.class || raw == Iterator.class || raw == Stream.class || scatters && Iterable.class.isAssignableFrom(raw);
-        if (!several || !isUntyped(item)) {
-            JsonDecoder.of(several ? item : type);
+        Type encoded = several ? item : type;
+        if (!isUntyped(encoded) && encoded != String.class) {
+            Json.checkWritable(encoded);
         }
         return !several;
     }

@@ -11,7 +11,7 @@ import java.util.stream.IntStream;
 /** A series of calls to one function, which run one after another. See Work in protos/worker.proto. */
 final class Work {
     /** The Work that contains the call that this thread is running. */
-    static final ThreadLocal<Work> CURRENT = new ThreadLocal<>();
+    static final ThreadLocal<Work> CURRENT = ThreadLocal.withInitial(() -> null); // so ThreadState leaves it alone
 
     private static final long[] NONE = {};
 

@@ -41,8 +41,11 @@ final class Worker {
     final InstanceConnection connection;
     private final String path;
     private final Object server;
+    private final ServerClass serverClass;
     private final Map<String, Function> functions;
     private volatile Settings settings;
+    /** Whether the simulated process has ended. Any other interrupt of {@link #serialThread} comes from a function. */
+    private volatile boolean hasEnded;
     /** All unfinished work by its number, and the work that waits for {@link #serialThread}. */
     private final Map<Long, Work> unfinished = new ConcurrentHashMap<>();
     private final BlockingQueue<Work> queue = new LinkedBlockingQueue<>();
@@ -57,7 +60,8 @@ final class Worker {
         this.path = path;
         this.connection = connection;
         this.server = server;
-        functions = Functions.of(server);
+        serverClass = ServerClass.of(server);
+        functions = serverClass.functions(server);
     }
 
     /** Serves until the process ends. Returns if the server cannot be created, or if it runs in a test JVM. */
@@ -68,6 +72,7 @@ final class Worker {
         } catch (SimulatedExit exit) {
             if (current != null) {
                 current.connection.failRequests(exit);
+                current.hasEnded = true;
                 current.serialThread.interrupt();
                 current.pool.shutdownNow();
             }
@@ -111,7 +116,7 @@ final class Worker {
                 connection.send(InstanceConnection.FAILED, new Writer().text(1, error.toString()));
                 return;
             }
-            connection.send(InstanceConnection.OFFERS, Offers.encode(current.server.getClass(), current.functions.values()));
+            connection.send(InstanceConnection.OFFERS, Offers.encode(current.serverClass, current.functions.values()));
             while (true) {
                 current.onMessage(connection.receive());
             }
@@ -178,10 +183,12 @@ final class Worker {
     private void runConcurrentCall(Work work) {
         long startedAt = System.nanoTime();
         Writer outcomes = new Writer();
+        ThreadState clean = new ThreadState();
         work.setThread(Thread.currentThread());
         work.call(functions.get(work.function), startedAt, outcomes);
         work.setThread(null);
         Work.CURRENT.remove();
+        clean.restore();
         unfinished.remove(work.number);
         connection.send(InstanceConnection.FINISHED, new Writer().number(1, work.number).message(2, outcomes).number(3, System.nanoTime() - startedAt));
     }
@@ -189,12 +196,14 @@ final class Worker {
     private void runSerialCalls() {
         try (FileInputStream claimPipe = new FileInputStream(path + ".turns");
                 FileOutputStream outcomePipe = new FileOutputStream(path + ".ended")) {
+            checkRevision();
             runStartHook();
+            ThreadState clean = new ThreadState();
+            clean.restore(); // onStart may have left the interrupt flag set
             SharedCalls shared = SharedCalls.of(path + ".shared");
             connection.send(InstanceConnection.READY, new Writer().flag(1, shared != null).flag(2, true));
             Writer frame = new Writer();
-            while (true) {
-                Work work = queue.take();
+            for (Work work; (work = nextWork()) != null; ) {
                 Function function = functions.get(work.function);
                 long now = notifiedAt = System.nanoTime();
                 if (shared != null) {
@@ -202,6 +211,7 @@ final class Worker {
                 }
                 while (shared == null ? claimPipe.read() == 1 : shared.claimCall()) {
                     work.call(function, now, frame.frame());
+                    clean.restore();
                     if (shared == null || !shared.writeOutcome(frame)) { // written now, because the next call may crash this process
                         write(outcomePipe, frame.framed());
                     }
@@ -210,13 +220,38 @@ final class Worker {
                         notifyInstance(false, false);
                     }
                 }
-                Thread.interrupted(); // a function may have left the flag set, which would end this loop
                 unfinished.remove(work.number);
                 notifyInstance(true, false);
             }
-        } catch (InterruptedException | IOException instanceExited) {
+        } catch (IOException instanceExited) {
             halt();
         }
+    }
+
+    /** Waits for work. Returns null when the simulated process has ended. */
+    private Work nextWork() {
+        while (!hasEnded) {
+            try {
+                return queue.take();
+            } catch (InterruptedException late) {
+                // A function's timer may interrupt this thread after the function has returned.
+            }
+        }
+        return null;
+    }
+
+    /** Refuses to start if the instance would ignore an option. */
+    private void checkRevision() {
+        for (Function function : functions.values()) {
+            if (settings.revision() < Settings.WITH_RETRY_OPTIONS && (function.options.maxBackoff() != 0 || !function.options.rate().isEmpty())) {
+                failToStart(function.name + " has maxBackoff or rate, which need a `palm run` that is newer than release 0.4.0");
+            }
+        }
+    }
+
+    private void failToStart(String reason) {
+        connection.send(InstanceConnection.FAILED, new Writer().text(1, reason));
+        halt();
     }
 
     private void runStartHook() {
@@ -224,8 +259,7 @@ final class Worker {
             try {
                 lifecycle.onStart();
             } catch (Exception | Error error) {
-                connection.send(InstanceConnection.FAILED, new Writer().text(1, "onStart threw " + error));
-                halt();
+                failToStart("onStart threw " + error);
             }
         }
     }

@@ -1,6 +1,6 @@
 package io.palm.junit;
 
-import io.palm.PalmServer;
+import io.palm.Palm;
 import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.nio.file.Files;
@@ -81,8 +81,6 @@ public final class Simulation {
 
     private String scenarioText(String function, int count) {
         Class<?> server = settings.server();
-        PalmServer options = server.getAnnotation(PalmServer.class);
-        String serverName = options == null || options.name().isEmpty() ? server.getSimpleName().toLowerCase() : options.name();
         List<String> hosts = IntStream.range(0, settings.instances()).mapToObj(number -> "host-" + number).toList();
         String paths = Arrays.stream(System.getProperty("java.class.path").split(java.io.File.pathSeparator))
             .map(path -> Path.of(path).toAbsolutePath().toString()).collect(Collectors.joining(java.io.File.pathSeparator));
@@ -106,7 +104,7 @@ public final class Simulation {
             """.formatted(
                 name,
                 hosts.stream().map(host -> host + ": {}").collect(Collectors.joining(", ")),
-                serverName, command.replace("\\", "\\\\").replace("\"", "\\\""), String.join(", ", hosts), settings.service(),
+                Palm.nameOf(server), command.replace("\\", "\\\\").replace("\"", "\\\""), String.join(", ", hosts), settings.service(),
                 JOB, function, count, name, JOB)
             + (settings.faults().isBlank() ? "" : "script:\n" + settings.faults().stripIndent().indent(2));
     }

@@ -15,8 +15,9 @@ import java.util.List;
 import java.util.Map;
 import org.junit.jupiter.api.extension.ExtensionContext.Store.CloseableResource;
 
-/** The {@code palm simulate -} process, which all tests share. */
-final class Simulator implements CloseableResource {
+/** The {@code palm simulate -} process, which all tests share. JUnit closes it through one interface or the other, depending on its version. */
+@SuppressWarnings("try") // it is not used in a try statement
+final class Simulator implements CloseableResource, AutoCloseable {
     private final ProgramHost host = new ProgramHost();
     private final Process process;
     private final Writer requests;

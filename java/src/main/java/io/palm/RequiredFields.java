@@ -1,0 +1,195 @@
+package io.palm;
+
+import com.fasterxml.jackson.annotation.JacksonInject;
+import com.fasterxml.jackson.annotation.JsonAnySetter;
+import com.fasterxml.jackson.annotation.JsonBackReference;
+import com.fasterxml.jackson.annotation.JsonIgnoreProperties;
+import com.fasterxml.jackson.annotation.JsonInclude;
+import com.fasterxml.jackson.annotation.JsonProperty;
+import com.fasterxml.jackson.annotation.JsonUnwrapped;
+import com.fasterxml.jackson.annotation.Nulls;
+import com.fasterxml.jackson.core.JsonParser;
+import com.fasterxml.jackson.core.JsonToken;
+import com.fasterxml.jackson.core.util.JsonParserDelegate;
+import com.fasterxml.jackson.databind.BeanDescription;
+import com.fasterxml.jackson.databind.BeanProperty;
+import com.fasterxml.jackson.databind.DeserializationContext;
+import com.fasterxml.jackson.databind.deser.BeanDeserializer;
+import com.fasterxml.jackson.databind.deser.CreatorProperty;
+import com.fasterxml.jackson.databind.deser.SettableBeanProperty;
+import com.fasterxml.jackson.databind.deser.ValueInstantiator;
+import com.fasterxml.jackson.databind.introspect.AnnotatedMember;
+import com.fasterxml.jackson.databind.introspect.AnnotatedParameter;
+import com.fasterxml.jackson.databind.introspect.BeanPropertyDefinition;
+import com.fasterxml.jackson.databind.util.ClassUtil;
+import java.io.IOException;
+import java.lang.annotation.Annotation;
+import java.lang.reflect.AnnotatedElement;
+import java.lang.reflect.Executable;
+import java.lang.reflect.Field;
+import java.util.ArrayList;
+import java.util.Arrays;
+import java.util.BitSet;
+import java.util.Comparator;
+import java.util.HashMap;
+import java.util.List;
+import java.util.Map;
+import java.util.Optional;
+import java.util.OptionalDouble;
+import java.util.OptionalInt;
+import java.util.OptionalLong;
+import java.util.stream.Stream;
+
+/** Reads a record or bean, and checks that the JSON has each required field. Jackson would leave such a field null or 0. */
+final class RequiredFields {
+    /** Annotations of a field whose value does not come from a key of its own. */
+    private static final List<Class<? extends Annotation>> INDIRECT =
+        List.of(JacksonInject.class, JsonAnySetter.class, JsonBackReference.class, JsonUnwrapped.class);
+
+    private final BeanDeserializer bean;
+    /** The fields without a default value, and the position of each in that list by name. */
+    private final List<SettableBeanProperty> fields = new ArrayList<>();
+    private final Map<String, Integer> positions = new HashMap<>();
+
+    RequiredFields(BeanDeserializer bean, BeanDescription description, DeserializationContext context) throws IOException {
+        this.bean = bean;
+        ValueInstantiator instantiator = bean.getValueInstantiator();
+        if (instantiator.canCreateUsingDelegate()) {
+            return;
+        }
+        Object blank = instantiator.canCreateUsingDefault() && !instantiator.canCreateFromObjectWith() ? instantiator.createUsingDefault(context) : null;
+        List<SettableBeanProperty> all = new ArrayList<>();
+        bean.properties().forEachRemaining(all::add);
+        all.sort(Comparator.comparing(field -> field instanceof CreatorProperty ? field.getCreatorIndex() : field.getPropertyIndex())); // so errors name the first missing field
+        for (SettableBeanProperty field : all) {
+            if (isRead(field) && (field.isRequired() || !isNullable(field) && !hasInitialValue(blank, field, description))) {
+                positions.put(field.getName(), fields.size());
+                fields.add(field);
+            }
+        }
+    }
+
+    static boolean isOptional(Class<?> type) {
+        return type == Optional.class || type == OptionalInt.class || type == OptionalLong.class || type == OptionalDouble.class;
+    }
+
+    /** Returns whether annotations allow a field to be null or missing. Any library's {@code @Nullable} counts. */
+    static boolean isNullable(BeanProperty field) {
+        Nulls nulls = field.getMetadata().getValueNulls();
+        if (nulls != null) {
+            return nulls != Nulls.FAIL;
+        }
+        JsonInclude include = Optional.ofNullable(field.getAnnotation(JsonInclude.class)).orElse(field.getContextAnnotation(JsonInclude.class));
+        boolean isOmitted = include != null && switch (include.value()) {
+            case ALWAYS, USE_DEFAULTS -> false;
+            case NON_DEFAULT -> true;
+            default -> !field.getType().isPrimitive();
+        };
+        return isOmitted || declarations(field.getMember())
+            .flatMap(element -> Arrays.stream(element.getAnnotations()))
+            .anyMatch(annotation -> annotation.annotationType().getSimpleName().equals("Nullable"));
+    }
+
+    Object read(JsonParser parser, DeserializationContext context) throws IOException {
+        Keys keys = new Keys(parser, context);
+        Object value = bean.deserialize(keys, context);
+        for (int i = keys.seen.nextClearBit(0); i < fields.size(); i = keys.seen.nextClearBit(i + 1)) {
+            SettableBeanProperty absent = fields.get(i);
+            if (isOptional(absent.getType().getRawClass()) && !(absent instanceof CreatorProperty)) {
+                absent.set(value, absent.getValueDeserializer().getAbsentValue(context));
+            }
+        }
+        return value;
+    }
+
+    private static boolean isRead(SettableBeanProperty field) {
+        JsonProperty declared = field.getAnnotation(JsonProperty.class);
+        JsonIgnoreProperties ignored = field.getContextAnnotation(JsonIgnoreProperties.class);
+        return !field.isIgnorable()
+            && (declared == null || declared.access() != JsonProperty.Access.READ_ONLY)
+            && (ignored == null || ignored.allowSetters() || !List.of(ignored.value()).contains(field.getName()))
+            && INDIRECT.stream().allMatch(annotation -> field.getAnnotation(annotation) == null);
+    }
+
+    /** Returns whether a new bean, {@code blank}, has a value other than null, 0 or false in a field. */
+    private static boolean hasInitialValue(Object blank, SettableBeanProperty field, BeanDescription description) {
+        for (BeanPropertyDefinition definition : description.findProperties()) {
+            AnnotatedMember accessor = definition.hasField() ? definition.getField() : definition.getGetter();
+            if (blank != null && accessor != null && field.getMember().equals(definition.getPrimaryMember())) {
+                accessor.fixAccess(true);
+                Object value = accessor.getValue(blank);
+                return value != null && !(accessor.getRawType().isPrimitive() && value.equals(ClassUtil.defaultValue(accessor.getRawType())));
+            }
+        }
+        return false;
+    }
+
+    /** Returns the places at which a field, setter or constructor parameter can be annotated, including its type. */
+    private static Stream<AnnotatedElement> declarations(AnnotatedMember member) {
+        if (member != null && member.getMember() instanceof Field field) {
+            return Stream.of(field, field.getAnnotatedType());
+        } else if (member != null && member.getMember() instanceof Executable setter && setter.getParameterCount() > 0) {
+            var parameter = setter.getParameters()[member instanceof AnnotatedParameter indexed ? indexed.getIndex() : 0];
+            Stream<AnnotatedElement> backingField = Arrays.stream(setter.getDeclaringClass().getDeclaredFields())
+                .filter(field -> setter.getName().equalsIgnoreCase("set" + field.getName()))
+                .flatMap(field -> Stream.of(field, field.getAnnotatedType()));
+            return Stream.concat(Stream.of(parameter, parameter.getAnnotatedType()), backingField);
+        }
+        return Stream.empty();
+    }
+
+    /** Notes the keys of one object as Jackson reads them. It fails at the object's end, before a constructor gets a null. */
+    private final class Keys extends JsonParserDelegate {
+        final BitSet seen = new BitSet();
+        private final DeserializationContext context;
+        private int depth;
+
+        Keys(JsonParser parser, DeserializationContext context) throws IOException {
+            super(parser);
+            this.context = context;
+            if (!parser.hasToken(JsonToken.START_OBJECT)) { // Jackson has already read a type id
+                onToken(parser.currentToken());
+            }
+        }
+
+        @Override
+        public JsonToken nextToken() throws IOException {
+            JsonToken token = delegate.nextToken();
+            if (token != null) {
+                onToken(token);
+            }
+            return token;
+        }
+
+        @Override
+        public JsonToken nextValue() throws IOException {
+            return nextToken() == JsonToken.FIELD_NAME ? nextToken() : currentToken();
+        }
+
+        @Override
+        public JsonParser skipChildren() throws IOException {
+            if (hasCurrentToken() && currentToken().isStructStart()) {
+                onToken(delegate.skipChildren().currentToken());
+            }
+            return this;
+        }
+
+        private void onToken(JsonToken token) throws IOException {
+            if (token.isStructStart()) {
+                depth++;
+            } else if (token.isStructEnd() && depth-- == 0) {
+                for (int i = seen.nextClearBit(0); i < fields.size(); i = seen.nextClearBit(i + 1)) {
+                    if (!isOptional(fields.get(i).getType().getRawClass())) {
+                        throw StrictDeserializer.mismatch(context, "missing field " + fields.get(i).getName());
+                    }
+                }
+            } else if (token == JsonToken.FIELD_NAME && depth == 0) {
+                SettableBeanProperty field = bean.findProperty(currentName()); // it also knows aliases
+                Integer position = field == null ? null : positions.get(field.getName());
+                if (position != null) {
+                    seen.set(position);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,168 @@
+import com.fasterxml.jackson.databind.JsonNode;
+import com.fasterxml.jackson.databind.ObjectMapper;
+import io.palm.*;
+import java.io.*;
+import java.time.*;
+import java.util.*;
+import java.util.concurrent.CompletionException;
+import java.util.function.Consumer;
+
+/** The Java server of test_behaviours.py, or with the URLs of gateways as arguments, its Java client. */
+public class Table implements Lifecycle {
+    private static final ThreadLocal<String> USER = new ThreadLocal<>();
+    private static final ThreadLocal<String> INHERITED = new InheritableThreadLocal<>();
+    private static final ThreadLocal<String> FROM_START = new ThreadLocal<>();
+    private static final ThreadLocal<int[]> RESOURCE = ThreadLocal.withInitial(() -> new int[1]);
+
+    @PalmFunction
+    public String raises(String text) {
+        throw new IllegalArgumentException(text);
+    }
+
+    @PalmFunction
+    public byte[] calls(String route) {
+        return Palm.call(route, new byte[0], Duration.ofMillis(route.equals("back.hangs") ? 200 : 0));
+    }
+
+    @PalmFunction
+    public byte[] wraps(String route) {
+        try {
+            return calls(route);
+        } catch (PalmException error) {
+            throw new IllegalArgumentException("outer", new IllegalStateException("inner", error));
+        }
+    }
+
+    @PalmFunction
+    public byte[] gathers(String route) {
+        try {
+            return calls(route);
+        } catch (PalmException error) {
+            throw new CompletionException(error);
+        }
+    }
+
+    @PalmFunction
+    public int number(int value) {
+        return value;
+    }
+
+    @PalmFunction(retries = 1, backoff = 3600, retryOn = IOException.class)
+    public int waits(int delayMs) {
+        if (Message.current().tries() == 1) {
+            throw new Retry("later", Duration.ofMillis(delayMs));
+        }
+        return Message.current().tries();
+    }
+
+    @PalmFunction(retries = 1, backoff = 0.01, retryOn = IOException.class)
+    public String insists(String text) {
+        throw new Retry(text);
+    }
+
+    @PalmFunction
+    public String unretried(String text) {
+        throw new Retry(text, Duration.ZERO);
+    }
+
+    @PalmFunction(retries = 20, backoff = 0.005, maxBackoff = 0.005)
+    public int capped(String text) {
+        if (Message.current().tries() <= 20) {
+            throw new IllegalArgumentException(text);
+        }
+        return Message.current().tries();
+    }
+
+    @PalmFunction(rate = "10/s")
+    public String limited(String text) {
+        return text;
+    }
+
+    @Override
+    public void onStart() {
+        FROM_START.set("start");
+    }
+
+    /** Describes its thread, and then changes everything that it has described. */
+    @PalmFunction
+    public List<String> litters(String text) {
+        Thread thread = Thread.currentThread();
+        String state = Arrays.asList(thread.isInterrupted(), thread.getName(), thread.getPriority(), thread.getContextClassLoader() != null,
+            thread.getUncaughtExceptionHandler() instanceof ThreadGroup, USER.get(), INHERITED.get(), FROM_START.get()).toString();
+        thread.interrupt();
+        thread.setName(text);
+        thread.setPriority(Thread.MIN_PRIORITY);
+        thread.setContextClassLoader(null);
+        thread.setUncaughtExceptionHandler(null);
+        List.of(USER, INHERITED, FROM_START).forEach(variable -> variable.set(text));
+        return List.of(state, Integer.toString(RESOURCE.get()[0]++));
+    }
+
+    @PalmFunction(threads = 1)
+    public List<String> littersInPool(String text) {
+        return litters(text);
+    }
+
+    private static Object perform(PalmClient client, String action, String name, JsonNode options) {
+        String payload = options.path("payload").asText();
+        Duration timeout = Duration.ofSeconds(options.path("timeout").asInt(60));
+        return switch (action) {
+            case "call" -> client.call(name, payload, String.class);
+            case "enqueue" -> client.enqueue(name, payload, taskOptions(options)).id();
+            case "state" -> client.task(name).state().name().toLowerCase(Locale.ROOT);
+            case "result" -> client.task(name).result(String.class, timeout);
+            case "results" -> client.task(name).results(String.class, timeout);
+            case "cancel" -> client.task(name).cancel();
+            case "replay" -> {
+                client.task(name).replay();
+                yield null;
+            }
+            default -> {
+                TaskInfo info = client.task(name).info();
+                yield Arrays.asList(info.route(), info.priority(), info.key(), info.attempts(), info.dueAt() == null ? null : info.dueAt().getEpochSecond(),
+                    info.expiresAt() == null ? null : Math.round(Duration.between(info.finishedAt(), info.expiresAt()).toMillis() / 1e3),
+                    info.error() == null ? null : info.error().getClass().getSimpleName());
+            }
+        };
+    }
+
+    private static TaskOptions taskOptions(JsonNode given) {
+        TaskOptions options = new TaskOptions();
+        Map.<String, Consumer<JsonNode>>of(
+            "id", value -> options.id(value.asText()),
+            "delay", value -> options.delay(Duration.ofSeconds(value.asLong())),
+            "at", value -> options.at(Instant.ofEpochSecond(value.asLong())),
+            "expires", value -> options.expires(Duration.ofMillis((long) (value.asDouble() * 1000))),
+            "key", value -> options.key(value.asText()),
+            "after", value -> value.forEach(id -> options.after(id.asText())),
+            "keep", value -> options.keep(Duration.ofSeconds(value.asLong())),
+            "priority", value -> options.priority(value.asInt()),
+            "trace", value -> options.trace(HexFormat.of().parseHex(value.asText())),
+            "headers", value -> options.header("user", value.get("user").asText())
+        ).forEach((name, set) -> Optional.ofNullable(given.get(name)).ifPresent(set));
+        return options;
+    }
+
+    public static void main(String[] urls) throws IOException {
+        if (urls.length == 0) {
+            Palm.serve(Table::new);
+            return;
+        }
+        ObjectMapper json = new ObjectMapper();
+        try (PalmClient client = new PalmClient(urls)) {
+            BufferedReader lines = new BufferedReader(new InputStreamReader(System.in, "UTF-8"));
+            for (String line; (line = lines.readLine()) != null; ) {
+                JsonNode command = json.readTree(line);
+                List<Object> outcome;
+                try {
+                    outcome = Arrays.asList(perform(client, command.get(0).asText(), command.get(1).asText(), command.get(2)));
+                } catch (PalmException error) {
+                    outcome = Arrays.asList(error.getClass().getSimpleName(), error.isDefinite(), error.cause().orElse(null),
+                        error.retryAfter().map(time -> time.toMillis() / 1e3).orElse(null), error.getMessage());
+                }
+                System.out.write(json.writeValueAsBytes(outcome));
+                System.out.println();
+            }
+        }
+    }
+}

@@ -1,0 +1,59 @@
+/** The JavaScript server of test_behaviours.py, or with the URLs of gateways as arguments, its JavaScript client. */
+
+import { createInterface } from "node:readline";
+import { PalmClient, PalmError } from "../../javascript/palm.js";
+import { Retry, serve } from "../../javascript/server.js";
+
+const text = (run, options) => ({ takes: "text", run, ...options });
+const fail = (error) => {
+  throw error;
+};
+const calls = (route, message) => message.call(route, "", { timeoutMs: route === "back.hangs" ? 200 : undefined });
+const never = () => false;
+
+const functions = {
+  raises: text((reason) => fail(new RangeError(reason))),
+  calls: text(calls),
+  wraps: text((route, message) => calls(route, message).catch((cause) => fail(new Error("outer", { cause: new Error("inner", { cause }) })))),
+  gathers: text((route, message) => Promise.any([calls(route, message)])),
+  number: { takes: "json", returns: "json", run: (value) => value },
+  waits: text((delay, { tries }) => (tries === 1 ? fail(new Retry("later", { delayMs: Number(delay) })) : String(tries)), {
+    retries: 1,
+    backoffMs: 3_600_000,
+    retryOn: never,
+  }),
+  insists: text((reason) => fail(new Retry(reason)), { retries: 1, backoffMs: 10, retryOn: never }),
+  unretried: text((reason) => fail(new Retry(reason, { delayMs: 0 }))),
+  capped: text((reason, { tries }) => (tries <= 20 ? fail(new Error(reason)) : String(tries)), { retries: 20, backoffMs: 5, maxBackoffMs: 5 }),
+  limited: text((value) => value, { rate: "10/s" }),
+};
+
+async function perform(client, action, name, { payload = "", timeout = 60, delay, at, expires, keep, trace, ...options }) {
+  if (action === "call") {
+    return client.call(name, payload, { returns: "text" });
+  }
+  if (action === "enqueue") {
+    const times = { delayMs: delay && delay * 1000, at: at && new Date(at * 1000), expiresMs: expires && expires * 1000, keepMs: keep && keep * 1000 };
+    return (await client.enqueue(name, payload, { ...options, ...times, trace: trace && Buffer.from(trace, "hex") })).id;
+  }
+  if (action === "info") {
+    const { route, priority, key, attempts, dueAt, finishedAt, expiresAt, error } = await client.task(name).info();
+    return [route, priority, key, attempts, dueAt && dueAt / 1000, expiresAt && Math.round((expiresAt - finishedAt) / 1000), error?.name];
+  }
+  return client.task(name)[action]({ returns: "text", timeoutMs: timeout * 1000 });
+}
+
+const urls = process.argv.slice(2);
+if (urls.length === 0) {
+  serve("table", functions);
+} else {
+  const client = new PalmClient(urls);
+  for await (const line of createInterface({ input: process.stdin })) {
+    const outcome = await perform(client, ...JSON.parse(line)).then(
+      (value) => [value],
+      (error) => (error instanceof PalmError ? [error.name, error.definite, error.cause, error.retryAfterMs / 1000, error.message] : fail(error)),
+    );
+    console.log(JSON.stringify(outcome));
+  }
+  client.close();
+}

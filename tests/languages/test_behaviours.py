@@ -1,0 +1,233 @@
+"""One table of behaviours for the servers and clients of every language. Python's are the reference."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import socket
+import subprocess
+import time
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from functools import cache, partial
+from typing import Any, NamedTuple
+from uuid import uuid4
+
+import pytest
+
+from palm import Client, PalmError
+from palm.process.in_simulator import simulated
+from palm.testing import simulate
+from tests.gateway.conftest import gateway
+from tests.languages.conftest import HERE, JAVA_COMMAND
+from tests.languages.table import Back, Table
+from tests.support.cluster import Cluster, cluster
+from tests.support.tools import require
+
+LANGUAGES = ("python", "java", "node")
+
+
+class Error(NamedTuple):
+    name: str
+    definite: bool
+    cause: str | None = None
+    retry_after: float | None = None
+    text: str = ""
+    """A part of the error's message."""
+
+
+class Row(NamedTuple):
+    function: str
+    payload: str
+    outcome: str | Error
+    calls: int = 1
+    min_s: float = 0.0
+    """The least time that the calls take together."""
+
+
+failed = partial(Error, "HandlerFailed")
+TABLE = [
+    Row("raises", "no such word", failed(True, text="no such word")),
+    Row("missing", "", Error("NoSuchFunction", True)),
+    Row("number", "{", Error("MessageFailed", True, text="cannot read its payload")),
+    Row("calls", "back.hangs", failed(False, "WaitTimeout")),
+    Row("calls", "back.missing", failed(False, "NoSuchFunction")),
+    Row("calls", "back.raises", failed(True, text="its own error")),
+    Row("calls", "back.overloaded", failed(False, "Overloaded", 2.5)),
+    Row("wraps", "back.hangs", failed(False, text="outer")),
+    Row("wraps", "back.raises", failed(True, text="outer")),
+    Row("gathers", "back.overloaded", failed(False, "Overloaded", 2.5)),
+    Row("waits", "0", "2"),  # the backoff is an hour
+    Row("waits", "300", "2", min_s=0.3),
+    Row("waits", "-1", failed(False, "BadRequest", text="delay")),
+    Row("insists", "", failed(False, text="the function asked to be retried (2 tries)")),
+    Row("unretried", "busy", failed(True, text="busy, but it has no retries")),
+    Row("capped", "", "21"),  # without max_backoff, the delays add up to minutes
+    Row("limited", "x", "x", calls=5, min_s=0.3),
+]
+
+Perform = Callable[..., Any]
+"""Takes an action, a route or task id, and options. Returns a JSON value or an `Error`."""
+
+
+def check(outcome: Any, expected: Any, context: object = None) -> None:
+    if isinstance(expected, Error) and isinstance(outcome, Error) and expected.text in outcome.text:
+        outcome = outcome._replace(text=expected.text)
+    assert outcome == expected, context
+
+
+def check_table(perform: Perform, server: str, now: Callable[[], float]) -> None:
+    for row in TABLE:
+        started_at = now()
+        for _ in range(row.calls):
+            check(perform("call", f"{server}.{row.function}", payload=row.payload), row.outcome, row)
+        assert now() - started_at >= row.min_s, row
+
+
+def in_python(client: Client, action: str, name: str, payload: str = "", timeout: int = 60, **options: Any) -> Any:
+    try:
+        if action == "call":
+            return client.call(name, payload, returns=str)
+        if action == "enqueue":
+            options |= {"at": datetime.fromtimestamp(options["at"], UTC)} if "at" in options else {}
+            options |= {"trace": bytes.fromhex(options["trace"])} if "trace" in options else {}
+            return client.enqueue(name.split(","), payload, **options).id
+        task = client.task(name)
+        if action == "info":
+            info = task.info()
+            kept_s = info.expires_at and round(info.expires_at - info.finished_at)
+            error = info.error and type(info.error).__name__
+            return [info.route, info.priority, info.key, info.attempts, info.due_at, kept_s, error]
+        if action.startswith("result"):
+            return getattr(task, action)(timeout, returns=str)
+        return task.state if action == "state" else getattr(task, action)()
+    except PalmError as error:
+        details = (getattr(error, name, None) for name in ("cause", "retry_after"))
+        return Error(type(error).__name__, error.definite, *details, str(error))
+
+
+def command_of(request: pytest.FixtureRequest, language: str) -> list[str]:
+    if language == "java":
+        return [*JAVA_COMMAND, "-cp", request.getfixturevalue("classes"), "Table"]
+    return [require("node"), str(HERE / "table.mjs")]
+
+
+class Deployment(NamedTuple):
+    cluster: Cluster
+    journal: str
+    urls: list[str]
+    """The gateways. The first refuses connections, so that every client must fail over."""
+    serve: Callable[[str, str], object]
+    """Starts a server with a name and a script, unless it is running."""
+
+
+@pytest.fixture(scope="module")
+def deployment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Deployment]:
+    journal = f"sqlite:///{tmp_path_factory.mktemp('journal')}/tasks.db"
+    with cluster() as made, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        made.serve("--name", "back", "--journal", journal, script=f"{HERE / 'table.py'}:Back")
+        url = gateway(made, "--journal", journal, "--forward-header", "user").url
+        serve = cache(lambda name, script: made.serve("--name", name, "--journal", journal, script=script))
+        yield Deployment(made, journal, [f"http://127.0.0.1:{closed.getsockname()[1]}/", url], serve)
+
+
+@pytest.fixture(params=LANGUAGES)
+def server(request: pytest.FixtureRequest, deployment: Deployment) -> str:
+    name = request.param
+    deployment.serve(
+        name, f"{HERE / 'table.py'}:Table" if name == "python" else f"exec: {shlex.join(command_of(request, name))}"
+    )
+    return name
+
+
+@pytest.fixture(scope="module", params=LANGUAGES)
+def perform(request: pytest.FixtureRequest, deployment: Deployment) -> Iterator[Perform]:
+    if request.param == "python":
+        with Client(deployment.cluster.endpoint, timeout=60, journal=deployment.journal) as client:
+            yield partial(in_python, client)
+        return
+    command = [*command_of(request, request.param), *deployment.urls]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+
+        def in_program(action: str, name: str, **options: Any) -> Any:
+            process.stdin.write(json.dumps([action, name, options]).encode() + b"\n")
+            process.stdin.flush()
+            outcome = json.loads(process.stdout.readline())
+            return outcome[0] if len(outcome) == 1 else Error(*outcome)
+
+        yield in_program
+
+
+def test_every_client_sees_the_table_at_every_server(perform: Perform, server: str) -> None:
+    check_table(perform, server, time.monotonic)
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+def test_table_holds_in_the_simulator(request: pytest.FixtureRequest, language: str) -> None:
+    with simulate(Table if language == "python" else simulated(command_of(request, language)), name="table") as sim:
+        sim.serve(Back, name="back")
+        check_table(partial(in_python, sim.client(timeout=60)), "table", lambda: sim.now)
+
+
+def test_failed_task_has_the_error_of_a_call(perform: Perform, server: str) -> None:
+    id = perform("enqueue", f"{server}.calls", payload="back.overloaded")
+    check(perform("result", id), failed(False, "Overloaded", 2.5))
+    check(perform("result", perform("enqueue", f"{server}.waits", payload="0")), "2")
+
+
+def test_every_client_uses_tasks_alike(perform: Perform) -> None:
+    prefix = f"{uuid4().hex} ñ/?&=+%#"
+    one, later, child, broken, late = (f"{prefix}{number}" for number in range(5))
+    year_2100, trace, large = 4_102_444_800, "ab" * 16, 70_000
+    options = {"priority": 3, "key": prefix, "keep": 5000, "trace": trace, "headers": {"user": "ann"}}
+    steps = [
+        ("enqueue", "back.describes", {"id": one, **options}, one),
+        ("enqueue", "back.describes", {"id": one}, one),
+        ("result", one, {}, f"{one} ann {trace}"),
+        ("state", one, {}, "done"),
+        ("info", one, {}, ["back.describes", 3, prefix, 1, None, 5000, None]),
+        ("cancel", one, {}, False),
+        ("replay", one, {}, Error("BadRequest", True)),
+        ("enqueue", "back.echo", {"id": later, "at": year_2100}, later),
+        ("info", later, {}, ["back.echo", 0, None, 0, year_2100, None, None]),
+        ("result", later, {"timeout": 0}, Error("WaitTimeout", False)),
+        ("enqueue", "back.echo,back.echo", {"id": child, "payload": "añil", "after": [one, later]}, child),
+        ("enqueue", "back.echo", {"id": late, "after": [later], "expires": 0.05}, late),
+        ("result", late, {}, Error("DeadlineExpired", False)),
+        ("state", child, {}, "waiting"),
+        ("cancel", later, {}, True),
+        ("cancel", later, {}, False),
+        ("result", later, {}, Error("JobCancelled", False)),
+        ("result", child, {}, Error("DependencyFailed", True)),
+        ("replay", later, {}, None),
+        ("result", child, {}, "añil"),
+        ("enqueue", "back.raises", {"id": broken, "delay": 3600}, broken),
+        ("state", broken, {}, "waiting"),
+        ("enqueue", "back.echo", {"delay": 1, "at": year_2100}, Error("BadRequest", True)),
+        ("enqueue", "back.echo", {"after": [prefix]}, Error("NoSuchTask", True)),
+        ("state", prefix, {}, Error("NoSuchTask", True)),
+    ]
+    for action, name, given, expected in steps:
+        check(perform(action, name, **given), expected, (action, name, given))
+    assert perform("result", perform("enqueue", "back.nothing")) is None
+    assert perform("result", perform("enqueue", "back.echo", payload="x" * large)) == "x" * large
+    for size in (1, large):
+        id = perform("enqueue", "back.repeats", payload=str(size))
+        assert perform("results", id) == ["\n" * size, "", "x"]
+        check(perform("result", id), Error("MessageFailed", True, text="has 3 results"))
+
+
+@pytest.mark.parametrize("server", ["java"], indirect=True)
+@pytest.mark.parametrize(
+    ("function", "thread", "from_start"),
+    [("litters", "palm-functions", "start"), ("littersInPool", "palm-concurrent", "null")],
+)
+def test_nothing_that_a_java_function_leaves_on_its_thread_reaches_the_next(
+    deployment: Deployment, server: str, function: str, thread: str, from_start: str
+) -> None:
+    """The exception is a ThreadLocal with an initial value, which counts the calls of its thread here."""
+    with Client(deployment.cluster.endpoint, timeout=60) as client:
+        states, counts = zip(*map(json.loads, client.map(["ann"] * 100, f"{server}.{function}")), strict=True)
+    assert set(states) == {f"[false, {thread}, 5, true, false, null, null, {from_start}]"}
+    assert max(map(int, counts)) > 0
