@@ -227,6 +227,7 @@ TESTED_SEPARATELY = {
     "batch": "tests/connectors/test_examples.py",
     "redis_streams": "tests/connectors/test_examples.py",
     "django_shop": "tests/django/test_django.py",
+    "spring_shop": "tests/languages/test_maven.py",
     "testing": "examples/testing/test_word_server.py",
     "embed": "examples/embed/test_meaning.py",
     "tasks": "examples/tasks/test_receipts.py",
