@@ -60,7 +60,7 @@ ALTERNATIVES = {"chromium": ("chromium-headless-shell", "chromium", "chromium-br
 
 BASIC_PROGRAMS = (
     *("bash", "sh", "awk", "find", "grep", "gzip", "hostname", "sed", "tar", "which", "xargs"),
-    *("basename", "cat", "chmod", "cksum", "cp", "cut", "date", "dirname", "echo", "env", "expr", "false", "head", "id"),
+    *("basename", "cat", "chmod", "cp", "cut", "date", "dirname", "echo", "env", "expr", "false", "head", "id"),
     *(
         "install",
         "ldd",
@@ -77,7 +77,7 @@ BASIC_PROGRAMS = (
         "rm",
         "seq",
     ),
-    *("sleep", "sort", "tail", "tee", "timeout", "touch", "tr", "true", "uname", "wc", "yes"),
+    *("cksum", "sleep", "sort", "tail", "tee", "timeout", "touch", "tr", "true", "uname", "wc", "yes"),
     *("mount", "nsenter", "setpriv", "setsid", "taskset", "umount", "unshare"),
 )
 """The programs that need no declaration, because even a minimal Debian has them."""
