@@ -14,7 +14,9 @@ def add_arguments(parser: CommandParser) -> None:
         "probe: it ignores the server's health checks, and does not need the registry."
     )
     parser.add_argument("server", nargs="?", type=name, help="name of the server (default: all)")
-    parser.add_argument("--ready", action="store_true", help="readiness probe: also require that health checks pass")
+    parser.add_argument(
+        "--ready", action="store_true", help="readiness probe: also require registration and passing health checks"
+    )
     parser.add_argument(
         "--timeout", type=seconds, default=3.0, metavar="S", help="seconds to wait for each answer (default: 3)"
     )

@@ -1,8 +1,8 @@
 """The health probes behind `palm health`. Each server instance on this machine answers probes on a Unix socket, from
 its event loop.
 
-Probes do not contact the registry. Instances keep serving during a registry outage. A probe must therefore not fail
-during an outage, because a failed probe would get a working instance restarted.
+Probes do not contact the registry. Instances keep serving during a registry outage. The liveness probe must therefore
+not fail during an outage, because that would get a working instance restarted.
 """
 
 from __future__ import annotations
@@ -32,6 +32,8 @@ class Health(NamedTuple):
     is_alive: bool
     is_ready: bool
     text: str
+    problem: str = ""
+    """Why an instance that answers, and is not draining, is not ready."""
 
 
 class ProbeState(NamedTuple):
@@ -41,7 +43,7 @@ class ProbeState(NamedTuple):
 
     draining: bool = False
     not_ready: str = ""
-    """Why the instance is not accepting messages."""
+    """Why the instance is not accepting messages, or cannot be found by new clients."""
     not_alive: str = ""
     """Why the instance must be restarted."""
 
@@ -125,9 +127,9 @@ def _probe(name: str, timeout_s: float) -> Health | None:
             return Health(server, False, False, f"{server} {short_id} does not answer within {timeout_s:g} s")
     label = f"{reply['server']} {reply['instance']}"
     if problem := reply.get("not_alive"):  # earlier releases only report "draining"
-        return Health(reply["server"], False, False, f"{label} must be restarted: {problem}")
+        return Health(reply["server"], False, False, f"{label} must be restarted: {problem}", problem)
     if reply["draining"]:
         return Health(reply["server"], False, False, f"{label} is draining, and takes no messages")
     if problem := reply.get("not_ready"):
-        return Health(reply["server"], True, False, f"{label} is alive but not ready: {problem}")
+        return Health(reply["server"], True, False, f"{label} is alive but not ready: {problem}", problem)
     return Health(reply["server"], True, True, f"{label} takes messages")

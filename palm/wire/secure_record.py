@@ -40,11 +40,18 @@ def secure_key(cluster: str) -> str:
     return f"{cluster_prefix(cluster)}secure"
 
 
-def encode_state(state: State, roll_call: int = 0) -> bytes:
+def encode_state(state: State, roll_call: int = 0, *, is_undo: bool = False) -> bytes:
     """Encode the record that holds a namespace's security state. Changing the `roll_call` number asks every member of
-    the cluster to write its own registry record again.
+    the cluster to write its own registry record again. `is_undo` marks the records with which a failed switch to secure
+    mode is undone.
     """
-    return json.dumps({"state": state, "roll_call": roll_call} if roll_call else {"state": state}).encode()
+    optional = {"roll_call": roll_call, "undo": is_undo}
+    return json.dumps({"state": state} | {name: value for name, value in optional.items() if value}).encode()
+
+
+def is_undo(value: bytes) -> bool:
+    """Whether a record only undoes a failed switch, and so does not apply to a process that was secure before."""
+    return value in (encode_state("opening", is_undo=True), encode_state("open", is_undo=True))
 
 
 def decode_state(value: bytes | None) -> State:

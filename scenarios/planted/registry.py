@@ -91,7 +91,7 @@ BUGS = (
     ),
     Planted(
         "stays-at-a-dead-member",
-        "runtime.etcd.endpoints:Endpoints._fail_over",
+        "runtime.etcd.endpoints:Endpoints.fail_over",
         prepend("return"),
         "a client keeps trying a dead registry member instead of failing over",
         {
@@ -118,6 +118,13 @@ BUGS = (
         prepend("stale = None"),
         "a client does not authenticate again after its token expires",
         {"registry/password": "registered"},
+    ),
+    Planted(
+        "held-token-is-kept",
+        "runtime.etcd.token:TokenCache.on_timeout",
+        prepend("return"),
+        "a client keeps a token whose requests a restored etcd never answers",
+        {"registry/restored-with-passwords": "registered"},
     ),
     # -- a secure cluster ----------------------------------------------------------------------------------------------
     Planted(

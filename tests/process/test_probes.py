@@ -74,6 +74,16 @@ def test_failing_health_check_fails_readiness_but_not_liveness(made: Cluster, sc
     assert palm("health", "--ready").returncode == 0
 
 
+def test_instance_that_cannot_register_is_alive_but_not_ready(made: Cluster, script: str) -> None:
+    running = made.serve("--functions", "fetch", script=script)
+    made.registry.kill()
+    wait_until(lambda: b"not ready: cannot register: no etcd" in palm("health", "--ready").stdout, 30, str, every_s=1)
+    assert (palm("health", "--ready").returncode, palm("health").returncode) == (1, 0)
+    assert b"not ready: cannot register" in made.palm("why").stdout
+    made.start_registry()
+    wait_until(lambda: palm("health", "--ready").returncode == 0, 30, lambda: running.output, every_s=0.5)
+
+
 @pytest.mark.long
 def test_restart_keeps_the_old_worker_if_the_new_one_is_unhealthy(made: Cluster, script: str) -> None:
     running = made.serve(script=script)

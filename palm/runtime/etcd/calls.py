@@ -11,10 +11,11 @@ from dataclasses import replace
 from typing import Protocol, cast
 
 from palm.core.backoff import Backoff
+from palm.errors import AuthRefused
 from palm.runtime.etcd.attempts import Attempts
 from palm.runtime.etcd.connection import ClientSettings, Connection, Scheduler
 from palm.runtime.etcd.endpoints import Endpoint, Endpoints
-from palm.runtime.etcd.failures import TIMED_OUT, Failure, Fate
+from palm.runtime.etcd.failures import TIMED_OUT, Failure, Fate, TlsRejected
 from palm.runtime.etcd.token import TokenCache
 from palm.wire import etcd as wire
 
@@ -51,7 +52,7 @@ class Calls:
         self.scheduler = scheduler
         self.probe_ns = round(settings.probe_s * 1e9)
         self.endpoints = Endpoints(endpoints, dial, scheduler, self.probe_ns)
-        self.tokens = TokenCache(scheduler, self._authenticate if settings.user else None)
+        self.tokens = TokenCache(scheduler, self.endpoints, settings, self._find_member)
         self.cluster_id = 0
         """The etcd cluster id from the last response; 0 if unknown."""
         self._settings = settings
@@ -68,15 +69,16 @@ class Calls:
         attempts: Attempts | None = None,
         *,
         once: bool = False,
+        anonymous: bool = False,
     ) -> wire.A:
         """Send a request, trying one etcd endpoint after another until one answers or the timeout expires. Every
         failure is raised as a `RegistryError`.
 
         If `once` is true and a failed attempt may have been applied by etcd, the request is not sent again, and
-        `Indefinite` is raised.
+        `Indefinite` is raised. An `anonymous` request is sent without a token.
         """
         attempts = attempts or self.begin(method.name)
-        now, needs_token = self.scheduler.now, self.tokens.has_credentials and method.name != wire.AUTHENTICATE.name
+        now, needs_token = self.scheduler.now, self.tokens.has_credentials and not anonymous
         share_ns, authentications = self._share_ns(attempts.total_ns), 0
         while now() < attempts.deadline:
             token = await self.tokens.get(attempts.deadline) if needs_token else ""
@@ -94,6 +96,8 @@ class Calls:
                     self.endpoints.monitor(endpoint, after_renewal=True)
                 self.cluster_id = cast(_Response, outcome).header.cluster_id  # every response has a header
                 return outcome
+            if outcome is TIMED_OUT:
+                self.tokens.on_timeout(token)
             if not outcome.is_response:
                 await self._prepare_retry(attempts, endpoint, outcome, sent_at, once)
                 continue
@@ -137,6 +141,12 @@ class Calls:
             pause_ns = min(RETRY_BACKOFF.delay_ns(rounds, self.scheduler.random()), attempts.total_ns // MIN_ROUNDS)
             await self.scheduler.sleep(max(0, min(pause_ns, attempts.deadline - self.scheduler.now())))
 
-    async def _authenticate(self, timeout_ns: int) -> str:
-        request = wire.AuthenticateRequest(name=self._settings.user, password=self._settings.password)
-        return (await self.send(wire.AUTHENTICATE, request, self.begin(wire.AUTHENTICATE.name, timeout_ns))).token
+    async def _find_member(self, deadline: int) -> None:
+        """Fail over to a member that has a quorum, with a read that is cheap to repeat, unlike a login."""
+        attempts = self.begin(wire.AUTHENTICATE.name, deadline - self.scheduler.now())
+        try:
+            await self.send(wire.RANGE, wire.RangeRequest(key=b"\0", count_only=True), attempts, anonymous=True)
+        except TlsRejected:
+            raise
+        except AuthRefused:
+            pass  # the member has answered

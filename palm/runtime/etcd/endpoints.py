@@ -7,7 +7,8 @@ being sent on the dead connection. Because a connection can be replaced at any t
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
 
 from palm.errors import RegistryUnavailable
 from palm.ports.host import Timer
@@ -56,6 +57,7 @@ class Endpoints:
         self._scheduler = scheduler
         self._probe_ns = probe_ns
         self._open: dict[str, Endpoint] = {}
+        self._separate: list[Endpoint] = []
         # Start at a random member, so that processes do not all use the first one.
         self._index = int(scheduler.random() * len(names)) if len(names) > 1 else 0
 
@@ -72,11 +74,24 @@ class Endpoints:
             endpoint = self._open[name] = Endpoint(name, self._dial(name), self._scheduler.now())
         return endpoint
 
+    @asynccontextmanager
+    async def separate(self) -> AsyncIterator[Endpoint]:
+        """Open a second connection to the current member, which no failure of another request closes."""
+        name = self._names[self._index]
+        self._separate.append(endpoint := Endpoint(name, self._dial(name), self._scheduler.now()))
+        try:
+            if self.is_closed:
+                await endpoint.connection.aclose()
+            yield endpoint
+        finally:
+            self._separate.remove(endpoint)
+            await endpoint.connection.aclose()
+
     async def on_failure(self, endpoint: Endpoint, failure: Failure, sent_at: int) -> None:
         """Switch to the next etcd member after a failed request. Also close the failed connection if it is dead, cannot
         connect, or was rejected because of a certificate.
         """
-        self._fail_over(endpoint)
+        self.fail_over(endpoint)
         now = self._scheduler.now()
         is_dead = failure is TIMED_OUT and endpoint.is_silent_since(sent_at) and now - sent_at > MIN_SILENCE_NS
         is_stuck = not endpoint.connection.is_connected and now - endpoint.opened_at > CONNECT_TIMEOUT_NS
@@ -96,15 +111,15 @@ class Endpoints:
 
     async def aclose(self) -> None:
         self.is_closed = True
-        for endpoint in list(self._open.values()):
+        for endpoint in [*self._open.values(), *self._separate]:
             await self.discard(endpoint)
 
-    async def ping(self, endpoint: Endpoint, timeout_ns: int) -> Failure | None:
+    async def ping(self, endpoint: Endpoint, timeout_ns: int, token: str = "") -> Failure | None:
         """Test a connection by sending a read request that needs no quorum. Any response from etcd, even an error,
         shows that the connection works.
         """
         request = wire.RangeRequest(key=b"\0", serializable=True, count_only=True)
-        outcome = await endpoint.connection.call(wire.RANGE, request, "", timeout_ns, require_leader=False)
+        outcome = await endpoint.connection.call(wire.RANGE, request, token, timeout_ns, require_leader=False)
         if isinstance(outcome, Failure) and not outcome.is_response:
             return outcome
         endpoint.responded_at = self._scheduler.now()
@@ -135,11 +150,12 @@ class Endpoints:
         sent_at = self._scheduler.now()
         failure = await self.ping(endpoint, self._probe_ns)
         if failure is not None and endpoint.is_silent_since(sent_at):
-            self._fail_over(endpoint)
+            self.fail_over(endpoint)
             await self.discard(endpoint)
         else:
             self.monitor(endpoint)
 
-    def _fail_over(self, endpoint: Endpoint) -> None:
+    def fail_over(self, endpoint: Endpoint) -> None:
+        """Send further requests to the next member, unless they have already left this one."""
         if self._names[self._index] == endpoint.name:
             self._index = (self._index + 1) % len(self._names)

@@ -15,7 +15,7 @@ from palm.runtime.etcd.batches import Batches
 from palm.runtime.etcd.calls import RETRY_BACKOFF, Calls
 from palm.runtime.etcd.connection import Event, WatchStream
 from palm.runtime.etcd.endpoints import Endpoint
-from palm.runtime.etcd.failures import Failure, classify
+from palm.runtime.etcd.failures import TIMED_OUT, Failure, classify
 from palm.wire import etcd as wire
 
 
@@ -130,6 +130,8 @@ class EtcdWatch:
             is_rejected = failure.is_tls_rejection and endpoint.responded_at is None
             self._tls_rejections = self._tls_rejections + 1 if is_rejected else 0
             is_final = self._tls_rejections >= len(calls.endpoints)
+            if failure is TIMED_OUT:
+                calls.tokens.on_timeout(token)
             await calls.endpoints.on_failure(endpoint, failure, sent_at)
         if is_final:
             error = AuthRefused if issubclass(failure.error, AuthRefused) else RegistryRefused

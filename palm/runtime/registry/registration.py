@@ -30,7 +30,10 @@ RECONNECT_JITTER_NS = 1_000_000_000
 """The maximum random delay before registering again after a lost lease. The delay keeps instances that lost their
 leases together from all registering at once.
 """
-
+VERIFY_INTERVAL_NS = 10_000_000_000
+"""How often an instance compares its stored record with its own. A backup of etcd contains the leases too, so after a
+restore the renewals succeed although the record is an old one.
+"""
 
 MAX_TRANSACTION_ATTEMPTS = 5
 """The maximum number of times that the registration transaction is sent if its responses are lost. Repeating the
@@ -104,7 +107,7 @@ class Registration:
         self._frames = 0
         """The total number of network frames that this process had sent and received when it last renewed its lease."""
         self._on_reregistered = on_reregistered
-        """Called after the process has registered again with a new lease, so that the process can reload its cached
+        """Called after the process has registered again or repaired its record, so that it can reload its cached
         registry data. The reload is needed because the old lease may have been lost when etcd lost all its data. An
         etcd watch does not always detect such a data loss. After the loss, etcd restarts its revision numbers, and the
         watch notices nothing if the new numbers have already reached the last revision that the watch saw.
@@ -117,6 +120,10 @@ class Registration:
         self._lease: Lease | None = None
         """The current lease, or None before the first one is granted and after it is lost."""
         self._task: Task | None = None
+        self._verification: Task | None = None
+        self._verify_at = 0
+        self._failure = ""
+        """The reason why the last renewal or registration failed; empty after a success."""
         self._rejection = ""
         """The reason why the registry last rejected this process's credentials; empty after a success."""
 
@@ -162,6 +169,11 @@ class Registration:
             return f"is no longer registered: {self._rejection}"
         return ""
 
+    @property
+    def problem(self) -> str:
+        """Why this process is not registered, or "" if its lease is valid or it has yet to try again."""
+        return f"cannot register: {self._failure}" if self._failure and self._host.now() >= self.valid_until else ""
+
     def rewrite(self) -> None:
         """Write the registry record again without changing it, to prove that this process still has write
         permission.
@@ -204,8 +216,8 @@ class Registration:
         """Delete this process's registry record. If the registry is unavailable, the record remains until its lease
         expires.
         """
-        if self._task is not None:
-            self._task.cancel()
+        for task in filter(None, (self._task, self._verification)):
+            task.cancel()
         lease, self._lease = self._lease, None
         if lease is not None:
             await self._revoke(lease, f"record {self.key} could not be deleted")
@@ -216,9 +228,30 @@ class Registration:
         revision = await (self._write(lease) if self._claims is None else self._claim(lease, *self._claims))
         self._lease = lease
         self.registrations += 1
-        self._rejection = ""
+        self._rejection = self._failure = ""
         self.valid_until = sent_at + lease.ttl_s * 1_000_000_000
+        self._verify_at = sent_at + VERIFY_INTERVAL_NS
         return revision
+
+    def _verify_if_due(self, lease: Lease) -> None:
+        """Start comparing an instance's stored record with its own, without delaying the renewals."""
+        is_due = self._failure or self._host.now() >= self._verify_at
+        if is_due and self._claims is not None and (self._verification is None or self._verification.done):
+            self._verification = self._host.spawn(self._repair(lease, *self._claims), f"verify {self.key}")
+
+    async def _repair(self, lease: Lease, cluster: str, instance: Instance) -> None:
+        written, self._verify_at = self._written, 0
+        try:
+            stored = (await self._host.registry.get(self.key)).find(self.key)
+            differs = stored is None or (stored.value, stored.lease) != (written, lease.id)
+            if differs and self._lease is lease and written == self._written == self.value:  # no update is under way
+                self._written = b""
+                await self._claim(lease, cluster, instance)
+                self._warn(f"the stored record {self.key} was out of date or missing, and has been written again")
+                self._on_reregistered()
+            self._verify_at = self._host.now() + VERIFY_INTERVAL_NS
+        except (RegistryError, NameTaken) as error:
+            self._log(f"record {self.key} was not verified: {error}")
 
     async def _write(self, lease: Lease) -> Revision:
         value = self.value
@@ -312,6 +345,8 @@ class Registration:
                     sent_at = host.now()
                     ttl_s = await host.registry.keep_alive(lease.id)
                     self.valid_until, self._rejection, has_warned = sent_at + ttl_s * 1_000_000_000, "", False
+                    self._verify_if_due(lease)
+                    self._failure = ""
                     self._on_renewed()
                     if self._written != self.value:
                         await (
@@ -335,8 +370,10 @@ class Registration:
                 pause_ns = 0 if self._is_awaited() else RETRY_DELAY_NS + jitter
             except NameTaken as error:
                 # Another kind took the name while the lease was lost. Existing connections keep working.
+                self._failure = str(error)
                 self._warn(str(error))
             except RegistryError as error:
+                self._failure = str(error)
                 self._log(f"registry: {error}")
                 is_rejected = isinstance(error, AuthRefused) and not isinstance(error, TlsRejected)
                 if is_rejected:

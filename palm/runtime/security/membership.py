@@ -15,7 +15,7 @@ from palm.ports.host import Host
 from palm.runtime.registry.mirror import Mirror
 from palm.runtime.security.open_instances import OpenInstances
 from palm.wire.record import cluster_prefix
-from palm.wire.secure_record import MemberRecord, State, decode_state, parse_member_key, secure_key
+from palm.wire.secure_record import MemberRecord, State, decode_state, is_undo, parse_member_key, secure_key
 
 
 class Membership:
@@ -45,6 +45,8 @@ class Membership:
         self._members = Mirror(host, cluster_prefix(cluster), self._on_member_record, log)
         self._by_peer: dict[Peer, MemberRecord] = {}
         self._has_loaded_members = False
+        self._revision = 0
+        """The revision of the last security record, or 0 if there is none."""
         self._open: OpenInstances | None = None
 
     async def start(self) -> None:
@@ -91,14 +93,17 @@ class Membership:
         return self._by_peer.get(peer)
 
     def _on_state_record(self, key: str, value: bytes | None) -> None:
-        if value is None:
-            # A missing record means that the registry has lost its data. Only an explicit "open" opens a cluster.
+        known, self._revision = self._revision, 0 if value is None else self._record.records[key].mod_revision
+        # A missing or older record means that the registry has lost data. Only `palm secure off` opens a cluster.
+        if value is None or (self._revision < known and self.is_guarded and decode_state(value) != "on"):
             if self.is_guarded:
                 self._warn(
                     "the registry has forgotten that this cluster is secure: this process stays secure "
                     "(run `palm secure on` again, or `palm secure off`)"
                 )
             return
+        if self.state == "on" and (is_undo(value) or decode_state(value) == "securing"):
+            return  # `palm secure on` does not know that this process is already secure
         previous, self.state = self.state, decode_state(value)
         if self._open is not None:
             self._open.hide(self.state == "on")

@@ -14,6 +14,7 @@ from palm.core.message import Instance
 from palm.core.peers.address import without_key
 from palm.errors import BadRequest
 from palm.runtime.client.engine import ClientEngine
+from palm.runtime.client.survey import survey_instances
 from palm.wire.record import cluster_prefix
 from palm.wire.secure_record import (
     ROLE_PREFIXES,
@@ -64,18 +65,23 @@ async def secure(engine: ClientEngine, timeout_ns: int) -> Security:
     """Switch the cluster to secure mode. If a `RegistryError` is raised, call this function again to complete the
     switch.
 
-    If some instance has not switched within `timeout_ns` nanoseconds, secure mode is switched off again, and a
-    `BadRequest` that names the instance is raised. Any client connections that still use an instance's previous address
-    after that time are closed.
+    If some instance has not switched within `timeout_ns` nanoseconds, a `BadRequest` that names the instance is
+    raised. The switch is then undone, provided that the whole cluster was open before. Any client connections that
+    still use an instance's previous address after that time are closed.
     """
-    await _write_state(engine, "securing")
+    before = await security(engine)
+    if before.state != "on":
+        await _write_state(engine, "securing")
     status = await _wait_for_instances(engine, timeout_ns, guarded=True)
     if status.open:
-        await disable_security(engine, timeout_ns)
+        outcome = "the cluster is only partly secure"
+        if status.state == "securing" and await _was_open(engine, before, status.open):
+            await _open(engine, timeout_ns, is_undo=True)
+            outcome = "the cluster is still open"
         names = ", ".join(f"{instance.server} {instance.peer} on {instance.host}" for instance in status.open)
         raise BadRequest(
-            f"the cluster is still open: {len(status.open)} of its instances did not switch, because they run an older "
-            f"release or cannot reach the registry ({names}); restart them with this release and try again"
+            f"{outcome}: {len(status.open)} of its instances did not switch, because they run an older release or "
+            f"cannot reach the registry ({names}); restart them with this release and try again"
         )
     await _write_state(engine, "on")
     return await security(engine)
@@ -85,14 +91,29 @@ async def disable_security(engine: ClientEngine, timeout_ns: int) -> Security:
     """Switch secure mode off, so that anybody who can reach the cluster's ports can use it. If a `RegistryError` is
     raised, call this function again to complete the switch.
     """
-    await _write_state(engine, "opening")
-    await _wait_for_instances(engine, timeout_ns, guarded=False)
-    await _write_state(engine, "open")  # deleting the record would look like data loss
+    await _open(engine, timeout_ns, is_undo=False)
     return await security(engine)
 
 
-async def _write_state(engine: ClientEngine, state: State) -> None:
-    await engine.host.registry.put(secure_key(engine.cluster), encode_state(state))
+async def _was_open(engine: ClientEngine, before: Security, remaining: list[Instance]) -> bool:
+    """Whether no instance was secure before the switch.
+
+    An instance that cannot be reached at its unencrypted address may be a secure one, whose old record has come back
+    with a restore of the registry.
+    """
+    if before.guarded or before.state not in ("open", "opening"):
+        return False
+    return all(status.state != "unreachable" for status in await survey_instances(engine, remaining))
+
+
+async def _open(engine: ClientEngine, timeout_ns: int, *, is_undo: bool) -> None:
+    await _write_state(engine, "opening", is_undo)
+    await _wait_for_instances(engine, timeout_ns, guarded=False)
+    await _write_state(engine, "open", is_undo)  # deleting the record would look like data loss
+
+
+async def _write_state(engine: ClientEngine, state: State, is_undo: bool = False) -> None:
+    await engine.host.registry.put(secure_key(engine.cluster), encode_state(state, is_undo=is_undo))
 
 
 async def _wait_for_instances(engine: ClientEngine, timeout_ns: int, *, guarded: bool) -> Security:

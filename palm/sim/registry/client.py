@@ -35,15 +35,14 @@ class SimRegistry(EtcdClient):
     ) -> None:
         self._server = server
         self._process = process
-        self._connections: dict[str, SimConnection] = {}
-        """The most recent connection to each member of the etcd cluster."""
+        self._connections: list[SimConnection] = []
         self._dials = 0
         super().__init__(server.members.machines, self._dial, _Scheduler(process, server.kernel.seed), settings)
 
     def crash(self) -> None:
         """Close the etcd connections of a process that has crashed, without revoking the process's leases."""
         self.calls.endpoints.is_closed = True
-        for connection in self._connections.values():
+        for connection in self._connections:
             connection.is_closed = True
             connection.reset()
 
@@ -51,20 +50,21 @@ class SimRegistry(EtcdClient):
         """Handle the suspension of this process by closing its etcd connections on the server side, without notifying
         the client.
         """
-        for connection in self._connections.values():
+        for connection in self._connections:
             if connection.session is not None:
                 connection.session.close_at_server()
 
     def resume(self) -> None:
         """Reset the client's stale etcd connections when its process resumes after being suspended."""
-        for connection in self._connections.values():
+        for connection in self._connections:
             connection.reset()
 
     def _dial(self, machine: str) -> SimConnection:
         self._dials += 1
         member, name = self._server.members.machines.index(machine), f"{self._process.label}/{machine}/{self._dials}"
-        self._connections[machine] = SimConnection(self._process, self._server, member, name)
-        return self._connections[machine]
+        connection = SimConnection(self._process, self._server, member, name)
+        self._connections = [*(other for other in self._connections if not other.is_closed), connection]
+        return connection
 
 
 class _Scheduler:
