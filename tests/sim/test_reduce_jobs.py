@@ -170,6 +170,22 @@ def test_reduction_in_child_processes_loses_only_the_poison_message() -> None:
         assert tuple(job.ledger) == (603, 602, 0, 0, 1, 0)
 
 
+@pytest.mark.parametrize("drain_after_s", [0.002, 0.008, 0.05])
+def test_replacing_a_lone_leader_pauses_its_jobs_for_under_a_second(drain_after_s: float) -> None:
+    """The old leader connects to the new one as a worker that accepts nothing."""
+    with simulate(Join, name="join", instances=1, seed=1) as sim:
+        client = sim.client()
+        list(client.map([b"a", b"a"], "join.both"))
+        sim.scale("join", 2)
+        sim.run(drain_after_s)
+        sim.drain("join[0]")
+        for _ in range(10):
+            sim.run(0.05)
+            began = sim.now
+            assert list(client.map([b"a"] * 10, "join.both")) == [b"a" * 10]
+            assert sim.now - began < 1
+
+
 class Amounts(ReduceServer):
     def add(self, one: dict, other: dict) -> dict:
         return {"amount": one["amount"] + other["amount"]}
