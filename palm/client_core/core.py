@@ -18,7 +18,7 @@ from palm.client_core.jobs.job import Job, runner_of
 from palm.client_core.jobs.runner import FeedFactory, JobRunner, MessageMetadata
 from palm.client_core.middleware import ClientMiddleware, JobScope
 from palm.client_core.missing_servers import MissingServerReporter
-from palm.client_core.options import Errors, check_count, check_priority, check_seconds, check_trace
+from palm.client_core.options import Errors, Origin, check_count, check_priority, check_seconds, check_trace
 from palm.client_core.steps import Steps, Value, Wake, client_closed_error, run_steps
 from palm.client_core.stopwatch import POLL_INTERVAL_S
 from palm.core.event import JobSpec
@@ -76,6 +76,8 @@ class ClientCore:
         self._window_bytes = check_count("window_bytes", window_bytes, MAX_WINDOW_BYTES_OPTION)
         self.max_payload_bytes = check_count("max_payload_bytes", max_payload_bytes, PAYLOAD_CEILING_BYTES)
         self._dead_letter_store = dead_letter_store
+        self.find_origin: Callable[[], Origin | None] | None = None
+        """In a server's own client, returns the function that is making a call."""
         self.middleware: tuple[ClientMiddleware, ...] = ()
         self._jobs: dict[int, JobRunner] = {}
         self._latest_job: Job[Any] | None = None

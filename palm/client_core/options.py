@@ -51,6 +51,21 @@ class CallOptions(TypedDict, total=False):
     headers: Mapping[str, str] | None
 
 
+CANCELLATION_POLL_S = 0.05
+"""How often a blocking nested call checks whether its function's message has been cancelled."""
+
+
+class Origin(Struct):
+    """The server function that makes a nested call.
+
+    `is_cancelled` is set if the call must end when it returns True. It is polled, because the function may run in a
+    child process or in another language.
+    """
+
+    function: str
+    is_cancelled: Callable[[], bool] | None
+
+
 class CallSpec(Struct, frozen=True):
     """The validated options of one call, which travel as one value to the job that carries it. See `Client.call`."""
 
@@ -60,6 +75,7 @@ class CallSpec(Struct, frozen=True):
     priority: int = 0
     headers: Mapping[str, str] | None = None
     returns: Any = None
+    origin: Origin | None = None
 
     def __post_init__(self) -> None:
         # This code delays every call, so it skips the options that have their default values.

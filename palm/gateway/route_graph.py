@@ -33,14 +33,12 @@ def route_graph(observation: Observation, totals: ClusterTotals, jobs: Sequence[
     backlog = observation.backlog()
     stages = list(dict.fromkeys(stage for route in routes for stage in stages_in(route)))
     edges = {edge: "results" for route in routes for edge in edges_in(route) if edge[0] != edge[1]}
-    for view in observation.clients.values():
-        called = {*view.record.routes, *(job.route for job in view.record.jobs)}.intersection(routes)
-        # The report of a nested call does not name the calling function, so assume it is the server's busiest one.
-        callers = [stage for stage in stages if stage.server == view.record.server]
-        caller = max(callers, key=lambda stage: _running(rates.get(stage)), default=None)
-        for first in (stages_in(route)[0] for route in sorted(called)):
-            if caller is not None and caller != first:
-                edges.setdefault((caller, first), "call")
+    named = {str(stage): stage for stage in stages}
+    for record in (view.record for view in observation.clients.values()):
+        for function, name in record.calls:
+            caller, callee = named.get(f"{record.server}.{function}"), named.get(name)
+            if caller is not None and callee is not None and caller != callee:
+                edges.setdefault((caller, callee), "call")
     slowest = {_bottleneck(stages_in(route), rates, instances, backlog) for route in routes}
     calls = [edge for edge, kind in edges.items() if kind == "call"]
     # Do not mark a function without edges as a bottleneck, because it is the only function of its route.

@@ -29,7 +29,7 @@ from palm.observe.record import (
     UsageSample,
     encode_line,
 )
-from palm.ports.host import Executor
+from palm.ports.host import CancelItems, Executor
 from palm.ports.transport import Arrival, Arrived, Peer, Sink, Transport
 
 FLUSH_INTERVAL_S = 0.05
@@ -206,7 +206,7 @@ class RecordedExecutor:
         items: Sequence[Any],
         done: Callable[[int, Any], None],
         within: int | None = None,
-    ) -> Callable[[], None]:
+    ) -> CancelItems:
         async def timed(item: Any) -> Any:
             began = time.monotonic_ns()
             outcome = await run(item)

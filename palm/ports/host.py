@@ -53,6 +53,15 @@ class Signal(Protocol):
         ...
 
 
+class CancelItems(Protocol):
+    def __call__(self, only: Callable[[int], bool] | None = None) -> None:
+        """Cancel the coroutines of all items, or of those for whose index `only` returns True.
+
+        No coroutine takes a step between the call of `only` and the cancellation. With `only`, a coroutine that is
+        already being cancelled is left to clean up.
+        """
+
+
 class Executor(Protocol):
     """Runs user code without blocking the event loop. Each server instance has one executor.
 
@@ -79,13 +88,13 @@ class Executor(Protocol):
         items: Sequence[Any],
         done: Callable[[int, Any], None],
         within: int | None = None,
-    ) -> Callable[[], None]:
+    ) -> CancelItems:
         """Run a coroutine function for all items concurrently, calling `done(index, outcome)` as each one finishes.
 
         The coroutines start in the order in which they were submitted, each in its own task.
 
         If an item is still running after `within` nanoseconds, its coroutine is cancelled. `run` must catch the
-        cancellation and return an outcome anyway. This method returns a function that cancels all items. Items that are
+        cancellation and return an outcome anyway. This method returns a function that cancels items. Items that are
         cancelled before they start get None as their outcome.
         """
         ...

@@ -17,7 +17,7 @@ from palm.net.host import NetHost
 from palm.net.recording import RecordedExecutor, Tape
 from palm.net.threads.executor import ThreadExecutor
 from palm.net.threads.main_thread import MainThread
-from palm.ports.host import Executor, Timer
+from palm.ports.host import CancelItems, Executor, Timer
 from palm.ports.registry import Registry
 from palm.ports.transport import GuardedTransport
 from palm.real.clock import HostClock, HostTimer
@@ -184,7 +184,7 @@ class PaddedExecutor:
         items: Sequence[Any],
         done: Callable[[int, Any], None],
         within: int | None = None,
-    ) -> Callable[[], None]:
+    ) -> CancelItems:
         async def padded(item: Any) -> Any:
             began = time.monotonic_ns()
             async with asyncio.timeout(None if within is None else within / 1e9):

@@ -111,7 +111,7 @@ class IdleFastPath:
             return None
         function, invoker = header.target.function, self._scheduler.invoker
         queue = invoker.queues[function]
-        if not isinstance(queue, DirectQueue):
+        if not isinstance(queue, DirectQueue) or header.early:  # a stream needs a recorded call
             return None
         plan = self._plans[header] = _Plan(*known, queue, *idle, invoker.stats_of[function])
         return plan

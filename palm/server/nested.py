@@ -1,7 +1,7 @@
 """Calls, tasks and store operations made from inside a server function.
 
 Each server process has one client for these requests, created on first use. A call inherits the headers, trace id,
-priority and remaining deadline of the message being processed.
+priority and remaining deadline of the message being processed, and ends if that message is cancelled meanwhile.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from palm.client.aclient import AsyncClient
 from palm.client.client import Client
 from palm.client_core.core import ClientCore
 from palm.client_core.middleware import Headers
+from palm.client_core.options import Origin
 from palm.client_core.store.handles import AsyncStore, Store, StoreOperations
 from palm.core.client.window import WINDOW
 from palm.core.limits import MAX_PAYLOAD_BYTES, WINDOW_BYTES
@@ -38,6 +39,7 @@ class Nested:
 
     def __init__(self, context: ProcessContext) -> None:
         self.core = new_core(context, "handlers")
+        self.core.find_origin = _find_origin
         self.client = Client.of(self.core)
         self.aclient = AsyncClient.of(self.core)
         self.origins = Origins()
@@ -76,11 +78,30 @@ def blocking_client(server: object, method: str, remedy: str = "") -> Client:
     Raises BadRequest if that would stall the event loop of an `async def` function. A thread that the function started
     with `asyncio.to_thread` works on the same message, but does not run the loop and is therefore allowed to block.
     """
-    work = CURRENT.get()
-    if work is not None and work.awaits and asyncio._get_running_loop() is not None:
+    if _current_coroutine() is not None:
         remedy = remedy or f"`self.a{method}`"
         raise BadRequest(f"self.{method} would block the event loop in an async function: use {remedy}")
     return nested(server).client
+
+
+def _current_coroutine() -> Work | None:
+    """Return the current message if this code runs on the event loop of an `async def` function."""
+    work = CURRENT.get()
+    return work if work is not None and work.awaits and asyncio._get_running_loop() is not None else None
+
+
+def _find_origin() -> Origin | None:
+    """Describe the function that is making a call.
+
+    A coroutine's call does not watch the message: the coroutine's task is cancelled instead, so that `asyncio.shield`
+    and background tasks work as usual. Nor does a call that starts after the cancellation, which is clean-up.
+    """
+    if (work := CURRENT.get()) is None:
+        return None
+    function, invocation = work.batch.header.target.function, work.invocation
+    if invocation is None or _current_coroutine() is not None or work.is_cancelled():
+        return Origin(function, None)
+    return Origin(function, partial(invocation.is_cancelled, work.index))
 
 
 def async_client(server: object) -> AsyncClient:
@@ -93,7 +114,14 @@ def call(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
 
 
 async def acall(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    return await async_client(server).call(route, payload, **_call_options(route, options))
+    answer = async_client(server).call(route, payload, **_call_options(route, options))
+    if (work := _current_coroutine()) is None:
+        return await answer
+    end_wait = work.begin_wait()
+    try:
+        return await answer
+    finally:
+        end_wait()
 
 
 def stream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
@@ -101,7 +129,17 @@ def stream(server: object, route: RouteText, payload: Any, **options: Any) -> An
 
 
 def astream(server: object, route: RouteText, payload: Any, **options: Any) -> Any:
-    return async_client(server).stream(route, payload, **_call_options(route, options))
+    results = async_client(server).stream(route, payload, **_call_options(route, options))
+    if (work := _current_coroutine()) is not None:
+        job = results._reader.job
+        end_wait = work.begin_wait(job.cancel)
+
+        def on_change() -> None:
+            if job.has_ended:
+                end_wait()
+
+        job.watch(on_change)
+    return results
 
 
 def store(server: object) -> Store:

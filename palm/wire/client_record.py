@@ -114,6 +114,10 @@ class ClientRecord(NamedTuple):
     """The total number of messages waiting in the client. This total counts each message once. In contrast, `backlog`
     counts a message once for every server on the message's route.
     """
+    calls: Sequence[tuple[str, str]] = ()
+    """The nested calls that functions of `server` have made: the name of the calling function, and the first stage that
+    it called, as `server.function`.
+    """
 
 
 def encode_client(record: ClientRecord) -> bytes:
@@ -145,6 +149,7 @@ def decode_client(value: bytes) -> ClientRecord | None:
             backlog={_clean_text(server): _checked_count(count) for server, count in backlog},
             routes={_clean_text(route): _route_counts(counts) for route, counts in routes},
             waiting=_checked_count(fields.get("waiting", 0)),
+            calls=tuple((_clean_text(one), _clean_text(other)) for one, other in fields.get("calls", ())[:MAX_ROUTES]),
         )
     except (ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError):
         return None

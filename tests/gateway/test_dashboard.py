@@ -103,6 +103,15 @@ def test_a_slow_nested_call_is_the_bottleneck_of_its_caller() -> None:
     assert bottlenecks(page) == ["b.slow"]
 
 
+def test_a_nested_call_starts_at_the_function_that_made_it() -> None:
+    """Another function of the calling server is busier."""
+    with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
+        dashboard.start([b""] * 2000, "a.slow", window=50)
+        dashboard.start([b"b.quick"] * 2000, "a.forward", window=2)
+        page = dashboard.after(10)
+    assert page["graph"]["edges"] == [{"from": "a.forward", "to": "b.quick", "kind": "call"}]
+
+
 def test_a_lost_server_is_the_first_alert_and_lists_its_backlog() -> None:
     with simulate(Steps, name="a", seed=1) as sim, Dashboard(sim) as dashboard:
         dashboard.start([b""] * 500, "c.fail")

@@ -696,15 +696,16 @@ def test_reducer_runs_like_other_functions(result: Any, expected: str) -> None:
         return remaining + right if right == b"b" else result
 
     scene = Scene({"f": fold}, service_s=1.0, reducing=ReductionSettings(), max_payload_bytes=100)
-    scene.invoke(b"a", b"b", b"c", b"d", expires=scene.host.now() + round(2.5 * S))
+    scene.invoke(b"a", b"b", b"c", b"b", b"d", expires=scene.host.now() + round(3.5 * S))
     scene.run(5)
     ends = {item.sequence: item for item in scene.outcomes()}
-    # After the failure, the function gets each of its two arguments alone, to find out which one it rejects.
-    assert at == [1, 2, 2, 2] and scene.started == [(0, 1), (1, 1), (2, 1)]
-    assert [ends[place].status for place in range(4)] == [
+    # At the end of the batch, the function gets the values on both sides of the failure.
+    assert at == [1, 2, 4] and scene.started == [(0, 1), (1, 1), (2, 1), (3, 1)]
+    assert [ends[place].status for place in range(5)] == [
         Status.FOLDED,
         Status.ABSORBED,
         Status.FAILED,
+        Status.FOLDED,
         Status.EXPIRED,
     ]
     assert isinstance(failure := ends[2].payload, Failure) and expected in failure.text

@@ -11,12 +11,20 @@ from msgspec import Struct
 from palm.client_core.calls.call_job import CallJob, not_one_result
 from palm.client_core.dead_letters.file_store import DeadLetterStore
 from palm.client_core.missing_servers import WAIT_WARNING_S, MissingServerReporter
-from palm.client_core.options import CallSpec
+from palm.client_core.options import CANCELLATION_POLL_S, CallSpec
 from palm.client_core.payloads import ResultDecoder, encoded_payload, form_of_results, results_have_marks
 from palm.client_core.steps import EngineHandle, Steps, Wake, client_closed_error
 from palm.client_core.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.core.route import Route, RouteText, parse_route
-from palm.errors import DeadlineExpired, Overloaded, OverloadedTimeout, PalmError, WaitTimeout, with_definite
+from palm.errors import (
+    DeadlineExpired,
+    JobCancelled,
+    Overloaded,
+    OverloadedTimeout,
+    PalmError,
+    WaitTimeout,
+    with_definite,
+)
 from palm.payloads.codecs import form_of_value
 from palm.payloads.declared import StringForm
 from palm.payloads.marks import TAB, tidy
@@ -86,7 +94,7 @@ class Caller:
         try:
             call.send(engine, wake, max_unbatched)
             if not call.is_answered:
-                yield call.limits.first_wait_s
+                yield call.first_wait_s
         except BaseException:  # includes cancellation and Ctrl-C
             call.cancel()
             raise
@@ -127,7 +135,7 @@ class Caller:
 class Call:
     """One call. It is the `PendingCall` that a `CallJob` sends and answers.
 
-    To use this object, call `send` and then wait up to `limits.first_wait_s` seconds for the answer. If the wait raises
+    To use this object, call `send` and then wait up to `first_wait_s` seconds for the answer. If the wait raises
     an exception, call `cancel`. If the attribute `answer` holds bytes after the wait, call `result` to decode them.
     Otherwise, run `finish` to complete the call.
     """
@@ -146,6 +154,11 @@ class Call:
         )
         is_default = spec.timeout is None and spec.deadline is None
         self.limits = caller.default_limits if is_default else caller.limits_for(spec.timeout, spec.deadline)
+        self._origin = spec.origin
+        self._is_cancelled = None if spec.origin is None else spec.origin.is_cancelled
+        self.first_wait_s = self.limits.first_wait_s
+        if self._is_cancelled is not None:
+            self.first_wait_s = min(self.first_wait_s, CANCELLATION_POLL_S)
         self._caller = caller
         self._route_text = route
         self._trace = spec.trace
@@ -158,6 +171,8 @@ class Call:
         """Pass the call to its route's `CallJob`. `wake` is called when the call has been answered."""
         self.wake, self._engine, caller, now = wake, engine, self._caller, engine.host.now()
         self.expires = now + self.limits.deadline_ns
+        if self._origin is not None:
+            engine.tally.add_call(self._origin.function, self._route[0])
         if caller.world.can_use_engine() and not (self._trace and engine.has_seen_old_release):
             job = self._job = caller.jobs.get((self._route, b"", self._priority))
             if job is not None and job.is_ready and job.try_call(self, max_unbatched, now):
@@ -245,12 +260,16 @@ class Call:
 
     def _wait(self) -> Steps[None]:
         limits, warn_after_s, timed_out = self.limits, WAIT_WARNING_S, False
+        poll_s = POLL_INTERVAL_S if self._is_cancelled is None else CANCELLATION_POLL_S
         stopwatch = Stopwatch(self._engine.host.now, self.expires - limits.deadline_ns)
         try:
             while not self.is_answered:
                 waited_s, job = stopwatch.seconds(), self._job
                 if job is None and self._caller.handle.is_closed:
                     raise client_closed_error()
+                if self._is_cancelled is not None and self._is_cancelled():
+                    text = f"call to {self._route[0]}: the message whose function made this call was cancelled"
+                    raise with_definite(JobCancelled(text), False)
                 limit_s = limits.timeout_s if job is not None and job.is_ready else limits.ready_timeout_s
                 if waited_s >= limit_s:
                     timed_out = True
@@ -261,7 +280,7 @@ class Call:
                         reporter = self._caller.missing_servers
                         yield from reporter.warn(self.wake, self._engine, job.number, limit_s - waited_s)
                         continue
-                yield min(POLL_INTERVAL_S, min(limit_s, warn_after_s) - waited_s)
+                yield min(poll_s, min(limit_s, warn_after_s) - waited_s)
         finally:
             self.cancel(timed_out)
 

@@ -8,7 +8,7 @@ from typing import Callable
 from palm.client_core.core import ClientCore
 from palm.client_core.jobs.runner import JobRunner
 from palm.client_core.missing_servers import WAIT_WARNING_S
-from palm.client_core.options import check_seconds
+from palm.client_core.options import CANCELLATION_POLL_S, check_seconds
 from palm.client_core.steps import Steps, Value, Wake, client_closed_error
 from palm.client_core.stopwatch import POLL_INTERVAL_S, Stopwatch
 from palm.errors import PalmError, WaitTimeout
@@ -100,6 +100,10 @@ class ResultWait:
             self._has_warned = True
             yield from self._core.missing_servers.warn(wake, engine, job.number, remaining_s)
             return
+        if job.origin is not None and job.origin.is_cancelled is not None:
+            max_s = min(max_s, CANCELLATION_POLL_S)
+            if job.origin.is_cancelled():
+                job.cancel()
         yield min(POLL_INTERVAL_S, remaining_s, max_s)
         if self._core.is_closed and job.number is None:
             raise client_closed_error()

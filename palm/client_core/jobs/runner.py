@@ -15,7 +15,7 @@ from palm.client_core.jobs.retained_payloads import RetainedPayloads
 from palm.client_core.jobs.streamed_results import StreamedResults
 from palm.client_core.message_errors import dead_letters_of, with_reduction_key
 from palm.client_core.middleware import JobScope
-from palm.client_core.options import Errors
+from palm.client_core.options import Errors, Origin
 from palm.client_core.payloads import ResultDecoder, encoded_payload, results_have_marks
 from palm.core.effect import Deliver
 from palm.core.event import JobSpec
@@ -115,6 +115,8 @@ class JobRunner:
         """Whether this job sends messages on behalf of a named job. If so, the named job runs the middleware and
         handles the dead letters, and this job does neither.
         """
+        self.origin: Origin | None = None
+        """The server function that streams this job's results, if any."""
         self.was_submitted = False
         self.is_ready = False
         self.is_closed = False
@@ -144,14 +146,14 @@ class JobRunner:
 
     # -- setup and consumption ----------------------------------------------------------------------------------------
 
-    def stream_results(self) -> None:
+    def stream_results(self, origin: Origin | None = None) -> None:
         """Deliver the results of the job's only message while its function is still running.
 
         Call this before submitting the job. Dropping the result iterator then cancels the job, even if iteration has
         not started.
         """
         self._streamed_results, self.spec.early = StreamedResults(), True
-        self._consumer["is"] = CALLER
+        self._consumer["is"], self.origin = CALLER, origin
 
     def attach(self, wake: Callable[[], None], make_feed: FeedFactory | None) -> None:
         """Set the callbacks that depend on who submits the job, before the job is opened.
@@ -167,6 +169,8 @@ class JobRunner:
         self.number = engine.new_number()
         if self._length is not None:
             engine.tally.totals[self.number] = self._length
+        if self.origin is not None:
+            engine.tally.add_call(self.origin.function, self.route[0])
         engine.open(self.number, self, self.spec, self._deliver_early if self.spec.early else None)
         if self._is_cancelled:
             engine.cancel(self.number)
@@ -391,6 +395,8 @@ class JobRunner:
             self.payloads.set_aside(sequences)
         chunk: Chunk = (sequences, payloads, statuses)
         if self._streamed_results is not None:
+            if (results := self._streamed_results.results_before_error(chunk)) is not None:
+                self._put(results)
             chunk, error = self._streamed_results.filter_final(chunk, self.route)
             self.error = error if self.error is None else self.error
         self._put(chunk, outcomes.in_order)

@@ -8,6 +8,7 @@ from palm.client_core.jobs.result_buffer import Chunk, PartialResults
 from palm.core.message import Early, Status
 from palm.core.route import Route
 from palm.errors import MessageFailed
+from palm.wire.failure import decode_failure
 
 
 class StreamedResults:
@@ -38,6 +39,14 @@ class StreamedResults:
             return None
         self._delivered += new_results
         return [early.sequence], [PartialResults(new_results)], [Status.MANY]
+
+    def results_before_error(self, reply: Chunk) -> Chunk | None:
+        """If the final answer is a failure, return the results before it that the caller has not received yet."""
+        sequences, [payload], statuses = reply
+        if statuses is None or statuses[0] != Status.FAILED or not isinstance(payload, bytes):
+            return None
+        self._has_diverged = False  # this execution's results are compared in full
+        return self.filter_partial(Early(0, 0, sequences[0], 0, decode_failure(payload).yielded))
 
     def filter_final(self, reply: Chunk, route: Route) -> tuple[Chunk, MessageFailed | None]:
         """Return the results in the final answer that the caller has not received yet, and an error if the answer

@@ -367,8 +367,6 @@ class WorkerDriver:
             case FunctionRequest():
                 self._events.on_message(message, self._context(message.message))
             case Yielded():
-                if message.result_index == 0 and self._work is not None:
-                    self._read_outcomes()  # earlier calls' outcomes would end this stream if reported later
                 self._events.on_message(message, self._context(message.message))
             case ServerDescription():
                 self.send(self._codec.init_message())

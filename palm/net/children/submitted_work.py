@@ -8,7 +8,7 @@ from itertools import accumulate
 
 from palm.errors import BadFrame
 from palm.ports.child import ChildMessages
-from palm.runtime.user_code.envelope import Work
+from palm.runtime.user_code.envelope import Work, batch_work
 
 
 class SubmittedWork:
@@ -42,7 +42,8 @@ class SubmittedWork:
             self._contexts[position] = self._new_context(position)
             for size, end in zip(self._sizes, accumulate(self._sizes), strict=True):
                 if end - size <= position < end:
-                    self._contexts[position].together = list(map(self._new_context, range(end - size, end)))
+                    together = list(map(self._new_context, range(end - size, end)))
+                    self._contexts[position] = batch_work(together, self._contexts[position])
         return self._contexts[position]
 
     def find(self, job: str, sequence: int) -> Work | None:

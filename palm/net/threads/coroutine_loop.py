@@ -15,6 +15,7 @@ from functools import partial
 from typing import Any, Awaitable, Callable, Sequence
 
 from palm.net.system import forks
+from palm.ports.host import CancelItems
 
 
 class CoroutineLoop:
@@ -51,15 +52,15 @@ class CoroutineLoop:
         items: Sequence[Any],
         report: Callable[[int, Any], None],
         within: int | None,
-    ) -> Callable[[], None]:
+    ) -> CancelItems:
         """Do as `Executor.execute_async` does, but call `report` on this loop's thread. May be called on any thread."""
         batch = _Batch(run, items, report, within, self._batches)
         # The caller may be handling an earlier coroutine's outcome, in a copy of that coroutine's context.
         self._loop.call_soon_threadsafe(batch.start, context=Context())
 
-        def cancel() -> None:
+        def cancel(only: Callable[[int], bool] | None = None) -> None:
             with suppress(RuntimeError):  # the loop is closed, so there is nothing to cancel
-                self._loop.call_soon_threadsafe(batch.cancel)
+                self._loop.call_soon_threadsafe(batch.cancel, only)
 
         return cancel
 
@@ -102,9 +103,10 @@ class _Batch:
             self.tasks[task] = index
         self._active.add(self)
 
-    def cancel(self) -> None:
-        for task in self.tasks:
-            task.cancel()
+    def cancel(self, only: Callable[[int], bool] | None) -> None:
+        for task, index in self.tasks.items():
+            if only is None or only(index) and not task.cancelling():
+                task.cancel()
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         index = self.tasks.pop(task)

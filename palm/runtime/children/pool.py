@@ -45,6 +45,9 @@ LONG_CALL_NS = 1_000_000_000
 needed, the child process that runs the call is killed.
 """
 
+NESTED_CLEANUP_NS = 300_000_000
+"""How long a cancelled function has to cancel its nested calls, before its child process is killed."""
+
 GENERATOR_CLEANUP_NS = 5_000_000_000
 """How long a cancelled streaming generator may take to reach its next `yield` and run its `finally` blocks, before its
 child process is killed. That cleanup often includes a request to a database or another server.
@@ -205,7 +208,7 @@ class ChildPool:
                 if (
                     member.active_at <= long_call_cutoff
                     and not member.work.is_wanted(long_call_cutoff)
-                    and not member.is_stopping_by_itself(now - GENERATOR_CLEANUP_NS)
+                    and not member.is_stopping_by_itself(now)
                 ):
                     member.kill()
         if self._is_watching:
@@ -356,15 +359,14 @@ class _PooledChild:
         if not self.calls and not self.was_killed:
             self._pool.on_last_call_ended(self)
 
-    def is_stopping_by_itself(self, cancelled_after: int) -> bool:
-        """Return whether the child process is running a generator function that was cancelled after the time
-        `cancelled_after`.
+    def is_stopping_by_itself(self, now: int) -> bool:
+        """Return whether the function was cancelled so recently that it may still stop by itself.
 
-        A process with a recently cancelled generator is not killed immediately. The generator is expected to stop by
-        itself at its next `yield`. Killing the process instead would make the next call wait for a new process to
-        start.
+        A generator stops at its next `yield`, and a function that waits for a nested call stops at once. Killing the
+        process instead would make the next call wait for a new process to start.
         """
-        return bool(self._streams) and self.cancelled_at is not None and self.cancelled_at > cancelled_after
+        grace_ns = GENERATOR_CLEANUP_NS if self._streams else NESTED_CLEANUP_NS
+        return self.cancelled_at is not None and now < self.cancelled_at + grace_ns
 
     def withdraw_unstarted(self) -> None:
         """Take back the calls that this child process has not started, so that another child process can run them."""

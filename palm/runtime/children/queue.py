@@ -265,6 +265,10 @@ class ChildQueue:
             # batch is retried alone.
             first = self._queue[0]
             is_from_failed_batch = self.batch and first.tries
+            if first.invocation.effect.batch.header.early and not self.batch:
+                if groups:
+                    break
+                count = 1  # otherwise its outcome could be read with an earlier one, before the results that it yields
             if first.deaths or is_from_failed_batch:
                 if groups:
                     break

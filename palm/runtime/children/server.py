@@ -22,7 +22,6 @@ from palm.runtime.user_code.declarations.functions import (
 )
 from palm.runtime.user_code.declarations.options import Options, options_of
 from palm.runtime.user_code.queues.invocation import Invocation
-from palm.runtime.user_code.results.early_results import MAX_INTERVAL_BYTES
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.runner import BeginCallback, Runner, RunningMessage
 
@@ -37,16 +36,10 @@ class _ParentStream:
     def __init__(self, yields: YieldCallback, header: Header, sequence: int) -> None:
         self._yields = partial(yields, header, sequence)
         self._index = 0
-        self._is_streaming = True
-        """Whether results can still be streamed. The flag becomes False when a result is too large to stream. All later
-        results are then held back together with the large result, so that the client receives the results in order.
-        """
 
     def add(self, result: bytes) -> None:
-        self._is_streaming = self._is_streaming and len(result) <= MAX_INTERVAL_BYTES
-        if self._is_streaming:
-            self._yields(self._index, result)
-            self._index += 1
+        self._yields(self._index, result)
+        self._index += 1
 
     def end(self) -> None:
         """Do nothing, because the parent process learns that the stream has ended when it receives the call's

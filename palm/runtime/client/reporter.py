@@ -252,6 +252,7 @@ class Reporter:
             backlog=backlog,
             waiting=waiting,
             routes={route: counts for route, counts in self._tally.by_route().items() if any(counts)},
+            calls=tuple((function, str(callee)) for function, callee in sorted(self._tally.calls.copy())),
         )
 
     def _record_progress(self, now: int) -> None:

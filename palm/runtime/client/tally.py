@@ -6,7 +6,7 @@ from collections import Counter
 from typing import Callable, Mapping, Sized
 
 from palm.core.client.jobs import JobState
-from palm.core.route import Route
+from palm.core.route import Route, Stage
 from palm.observe.ledger import Ledger
 from palm.runtime.client.route_text import route_text
 from palm.wire.client_record import MAX_ROUTES, OTHER_ROUTES, RouteCounts
@@ -36,6 +36,8 @@ class Tally:
         """For each job number, a queue of the calls that have not reached the client's state machine yet. The client
         sends individual calls through internal jobs, and only those internal jobs have a queue.
         """
+        self.calls: set[tuple[str, Stage]] = set()
+        """In a server's own client, each function that has made a nested call, with the stage that it called."""
         self._jobs = jobs
         self._ledger_of = ledger_of
         self._corrections: dict[int, RouteCounts] = {}
@@ -43,6 +45,11 @@ class Tally:
         """For each route, the message counts of closed jobs, plus the counts of messages that belong to no job. Every
         route that is counted separately has an entry here, even while its counts are zero.
         """
+
+    def add_call(self, function: str, callee: Stage) -> None:
+        """Record a nested call. This method is thread-safe."""
+        if len(self.calls) < MAX_ROUTES:
+            self.calls.add((function, callee))
 
     def close(self, number: int) -> None:
         """Add a job's counts to the totals of its route, before the client discards the job."""

@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
+from functools import partial
 from typing import Protocol
 
 from msgspec import Struct
+from msgspec.structs import replace
 
 from palm.core.delivery.parts import path_of
-from palm.core.message import Batch, Status
+from palm.core.message import Batch, Header, Status
 from palm.wire.metadata import metadata_of
 from palm.wire.source_record import NO_RECORD, Record, decode_record, lines_later
 
@@ -57,15 +59,65 @@ class Work(Struct):
     event_record: Record = NO_RECORD
     """The event's record, with a line that is relative to `event_sequence`."""
     event_sequence: int = 0
+    waits: dict[object, Callable[[], None] | None] | None = None
+    """For a coroutine, the nested calls and generator steps that are in progress. The coroutine is cancelled together
+    with its message only while there are any.
+    """
+
+    def is_cancelled(self) -> bool:
+        return self.invocation is not None and self.invocation.is_cancelled(self.index)
+
+    def begin_wait(self, on_interrupt: Callable[[], None] | None = None) -> Callable[[], object]:
+        """Add a wait to `waits`, and return the thread-safe function that removes it. A wait that begins after the
+        cancellation is clean-up, and is not added.
+        """
+        if self.waits is None:
+            self.waits = {}
+        token = object()
+        if not self.is_cancelled():
+            self.waits[token] = on_interrupt
+        return partial(self.waits.pop, token, None)
+
+    def take_interrupt(self) -> bool:
+        """Return whether the coroutine must be cancelled now. The answer is True at most once."""
+        if not self.waits or not self.is_cancelled():
+            return False
+        waits, self.waits = self.waits.copy(), None
+        for on_interrupt in filter(None, waits.values()):
+            on_interrupt()
+        return True
 
     def status_if_unwanted(self) -> Status | None:
         """Return None if the running message's result is still needed. If the message was cancelled or has expired,
         return the status to report for it.
         """
-        if self.invocation is not None and self.invocation.is_cancelled(self.index):
-            # A client that was only cut off sends a cancelled message again, which at_most_once forbids.
-            return Status.UNKNOWN_FATE if self.batch.header.at_most_once else Status.CANCELLED
+        if self.is_cancelled():
+            return cancelled_status(self.batch.header)
         return Status.EXPIRED if self.expires is not None and self.now() >= self.expires else None
+
+
+def cancelled_status(header: Header) -> Status:
+    """Return the status of a message that was cancelled after its function had started."""
+    # A client that was only cut off sends a cancelled message again, which at_most_once forbids.
+    return Status.UNKNOWN_FATE if header.at_most_once else Status.CANCELLED
+
+
+class _AllOf(Struct):
+    """The `Cancellable` of a batch call, whose results are needed for as long as one of its messages is."""
+
+    works: Sequence[Work]
+
+    def is_cancelled(self, index: int) -> bool:
+        return all(work.is_cancelled() for work in self.works)
+
+
+def batch_work(works: Sequence[Work], current: Work) -> Work:
+    """Return the `Work` of a batch call. It describes the message `current`, but has the latest deadline of all the
+    messages, and is cancelled only when all of them are.
+    """
+    deadlines = [work.expires for work in works if work.expires is not None]
+    expires = max(deadlines) if len(deadlines) == len(works) else None
+    return replace(current, expires=expires, together=works, invocation=_AllOf(works))
 
 
 CURRENT: ContextVar[Work | None] = ContextVar("palm.message", default=None)
@@ -172,7 +224,10 @@ class Envelope:
 
     @property
     def deadline_s(self) -> float | None:
-        """The seconds left until the message's deadline, 0.0 once it has passed, or None if there is no deadline."""
+        """The seconds left until the message's deadline, 0.0 once it has passed, or None if there is no deadline.
+
+        In a function with `batch`, `self.message.deadline_s` is the latest deadline of the batch.
+        """
         expires = self._work.expires
         return None if expires is None else max(0, expires - self._work.now()) / 1e9
 
@@ -182,11 +237,12 @@ class Envelope:
 
         The result is no longer needed if the job was cancelled, if its client has exited, or if the message's deadline
         or the function's timeout has passed. A long-running function should poll this property and return early when it
-        becomes true.
+        becomes true. In a function with `batch`, `self.message.cancelled` is true only if no result is needed.
         """
         work = self._work
         is_unwanted = work.invocation is not None and work.invocation.is_cancelled(self._index)
-        return is_unwanted or self.deadline_s == 0
+        is_batch_over = bool(work.together) and all(other.status_if_unwanted() for other in work.together)
+        return is_unwanted or is_batch_over or self.deadline_s == 0
 
     @property
     def session(self) -> str:

@@ -35,7 +35,8 @@ class CallQueue(Protocol):
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
         """Cancel those messages of the given batches that have not started and are no longer needed.
 
-        The `Invocation.abandoned` attribute of each batch lists the messages that are no longer needed.
+        The `Invocation.abandoned` attribute of each batch lists the messages that are no longer needed. Also cancel the
+        coroutines for which `Invocation.take_interrupt` returns True.
         """
         ...
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.message import Status
+from palm.ports.host import CancelItems
 from palm.runtime.user_code.envelope import Work
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
@@ -30,16 +31,19 @@ class DirectQueue:
         call = DirectCall(self, effect)
         context.reporter.add(self.name, call)
         if self.runner.awaits:
-            context.executor.execute_async(call.run_async, indices, call.done_async, context.time_limit(effect))
+            limit = context.time_limit(effect)
+            call.cancel = context.executor.execute_async(call.run_async, indices, call.done_async, limit)
         else:
             outcomes = self.runner.run_each(call, call.work, indices)
             context.executor.execute(self.name, next, [outcomes] * len(indices), call.done)
 
     def withdraw(self, invocations: Sequence[Invocation]) -> None:
-        if not self.runner.awaits:  # coroutines all begin at once
-            for call in invocations:
-                assert isinstance(call, DirectCall), "this queue has no other invocations"
+        for call in invocations:
+            assert isinstance(call, DirectCall), "this queue has no other invocations"
+            if call.cancel is None:
                 call.withdraw()
+            else:  # coroutines all begin at once
+                call.cancel(call.take_interrupt)
 
     def cancel_unstarted(self, invocation: Invocation) -> None:
         invocation.abandoned = range(len(invocation.effect.batch))
@@ -49,7 +53,7 @@ class DirectQueue:
 class DirectCall(Invocation):
     """One batch of messages that a `DirectQueue` has passed to the executor."""
 
-    __slots__ = ("queue", "_runner", "work", "_reported", "_withdrawn")
+    __slots__ = ("queue", "_runner", "work", "cancel", "_reported", "_withdrawn")
 
     def __init__(self, queue: DirectQueue, effect: Invoke) -> None:
         outcomes = queue.context.outcomes
@@ -60,6 +64,8 @@ class DirectCall(Invocation):
         """The `Work` object that all messages of the batch share if the function is synchronous. `Work.index` is the
         position of the last message that has started.
         """
+        self.cancel: CancelItems | None = None
+        """Cancels the coroutines of an `async def` function."""
         self._reported = 0
         """The number of messages whose outcome the executor has returned."""
         self._withdrawn: Collection[int] = ()

@@ -15,7 +15,7 @@ from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.message import Failure, Status
-from palm.ports.host import Timer
+from palm.ports.host import CancelItems, Timer
 from palm.runtime.user_code.declarations.options import Options
 from palm.runtime.user_code.queues.context import CallContext
 from palm.runtime.user_code.queues.invocation import Invocation
@@ -91,6 +91,7 @@ class FunctionQueue:
         """The calls that were submitted to the executor and have not returned. The executor runs these calls one after
         another.
         """
+        self._coroutines: dict[_Call, CancelItems] = {}
         self._running = 0
         self._is_dispatching = False
         self._is_dispatch_scheduled = False
@@ -120,6 +121,9 @@ class FunctionQueue:
                 cancelled += call.items
         for item in cancelled:
             self._report(item, Status.CANCELLED)
+        for call, cancel in self._coroutines.items():
+            if any(item.is_abandoned for item in call.items):
+                cancel(partial(_take_interrupt, call))
 
     # -- starting calls -----------------------------------------------------------------------------------------------
 
@@ -177,6 +181,7 @@ class FunctionQueue:
             for call in calls:
                 limit = None if self._is_batched else self._context.time_limit(call.items[0].invocation.effect)
                 cancel = executor.execute_async(self._run_async, [call], partial(self._on_return, [call]), limit)
+                self._coroutines[call] = cancel
                 self._start_timer(call, cancel)
         elif self._is_threaded:
             executor.execute_in_threads(self._run, calls, partial(self._on_return, calls))
@@ -229,6 +234,7 @@ class FunctionQueue:
         self._on_returns(zip(returned, outcomes, strict=True))
 
     def _on_return(self, calls: list[_Call], index: int, outcomes: Sequence[Any]) -> None:
+        self._coroutines.pop(calls[index], None)
         self._on_returns([(calls[index], outcomes)])
 
     def _on_returns(self, returned: Iterable[tuple[_Call, Sequence[Any]]]) -> None:
@@ -269,3 +275,7 @@ class FunctionQueue:
         outcomes = await self._runner.run_async(call.items)
         call.run_time_ns = self._host.now() - began
         return outcomes
+
+
+def _take_interrupt(call: _Call, _: int) -> bool:
+    return any(item.invocation.take_interrupt(item.index) for item in call.items)

@@ -7,6 +7,8 @@ from typing import Any
 
 from palm.core.effect import Invoke
 from palm.core.message import Split, Status
+from palm.runtime.user_code.envelope import Work
+from palm.runtime.user_code.results.early_results import EarlyResults
 from palm.runtime.user_code.results.outcomes import Outcomes
 from palm.runtime.user_code.results.routing import ResultRouter
 
@@ -23,6 +25,8 @@ class Invocation:
         "abandoned",
         "unwanted",
         "timed_out",
+        "coroutines",
+        "stream",
         "max_plain_bytes",
         "_outcomes",
         "_router",
@@ -39,6 +43,10 @@ class Invocation:
         """Messages whose result is no longer needed, even if they have started."""
         self.timed_out: Collection[int] = ()
         """Messages whose function has exceeded its timeout."""
+        self.coroutines: dict[int, Work] = {}
+        """The messages for which a coroutine is running."""
+        self.stream: EarlyResults | None = None
+        """The results that a generator has yielded for the only message, if the client streams them."""
         self.max_plain_bytes = (
             outcomes.config.max_payload_bytes if outcomes.passes_bytes_through(effect.batch.header) else -1
         )
@@ -71,6 +79,11 @@ class Invocation:
     def is_cancelled(self, index: int) -> bool:
         """Whether the result of this message is no longer needed. Called on the thread that runs user code."""
         return index in self.unwanted
+
+    def take_interrupt(self, index: int) -> bool:
+        """See `Work.take_interrupt`. Called on the thread that runs coroutines."""
+        work = self.coroutines.get(index)
+        return work is not None and work.take_interrupt()
 
 
 class OwnInvocation(Invocation):

@@ -107,6 +107,8 @@ class Reporter:
         now = self._host.now()
         latency_ns = now - invocation.started_at + effect.queued
         self.stats_of[method_name_for(header)].record_ends(event.payloads, event.statuses, latency_ns, now)
+        if invocation.stream is not None and isinstance(failure := event.payloads[0], Failure):
+            event.payloads[0] = invocation.stream.add_to(failure)
         return event
 
 
