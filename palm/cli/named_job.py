@@ -24,7 +24,7 @@ from palm.named_jobs.unreadable import Unreadable
 if TYPE_CHECKING:
     from palm.named_jobs.run import Run
 
-_FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "decimal", "date_format")
+_FILE_OPTIONS = ("format", "chunk", "encoding", "skip_lines", "delimiter", "quoting", "nulls", "decimal", "date_format")
 _OPTIONS = ("journal", *_FILE_OPTIONS, "query", "table", "database")
 
 
@@ -46,6 +46,10 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument("--encoding", help="encoding of input files that are not UTF-8 or UTF-16, such as cp1252")
     group.add_argument("--skip-lines", type=int, metavar="N", help="ignore the first N lines of each input file")
     group.add_argument("--delimiter", metavar="CHAR", help="character between CSV fields (default: detected)")
+    group.add_argument(
+        "--quoting", action=argparse.BooleanOptionalAction, help="let quote marks enclose CSV cells (default: detected)"
+    )
+    group.add_argument("--nulls", action="append", metavar="TEXT", help="CSV text for a missing value; repeatable")
     group.add_argument("--decimal", metavar="CHAR", help="decimal separator in CSV files (default: detected)")
     group.add_argument("--date-format", metavar="FORMAT", help="strptime format of CSV dates (default: detected)")
     group.add_argument("--query", metavar="SQL", help="read the rows of a query whose first column is unique")

@@ -1,17 +1,18 @@
 """Converts the text of CSV cells to the types of their columns.
 
 Numbers and dates are accepted in the spellings that people and spreadsheets use. If a spelling has two meanings, the
-other cells of the column decide, or the row fails with an error that names the option to set.
+other cells of the file decide, or the row fails with an error that names the option to set.
 """
 
 from __future__ import annotations
 
 import math
 import re
+from collections import Counter
 from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from decimal import Decimal
-from typing import Any, Callable, Iterable
+from typing import Any, Callable, Collection, Iterable
 
 import msgspec
 
@@ -22,27 +23,30 @@ OMITTED: Any = msgspec.UNSET
 """The value of an empty cell whose field has a default."""
 
 NUMBER_KINDS = {"int64": int, "double": float, "decimal": Decimal}
-THREE_DECIMALS = re.compile(r"\.\d{3}(?!\d)")
-"""Matches every text with a number such as 1.250, whose meaning depends on the column's decimal separator."""
+AMBIGUOUS_NUMBER = re.compile(r"(?m)^ *[-+]?[1-9]\d{0,2}([.,])\d{3} *$")
+"""Matches a cell such as 1.250, whose meaning depends on the file's decimal separator."""
 
 _GROUPING = " '\u2019\xa0\u202f"
-_AMBIGUOUS_NUMBER = re.compile(r"[-+]?[1-9]\d{0,2}([.,])\d{3}")
 _NUMBER = {
     mark: re.compile(
         rf"[-+]?(?=[{mark}]?\d)(\d*|[1-9]\d{{0,2}}([{other}{_GROUPING}])\d{{3}}(\2\d{{3}})*)([{mark}]\d*)?([eE][-+]?\d+)?"
     )
     for mark, other in (".,", ",.")
 }
-_EVIDENCE = {
+_DAY_AND_HOUR = r"(?:0[1-9]|1[0-2])(?:0[1-9]|[12]\d|3[01])(?:[01]\d|2[0-4])"
+_COMPACT_DATE = rf"(?:(?:19|20)\d\d{_DAY_AND_HOUR}|[2-9]\d{_DAY_AND_HOUR}[0-5]\d) *$"
+_NUMBER_EVIDENCE = {
     mark: rf"(?![1-9]\d{{0,2}}[{mark}]\d{{3}} *$)[\d{other}{_GROUPING}]*[{mark}]\d+ *$"
-    rf"|\d{{1,3}}([{other}]\d{{3}}){{2,}} *$"
+    rf"|\d{{1,3}}(?:[{other}]\d{{3}}){{2,}} *$"
     for mark, other in (".,", ",.")
-} | {
-    "any comma": r"\d+,\d+ *$",
-    "day first": r"(1[3-9]|[23]\d)[-/.] ?\d\d?[-/.] ?\d{4}",
-    "month first": r"\d\d?[-/.] ?(1[3-9]|[23]\d)[-/.] ?\d{4}",
+} | {"any comma": r"\d+,\d+ *$"}
+_DATE_EVIDENCE = {
+    "day first": r"(?:1[3-9]|[23]\d)[-/.] ?\d\d?[-/.] ?\d{4}",
+    "month first": r"\d\d?[-/.] ?(?:1[3-9]|[23]\d)[-/.] ?\d{4}",
+    "compact date": _COMPACT_DATE,
+    "Unix time": rf"(?!{_COMPACT_DATE})\d{{9,10}}(?:\.\d+)? *$",
 }
-"""Patterns for the cells that show how a column is spelled."""
+"""Patterns for the cells that show how numbers and dates are spelled."""
 
 _BOOLEANS = dict.fromkeys(["true", "t", "yes", "y", "on", "1"], True) | dict.fromkeys(
     ["false", "f", "no", "n", "off", "0"], False
@@ -62,10 +66,41 @@ _MONTHS = (
 )  # fmt: skip
 
 
-def find_evidence(cells: Iterable[str]) -> set[str]:
-    """Return the decimal separators and date orders that some of a column's cells prove."""
-    text = "\n".join(cells)
-    return {name for name, pattern in _EVIDENCE.items() if re.search(rf"(?m)^ *[-+]?(?:{pattern})", text)}
+class Spellings:
+    """Counts the cells of a file that show how it spells numbers and dates.
+
+    A file has one decimal separator. Each date column has its own order of day and month.
+    """
+
+    def __init__(self) -> None:
+        self.of_numbers = Counter[str]()
+        self.of_untyped = Counter[str]()
+        """The number-like cells in columns without a type. They may be text, so they can only raise a doubt."""
+        self.of_dates: dict[str, Counter[str]] = {}
+
+    def add(self, name: str, kind: str, cells: Iterable[str]) -> None:
+        if kind in ("date32", "timestamp"):
+            counts, patterns = self.of_dates.setdefault(name, Counter()), _DATE_EVIDENCE
+        elif kind in ("", *NUMBER_KINDS):
+            counts, patterns = self.of_numbers if kind else self.of_untyped, _NUMBER_EVIDENCE
+        else:
+            return
+        text = "\n".join(cells)
+        for evidence, pattern in patterns.items():
+            counts[evidence] += len(re.findall(rf"(?m)^ *[-+\u2212]?(?:{pattern})", text))
+
+    def decimal_separator(self, kind: str) -> str | None:
+        """Return the separator for a cell such as 1.250 in a column of this kind, or None if it is unknown."""
+        numbers = self.of_numbers
+        if numbers["."] or numbers[","]:
+            return None if numbers["."] and numbers[","] else "." if numbers["."] else ","
+        # Without a sign of another convention, 1.250 is what it is in Python. Python does not write 12.000 for an int.
+        return None if kind == "int64" or numbers["any comma"] or self.of_untyped[","] else "."
+
+
+def is_text_field(field: Field) -> bool:
+    """Whether an empty cell can be a value of the field."""
+    return field.type is None or kind_of(field.type) in ("string", "binary")
 
 
 class CellParser:
@@ -77,7 +112,8 @@ class CellParser:
         cls: The class that `types=` has for the column, if any.
         decimal: The decimal separator, if the user has named it.
         date_format: The `strptime` format of dates, if the user has named it.
-        evidence: Returns `find_evidence` for the whole column. It is called only for an ambiguous cell.
+        nulls: The texts that the user has named for a missing value.
+        spellings: Returns the spellings of the whole file. It is called only for an ambiguous cell.
     """
 
     def __init__(
@@ -87,7 +123,8 @@ class CellParser:
         cls: type | None = None,
         decimal: str | None = None,
         date_format: str | None = None,
-        evidence: Callable[[], set[str]] = set,
+        nulls: Collection[str] = (),
+        spellings: Callable[[], Spellings] = Spellings,
     ) -> None:
         self._name = name
         self._field = field
@@ -95,19 +132,18 @@ class CellParser:
         self._cls = cls
         self._decimal = decimal
         self._date_format = date_format
-        self._evidence = evidence
+        self._nulls = {"", *nulls}
+        self._spellings = spellings
 
     def parse(self, cell: str | None) -> Any:
-        """Return a cell's value. `cell` is None if the cell is empty and has no quotes.
+        """Return a cell's value. `cell` is None if the cell is missing.
 
         Raises ValueError with a message that names the column.
         """
         field, kind = self._field, self._kind
-        is_text = field.type is None or kind in ("string", "binary")
-        if cell is None or not (is_text or cell.strip()):
-            if field.is_nullable:
-                return None
-            return "" if is_text else OMITTED if field.has_default else None
+        is_text = is_text_field(field)
+        if cell is None or not is_text and cell.strip() in self._nulls:
+            return OMITTED if field.has_default and not field.is_nullable else None
         try:
             value = self._convert(cell if is_text else cell.strip())
             return value if self._cls is None or kind == "binary" else msgspec.convert(value, self._cls)
@@ -140,7 +176,7 @@ class CellParser:
         text = text.replace("\u2212", "-")
         if self._kind == "decimal" and text.lstrip("-") in ("NaN", "Infinity"):
             return Decimal(text)
-        mark = self._decimal or self._guess_decimal_separator(text)
+        mark = self._decimal or self._decimal_separator(text)
         if (match := _NUMBER[mark].fullmatch(text)) is None:
             raise ValueError
         number = Decimal((text.replace(match[2], "") if match[2] else text).replace(mark, "."))
@@ -150,15 +186,11 @@ class CellParser:
             raise ValueError
         return int(number) if self._kind == "int64" else float(number)
 
-    def _guess_decimal_separator(self, text: str) -> str:
-        if (match := _AMBIGUOUS_NUMBER.fullmatch(text)) is None:
+    def _decimal_separator(self, text: str) -> str:
+        if not AMBIGUOUS_NUMBER.match(text):
             return "." if _NUMBER["."].fullmatch(text) else ","
-        evidence = self._evidence()
-        marks = evidence & {".", ","}
-        if marks == {"."} or match[1] == "." and not evidence & {",", "any comma"}:
-            return "."
-        if marks == {","} and match[1] == ",":
-            return ","
+        if mark := self._spellings().decimal_separator(self._kind):
+            return mark
         raise AdviceError("is ambiguous: name the decimal separator with decimal=',' or decimal='.'")
 
     def _moment(self, text: str) -> date | str:
@@ -167,9 +199,9 @@ class CellParser:
             datetime.fromisoformat(text)  # checks the ranges
             return text
         moment = None
-        if self._date_format is not None:
+        if self._date_format not in (None, "%s"):
             with suppress(ValueError):  # other columns of the file may be in ISO format
-                moment = datetime.strptime(text, self._date_format)
+                moment = datetime.strptime(text, self._date_format or "")
             if moment is None and not match:
                 raise AdviceError(f"does not match date_format={self._date_format!r}")
         moment = moment or self._parse_moment(text)
@@ -179,12 +211,19 @@ class CellParser:
 
     def _parse_moment(self, text: str) -> datetime:
         if unix_time := _UNIX_TIME.fullmatch(text):
+            if self._date_format is None and len(text) == 10 and text >= "19":  # 2030 or later, or a compact date
+                self._check_unix_time()
             return datetime(1970, 1, 1, tzinfo=UTC) + timedelta(seconds=float(unix_time[1] or int(text) / 1000))
         parts = _DATE_AND_TIME.fullmatch(text)
         if parts is None:
             raise ValueError
         clock = _parse_time(parts[2]) if parts[2] else time.fromisoformat(parts[3] or "00")
         return datetime.combine(self._parse_date(parts[1]), clock)
+
+    def _check_unix_time(self) -> None:
+        counts = self._spellings().of_dates.get(self._name, Counter(["compact date"]))
+        if counts["compact date"] > counts["Unix time"]:  # so that one mistyped date does not decide
+            raise AdviceError("is ambiguous: name its format with date_format='%Y%m%d%H', or '%s' for Unix time")
 
     def _parse_date(self, text: str) -> date:
         if match := _YEAR_FIRST.fullmatch(text):
@@ -202,7 +241,7 @@ class CellParser:
         return date(int(year), number, int(day))
 
     def _is_day_first(self, separator: str) -> bool:
-        orders = self._evidence() & {"day first", "month first"}
+        orders = {"day first", "month first"} & set(+self._spellings().of_dates.get(self._name, Counter()))
         if len(orders) == 1 or not orders and separator == ".":  # the countries that write dots put the day first
             return "month first" not in orders
         raise AdviceError("is ambiguous: name its format with date_format='%d/%m/%Y' or date_format='%m/%d/%Y'")

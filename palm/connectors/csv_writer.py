@@ -6,7 +6,7 @@ import csv
 import io
 import re
 from itertools import islice
-from typing import Any, BinaryIO, Iterator, Sequence
+from typing import Any, BinaryIO, Collection, Iterator, Sequence
 
 import msgspec
 
@@ -36,14 +36,17 @@ def without_formula_escape(cell: str) -> str:
     return cell[1:] if cell.startswith("'") and is_formula(cell) else cell
 
 
-def mark_nulls(row: Sequence[str], text: str, delimiter: str) -> list[str | None]:
-    """Replace the empty cells that have no quotes with None. `text` is the row as it is in the file."""
-    if '""' not in text:
-        return [cell or None for cell in row]
-    cells = re.sub(rf'(?:^|(?<={re.escape(delimiter)})) *"(?:[^"]|"")*"', '"', text).split(delimiter)
-    return [
-        cell or ("" if source.strip() else None) for cell, source in zip(row, cells + [""] * len(row), strict=False)
-    ]
+def needs_quotes(cell: str) -> bool:
+    return _NEEDS_QUOTES.search(f"\0{cell}\0") is not None
+
+
+def mark_nulls(row: Sequence[str], text: str, delimiter: str, nulls: Collection[str] = ("",)) -> list[str | None]:
+    """Replace the cells that are in `nulls` and have no quotes with None. `text` is the row as it is in the file."""
+    if not any(f'"{null}"' in text for null in nulls):
+        return [None if cell in nulls else cell for cell in row]
+    sources = re.sub(rf'(?:^|(?<={re.escape(delimiter)})) *"(?:[^"]|"")*"', '"', text).split(delimiter)
+    pairs = zip(row, sources + [""] * len(row), strict=False)
+    return [None if cell in nulls and not source.startswith('"') else cell for cell, source in pairs]
 
 
 class CsvWriter:
@@ -65,7 +68,7 @@ class CsvWriter:
         columns = [self._format_column([row.get(name) for row in rows]) for name in names]
         lines = list(map(self._delimiter.join, zip(*columns, strict=True)))
         empty_row = self._delimiter * (len(names) - 1)
-        if empty_row in lines or "\n" in (text := "".join(lines)) or "\r" in text:
+        if empty_row in lines or self._delimiter == "\t" and re.search("[\r\n]", "".join(lines)):
             lines = list(map(self._format_row, zip(*columns, strict=True)))
         return "\r\n".join([*lines, ""])
 
@@ -109,15 +112,15 @@ class CsvWriter:
             cell = f"'{cell}"
         elif not (self.formula or self._spreadsheet) and _FORMULA.match(cell):
             self.formula = cell
-        return _quoted(cell) if self._delimiter in cell or _NEEDS_QUOTES.search(f"\0{cell}\0") else cell
+        return _quoted(cell) if self._delimiter in cell or needs_quotes(cell) else cell
 
     def _format_row(self, cells: Sequence[str]) -> str:
-        """Join cells, adding the quotes that tell the row from a blank line, or from lines with stray quote marks."""
+        """Join cells, adding the quotes that tell the row from a blank line, or from several unquoted rows."""
         first, *others = re.split(r"[\r\n]+", self._delimiter.join(cells))
         if not any(cells):
             cells = ['""', *cells[1:]]
-        elif others and {first.count(self._delimiter), others[-1].count(self._delimiter)} == {len(cells) - 1}:
-            cells = [cell if cell.startswith('"') else _quoted(cell) for cell in cells]
+        elif others and {first.count("\t"), others[-1].count("\t")} == {len(cells) - 1}:
+            cells = [_quoted(cell) if cell and cell[0] != '"' else cell for cell in cells]
         return self._delimiter.join(cells)
 
 

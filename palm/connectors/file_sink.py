@@ -64,8 +64,8 @@ class FileSink:
             raise BadRequest(f"{location.url} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl'")
         if self._is_single_file and options.format is None and (suffix := _BINARY_SUFFIX.search(stem)):
             raise BadRequest(f"{location.url} cannot be written as {suffix[0]}: use .csv, .jsonl or .parquet")
-        for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format"):
-            if getattr(options, option):
+        for option in ("encoding", "skip_lines", "columns", "types", "decimal", "date_format", "nulls", "quoting"):
+            if getattr(options, option) or getattr(options, option) is False:
                 raise BadRequest(f"{option}= applies only to reading, and not to the sink {location.url}")
         if options.spreadsheet and self._format != "csv":
             raise BadRequest(f"spreadsheet=True applies only to CSV files, and not to {location.url}")

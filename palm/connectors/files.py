@@ -37,14 +37,13 @@ class Files(Connector):
     For a ZIP archive with several files, use `zip://*.csv::archive.zip`. Folders such as `country=DE` add their column
     to each row. Hidden files, S3 folder markers and Spark's `_SUCCESS` and `_temporary` are skipped.
 
-    In text files, a byte order mark overrules `encoding`, and so does evident Unicode, with a warning. Quoted fields
-    may contain line breaks, unless the lines look like rows of their own: then the first row fails, or with tabs, the
-    quote marks are text. An empty cell becomes `None` in an optional field, and otherwise the default of a field that
-    is not a string. A pydantic field with a `before` validator gets the cell's text.
+    In text files, a byte order mark overrules `encoding`, and so does evident Unicode, with a warning. A missing CSV
+    value becomes `None` in an optional field, and otherwise the field's default; an empty cell in a `str` field is
+    `""`. A pydantic field with a `before` validator gets the cell's text.
 
-    Spellings such as `1.234,5`, `20240102`, `2.1.2024` (day first) and `Jan 2, 2024 3:04 PM` need no option. For
-    `1,250` and `01/02/2024`, PALM reads the file once more to see whether the rest of the column settles the meaning;
-    if not, the row fails. `1.250` fails only in a column that also has decimal commas.
+    Spellings such as `1.234,5`, `20240102`, `2.1.2024` (day first) and `Jan 2, 2024 3:04 PM` need no option. For a cell
+    with two readings, such as `1,250` or `01/02/2024`, PALM reads the file once more to see whether other cells settle
+    the meaning. If they do not, the row fails and names the option that decides.
 
     Args:
         path: A file, directory, glob or URL. The suffixes `.gz`, `.bz2`, `.xz`, `.zip`, `.zst` and `.lz4` select a
@@ -57,6 +56,10 @@ class Files(Connector):
         encoding: The encoding of text files that are not UTF-8 or UTF-16, such as `"cp1252"`.
         skip_lines: The number of lines to ignore at the start of each text file.
         delimiter: The character between CSV fields. By default it is detected in each file that is read.
+        quoting: Whether quote marks enclose CSV cells (True) or are text (False). By default they enclose cells, except
+            in a tab-separated file that is valid only without quoting.
+        nulls: The texts that mean a missing value in CSV files, such as `["NA"]`. In a string column, a quoted cell is
+            never missing.
         columns: The column names for CSV files that have no header.
         types: The types of CSV columns, such as `{"amount": float}`. Empty cells in these columns become None,
             unless the type is `str` and not `str | None`. By default, the column types come from the payload type hint
@@ -64,7 +67,7 @@ class Files(Connector):
         decimal: The decimal separator of numbers in CSV files, `"."` or `","`. It is needed only for columns with
             numbers that can be read in two ways, such as `1,250`.
         date_format: The `strptime` format of dates in CSV files, such as `"%d/%m/%Y"`. It is needed only for dates
-            that can be read in two ways, or have an uncommon format.
+            that can be read in two ways, or have an uncommon format. `"%s"` means Unix time.
         spreadsheet: Whether to write an apostrophe before each CSV cell that a spreadsheet would run as a formula,
             such as `=1+1`. A source removes these apostrophes.
         storage_options: Arguments for the fsspec filesystem, such as credentials or an endpoint.
@@ -84,6 +87,8 @@ class Files(Connector):
         encoding: str | None = None,
         skip_lines: int = 0,
         delimiter: str | None = None,
+        quoting: bool | None = None,
+        nulls: Sequence[str] = (),
         columns: Sequence[str] | None = None,
         types: Mapping[str, Any] | None = None,
         decimal: str | None = None,
@@ -104,7 +109,7 @@ class Files(Connector):
         self._options = ReadOptions(
             format=format, encoding=encoding, skip_lines=skip_lines, delimiter=delimiter, columns=columns,
             types=dict(types or {}), unknown_suffix="lines" if chunk else self._UNKNOWN_SUFFIX, decimal=decimal,
-            date_format=date_format, spreadsheet=spreadsheet, chunk=chunk,
+            date_format=date_format, spreadsheet=spreadsheet, chunk=chunk, quoting=quoting, nulls=nulls,
         )  # fmt: skip
         self._storage_options = dict(storage_options or {})
         self._types = JobTypes()

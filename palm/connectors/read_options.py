@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import codecs
+from collections.abc import Set
 from dataclasses import dataclass, field
-from typing import Any, Literal, Mapping, Sequence, get_args, get_origin
+from typing import Any, Collection, Literal, Mapping, Sequence, get_args, get_origin
 
 from palm.errors import BadRequest
 
@@ -22,7 +23,9 @@ class ReadOptions:
     delimiter: str | None = None
     columns: Sequence[str] | None = None
     types: Mapping[str, Any] = field(default_factory=dict)
-    # A saved position has a hash of this class's repr. These options do not move records, so they are left out of it.
+    # A saved position has a hash of this class's repr. Its offset stays valid if these options change.
+    quoting: bool | None = field(default=None, repr=False)
+    nulls: Collection[str] = field(default=(), repr=False)
     decimal: str | None = field(default=None, repr=False)
     date_format: str | None = field(default=None, repr=False)
     spreadsheet: bool = field(default=False, repr=False)
@@ -33,6 +36,10 @@ class ReadOptions:
             raise BadRequest(f"format is {self.format!r}: use one of {', '.join(get_args(Format))}")
         if self.delimiter is not None and (len(self.delimiter) != 1 or self.delimiter in '"\r\n'):
             raise BadRequest(f"delimiter is {self.delimiter!r}: use one character, such as ';'")
+        if not isinstance(self.quoting, bool | None):
+            raise BadRequest(f"quoting is {self.quoting!r}: use True, or False if quote marks are text")
+        if not isinstance(self.nulls, list | tuple | Set) or not all(isinstance(null, str) for null in self.nulls):
+            raise BadRequest(f"nulls is {self.nulls!r}: use a list of texts, such as ['NA']")
         if self.decimal not in (None, ".", ","):
             raise BadRequest(f"decimal is {self.decimal!r}: use '.' or ','")
         if self.date_format is not None and not (isinstance(self.date_format, str) and "%" in self.date_format):

@@ -53,7 +53,8 @@ class TextFile:
 
     Attributes:
         sample: The beginning of the text.
-        number: The number of the line that was read last, starting at 1.
+        is_sample_complete: Whether `sample` is the whole text.
+        line_number: The number of the line that was read last, starting at 1.
     """
 
     def __init__(self, name: str, file: BinaryIO, head: bytes, encoding: str | None, *, any_newline: bool) -> None:
@@ -70,6 +71,7 @@ class TextFile:
         if encoding and not _is_same_encoding(self.encoding, encoding) and not head.startswith(_MARKS):
             self._warn(f"looks like {self.encoding.upper()}, and is read as such in spite of encoding={encoding!r}")
         self.sample = head.decode(self.encoding, "palm.keep_undecoded").lstrip("\ufeff")
+        self.is_sample_complete = len(head) < SAMPLE_BYTES
         self.line_number = 0
         newline = "" if any_newline else "\r" if "\r" in self.sample[:-1] and "\n" not in self.sample else "\n"
         self._text = io.TextIOWrapper(file, self.encoding, "palm.keep_undecoded", newline)

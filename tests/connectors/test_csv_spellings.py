@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import io
 import json
-from datetime import date, datetime, time
+from datetime import UTC, date, datetime, time
 from decimal import Decimal
 
 import pytest
@@ -30,10 +30,41 @@ def test_a_tsv_file_is_split_at_tabs_and_its_quote_marks_are_text(tmp_path):
     assert [row["Last, First, Title"] for row in records(tmp_path / "a.tsv", content)] == titles
 
 
-@pytest.mark.parametrize("last", ['3,Remix 12",1999', '3,Remix,1999"'])
-def test_stray_quote_marks_in_a_csv_file_do_not_swallow_lines(last, tmp_path):
-    failure, *rows = records(tmp_path / "a.csv", f'id,title,year\n1,"Live,1999\n2,Song,1999\n{last}\n')
-    assert "line 2: a quoted field is not closed" in failure and [row["id"] for row in rows] == ["2", "3"]
+def test_a_valid_record_of_the_wrong_width_fails_as_one(tmp_path):
+    failure, row = records(tmp_path / "a.csv", 'id,title,year\n1,"Live,1999\n2,Song,1999\n3,Remix,1999"\n4,Last,2000\n')
+    assert "line 2: expected 3 fields" in failure and row["id"] == "4"
+
+
+@pytest.mark.parametrize(
+    ("content", "cell"),
+    [
+        ('"a"\t"b"\n1\t"x"\n', "x"),
+        ('a\tb\n1\t"say ""hi"""\n', 'say "hi"'),
+        ('a\tb\r\n1\t"Smith, J"\r\n', "Smith, J"),
+        ('a\tb\n1\t""\n', ""),
+    ],
+    ids=["R", "pandas", "Excel", "PostgreSQL"],
+)
+def test_a_tsv_file_that_a_program_has_quoted_needs_no_option(content, cell, tmp_path):
+    assert records(tmp_path / "a.tsv", content) == [{"a": "1", "b": cell}]
+
+
+def test_the_expected_names_or_the_option_choose_between_delimiters(tmp_path, caplog):
+    content = "name;price, net\nbolt;0,5\n"
+    assert records(tmp_path / "a.csv", content, types={"name": str}) == [{"name": "bolt", "price, net": "0,5"}]
+    assert not caplog.messages
+    assert records(tmp_path / "a.csv", content) == [{"name;price": "bolt;0", "net": "5"}]
+    assert "unless you pass delimiter=" in caplog.text
+    with pytest.raises(ConnectorError, match=r"split at ';' or '\|': choose one with delimiter="):
+        records(tmp_path / "a.csv", "a;b|c\n1;2|3\n")
+
+
+def test_named_texts_are_missing_values(tmp_path):
+    content, types = 'n,note,other\n"NA","NA",\n -1 ,NA,NA\n', {"n": int, "note": str | None}
+    assert records(tmp_path / "a.csv", content, types=types, nulls=["NA", "-1"]) == [
+        {"n": None, "note": "NA", "other": ""},
+        {"n": None, "note": None, "other": None},
+    ]
 
 
 def test_an_address_on_two_lines_is_one_cell(tmp_path):
@@ -110,12 +141,13 @@ def test_numbers_are_read_with_the_separator_of_their_column(cells, expected, tm
 
 
 def test_an_ambiguous_number_fails_until_the_separator_is_named(tmp_path):
-    cells = ["1.250", *["7"] * SAMPLE_BYTES, "2,5"]
+    cells = ["1.250", "0.5", *["7"] * SAMPLE_BYTES, "2,5"]
     assert "line 2: '1.250' in column 'a' is ambiguous" in column(tmp_path, float, cells)[0]
     assert "decimal=','" in column(tmp_path, int, ["1,250"])[0]
     assert column(tmp_path, float, ["1.250", "1,250"], decimal=",") == [1250, 1.25]
     assert column(tmp_path, float, ["1.250", "1,250"], decimal=".") == [1.25, 1250]
-    assert records(tmp_path / "b.csv", "a;b\n1.250;2,5\n", types={"a": float, "b": float}) == [{"a": 1.25, "b": 2.5}]
+    assert records(tmp_path / "b.csv", "a;b\n1.250;2,5\n", types={"a": float, "b": float}) == [{"a": 1250, "b": 2.5}]
+    assert "decimal=','" in column(tmp_path, int, ["12.000"])[0]
 
 
 def test_common_spellings_of_dates_and_times_are_read(tmp_path):
@@ -136,7 +168,17 @@ def test_common_spellings_of_dates_and_times_are_read(tmp_path):
     ]
 
 
-@pytest.mark.parametrize(("cell", "format"), [("01/02/2024", "%m/%d/%Y"), ("2.1.24", "%d.%m.%y"), ("24002", "%y%j")])
+def test_the_column_or_the_option_tells_unix_times_from_compact_dates(tmp_path):
+    unix = f"{datetime.fromtimestamp(2024010215, UTC):%Y-%m-%dT%H:%M:%SZ}"
+    assert column(tmp_path, datetime, ["2024010215", "2024019999"])[0] == unix
+    assert column(tmp_path, datetime, ["2024010215"], date_format="%s") == [unix]
+    assert all("ambiguous" in one for one in column(tmp_path, datetime, ["2024010215", "2024010216", "2024013217"]))
+
+
+@pytest.mark.parametrize(
+    ("cell", "format"),
+    [("01/02/2024", "%m/%d/%Y"), ("2.1.24", "%d.%m.%y"), ("24002", "%y%j"), ("2024010200", "%Y%m%d%H")],
+)
 def test_an_ambiguous_date_fails_until_its_format_is_named(cell, format, tmp_path):
     assert "date_format=" in column(tmp_path, date, [cell])[0]
     assert column(tmp_path, date, [cell], date_format=format) == ["2024-01-02"]

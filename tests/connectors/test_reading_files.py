@@ -223,7 +223,17 @@ def test_titles_and_missing_headers_are_handled_by_options(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    "options", [{"format": "xml"}, {"encoding": "ansi1"}, {"delimiter": ";;"}, {"chunk": 0}, {"columns": "ab"}], ids=str
+    "options",
+    [
+        {"format": "xml"},
+        {"encoding": "ansi1"},
+        {"delimiter": ";;"},
+        {"chunk": 0},
+        {"columns": "ab"},
+        {"nulls": "NA"},
+        {"quoting": 0},
+    ],
+    ids=str,
 )
 def test_an_invalid_option_is_refused_at_once(options: dict[str, Any]) -> None:
     with pytest.raises(BadRequest, match=f"^{next(iter(options))} is "):
