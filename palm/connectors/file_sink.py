@@ -19,7 +19,7 @@ from typing import BinaryIO, Iterator, Sequence
 from urllib.parse import quote
 
 from palm.connectors.csv_writer import CsvWriter
-from palm.connectors.locations import Location, split_compression
+from palm.connectors.locations import Location, error_text, split_compression
 from palm.connectors.parquet import import_pyarrow
 from palm.connectors.read_options import Format, ReadOptions
 from palm.connectors.readers import format_of
@@ -130,11 +130,11 @@ class FileSink:
             location.rename(f"{scratch}/{merged}.merged", self._target)
         ids = sorted(name.removesuffix(".part") for name in names if name.endswith(".part"))
         ids = [part_id for part_id in ids if not merged or part_id > merged]
-        if not ids and (has_merged or self._has_failures() and location.fs.exists(location.root + self._target)):
+        if not ids and (has_merged or self._has_failures() and location.exists(self._target)):
             return
         last = ids[-1] if ids else ""
         parts = [partial(location.open_for_reading, f"{scratch}/{part_id}.part") for part_id in ids]
-        is_appending = has_merged and location.fs.exists(location.root + self._target)
+        is_appending = has_merged and location.exists(self._target)
         open_existing = partial(location.open_for_reading, self._target) if is_appending else None
         with location.open_for_writing(f"{scratch}/{last}.merged", scratch, compress_as=self._target) as file:
             self._write_file(file, parts, self._job.types.result() if self._job.types else None, open_existing)
@@ -202,4 +202,4 @@ class FileSink:
         except PalmError:
             raise
         except Exception as error:  # every filesystem has its own exceptions
-            raise ConnectorError(f"{self._location.url} cannot be written: {error}") from error
+            raise ConnectorError(f"{self._location.url} cannot be written: {error_text(error)}") from error

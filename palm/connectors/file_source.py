@@ -15,7 +15,7 @@ from typing import Any, Callable, Iterator, Mapping
 
 import msgspec
 
-from palm.connectors.locations import FileInfo, Location
+from palm.connectors.locations import FileInfo, Location, error_text
 from palm.connectors.parquet import ParquetRows
 from palm.connectors.partitions import Partitions, add_columns
 from palm.connectors.read_options import Format, ReadOptions
@@ -101,8 +101,7 @@ class FileSource:
         except Exception as error:  # every filesystem and decompressor has its own exceptions
             name = f"{self._current.file} in {self._location.url}" if self._current.file else self._location.url
             name = self._location.url if self._current.file == self._location.pattern else name
-            reason = error if isinstance(error, BadRequest | OSError) else f"{type(error).__name__}: {error}"
-            raise ConnectorError(f"{name} cannot be read: {reason}") from error
+            raise ConnectorError(f"{name} cannot be read: {error_text(error)}") from error
         self._returned_position = batch.position if batch else position
         return batch
 

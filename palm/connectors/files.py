@@ -9,10 +9,10 @@ from typing import Any, ClassVar, Mapping, Sequence
 
 from palm.connectors.file_sink import FileSink
 from palm.connectors.file_source import FileSource
-from palm.connectors.locations import Location, absolute_url, without_secrets
+from palm.connectors.locations import Location, absolute_url, error_text, without_secrets
 from palm.connectors.read_options import Format, ReadOptions
-from palm.errors import BadRequest
-from palm.named_jobs.connector import Batch, Connector, JobContext, Output, Sink
+from palm.errors import BadRequest, ConnectorError
+from palm.named_jobs.connector import Batch, FileConnector, JobContext, Output, Sink
 from palm.named_jobs.job_types import JobTypes
 from palm.payloads.column_types import Field
 
@@ -141,7 +141,7 @@ class Files(Connector):
                 raise BadRequest(
                     f"{self} does not name output files: use 'out.jsonl' or 'out/{{id}}.jsonl', without chunk="
                 )
-            self._sink = FileSink(Location(self._url, self._storage_options, is_output=True), self._options, job)
+            self._sink = FileSink(self._locate(is_output=True), self._options, job)
             self.linger_s = self._sink.linger_s
 
     def close(self) -> None:
@@ -153,10 +153,23 @@ class Files(Connector):
     def read(self, position: Any) -> Batch | None:
         """Internal: return the next batch of records after `position`, or None after the last file."""
         if self._source is None:
-            location = Location(self._url, self._storage_options)
-            self._source = FileSource(location, self._options, self._types, cache(self._hinted_fields))
+            location = self._locate(is_output=False)
             self._check_sinks(location)
+            self._source = FileSource(location, self._options, self._types, cache(self._hinted_fields))
         return self._source.read(position)
+
+    @property
+    def last_file(self) -> str:
+        """Internal: the name of the source's last file, or "" until the files have been listed."""
+        return self._source.last_file if self._source else ""
+
+    def _locate(self, *, is_output: bool) -> Location:
+        try:
+            return Location(self._url, self._storage_options, is_output=is_output)
+        except BadRequest:
+            raise
+        except Exception as error:  # every filesystem has its own exceptions
+            raise ConnectorError(f"{without_secrets(self._url)} cannot be opened: {error_text(error)}") from error
 
     def _check_sinks(self, location: Location) -> None:
         for sink in self._sinks:

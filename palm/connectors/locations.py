@@ -1,4 +1,8 @@
-"""Finds, opens and atomically writes files on any filesystem that fsspec supports. It does not parse their contents."""
+"""Finds, opens and atomically writes files on any filesystem that fsspec supports. It does not parse their contents.
+
+fsspec's `exists`, `isdir`, `isfile` and `glob` take any error for a missing file, and its `mv` takes a path for a
+pattern. This module therefore uses `info`, `ls` and `cp_file`, and believes only "not found".
+"""
 
 from __future__ import annotations
 
@@ -9,6 +13,7 @@ import posixpath
 import re
 import uuid
 from contextlib import ExitStack, contextmanager, suppress
+from fnmatch import fnmatchcase
 from typing import Any, BinaryIO, Iterator, Mapping, NamedTuple
 
 from palm.errors import BadRequest
@@ -22,7 +27,11 @@ _BOOKKEEPING = re.compile(
 )
 """Matches the files that Spark, Hadoop and pyarrow write beside their data, and the objects that mark folders in S3."""
 _OBJECT_STORES = {"s3", "gs", "gcs", "abfs"}
+_LITERAL_START = re.compile(r"[^*?[]*")
 _TIME_FIELDS = ("mtime", "LastModified", "updated", "last_modified", "created")
+
+
+Info = Mapping[str, Any]
 
 
 class FileInfo(NamedTuple):
@@ -45,6 +54,15 @@ def absolute_url(path: str) -> str:
 def without_secrets(url: str) -> str:
     """Remove the user, password and query parameters from a URL."""
     return _SECRETS.sub("", url) if "://" in url else url
+
+
+def error_text(error: BaseException) -> str:
+    """Describe an error of a filesystem or a decompressor, without the secrets of its URL."""
+    if isinstance(error, FileNotFoundError) and hasattr(error.__cause__, "status"):
+        error = error.__cause__ or error  # fsspec reports every failed HTTP request as a missing file
+    return without_secrets(
+        str(error) if isinstance(error, BadRequest | OSError) else f"{type(error).__name__}: {error}"
+    )
 
 
 def split_compression(name: str) -> tuple[str, str | None]:
@@ -72,10 +90,12 @@ class Location:
             raise BadRequest(f"{self.url} cannot be opened: {error}") from error
         protocols = [self.fs.protocol] if isinstance(self.fs.protocol, str) else self.fs.protocol
         self._has_buckets = not _OBJECT_STORES.isdisjoint(protocols)
+        if self._has_buckets:  # fsspec shares its instances, and with them listings that never expire
+            self.fs, path = url_to_fs(url, **{**storage_options, "use_listings_cache": False})
         self.is_local = type(self.fs) is LocalFileSystem
         if is_output and self.is_local:
             path = os.path.realpath(path)  # replace a link's target, and not the link
-        if not is_output and not self.is_http and self.fs.isdir(path):
+        if not is_output and not self.is_http and self._is_directory(path):
             path = f"{path.rstrip('/')}/**"
         parts = path.split("/")
         root_length = 0
@@ -86,38 +106,97 @@ class Location:
     def _is_literal(self, parts: list[str], is_output: bool) -> bool:
         if is_output:
             return "{id}" not in parts[-1]
-        return not glob.has_magic(parts[-1]) or bool(self.fs.isdir("/".join(parts)))  # such as "reports [old]"
+        # A directory may have a name such as "reports [old]".
+        return not glob.has_magic(parts[-1]) or not self.is_http and self._is_directory("/".join(parts))
 
-    def matches(self) -> list[FileInfo]:
-        """Return the matching files, sorted by name. As in a shell, wildcards do not match hidden files."""
+    def matches(self, pattern: str = "") -> list[FileInfo]:
+        """Return the files that match `self.pattern` or another, by name. Wildcards do not match hidden files."""
+        from fsspec.utils import glob_translate
+
+        pattern = pattern or self.pattern
+        is_glob, wants_hidden = glob.has_magic(pattern), "/." in f"/{pattern}"
+        info = None if is_glob and self.is_http else self._info(self.root + pattern + self._query)
+        if info and info["type"] == "file":
+            return [_file_info(pattern, info)]
+        is_match = re.compile(glob_translate(pattern)).match
+        files = {}
+        for name, info in self._walk("", pattern.split("/"), wants_hidden) if is_glob else ():
+            if is_match(name) and not _is_skipped(name, wants_hidden):
+                if info.get("islink"):
+                    info = self._info(os.path.realpath(self.root + name)) or info
+                if info["type"] == "file":
+                    files[name] = _file_info(name, info)
+        return sorted(files.values())
+
+    def _walk(self, directory: str, segments: list[str], wants_hidden: bool) -> Iterator[tuple[str, Info]]:
+        """Yield the entries that may match the rest of the pattern. `directory` is empty or ends with a slash."""
+        prefix = _LITERAL_START.findall(segments[0])[0]
+        if is_flat := self._has_buckets and bool(prefix or segments[0] == "**"):
+            # One listing covers all levels, and asks only for the keys that can match.
+            infos = self.fs.find(self.root + directory, detail=True, **({"prefix": prefix} if prefix else {})).values()
+        else:
+            infos = self._list(self.root + directory)
+        entries = [(info["name"].removeprefix(self.root), info) for info in infos]
+        folders = {name.rstrip("/") for name, info in entries if info["type"] == "directory"}
+        parents = {name[: slash.start()] for name, _ in entries for slash in re.finditer("/", name)}
+        for name, info in entries:
+            if info.get("size") or name not in folders and name not in parents:  # an empty object may mark a folder
+                yield name, info
+        for folder in () if is_flat else sorted(folders):
+            parent, _, child = folder.rpartition("/")
+            rest = segments if segments[0] == "**" else segments[1:]
+            is_child = child and parent == directory.rstrip("/")
+            if rest and is_child and fnmatchcase(child, segments[0]) and not _is_skipped(folder, wants_hidden):
+                yield from self._walk(f"{folder}/", rest, wants_hidden)
+
+    def _list(self, path: str) -> list[Info]:
+        """Return the entries of a directory. A missing directory has none."""
         self.fs.invalidate_cache()
-        path = self.root + self.pattern + self._query
-        if self.fs.isfile(path):
-            return [_file_info(self.pattern, self.fs.info(path))]
-        matched = self.fs.glob(glob.escape(self.root) + self.pattern, detail=True)
-        wants_hidden = "/." in f"/{self.pattern}"
-        files = []
-        for path, info in matched.items():
-            name = path.removeprefix(self.root)
-            if info.get("islink") and self.fs.isfile(path):
-                info = self.fs.info(os.path.realpath(path))
-            is_hidden = not wants_hidden and "/." in f"/{name}" or _BOOKKEEPING.search(name)
-            if info["type"] == "file" and not is_hidden and not (self._has_buckets and self._is_folder_marker(info)):
-                files.append(_file_info(name, info))
-        return sorted(files)
+        try:
+            return [info for info in self.fs.ls(path, detail=True) if info["name"].rstrip("/") != path.rstrip("/")]
+        except (FileNotFoundError, NotADirectoryError):
+            return []
 
-    def _is_folder_marker(self, info: Mapping[str, Any]) -> bool:
-        return not info.get("size") and (str(info.get("Key")).endswith("/") or bool(self.fs.isdir(info["name"])))
+    def _info(self, path: str) -> Info | None:
+        """Return the details of a file or directory, or None if it does not exist."""
+        self.fs.invalidate_cache()
+        try:
+            return dict(self.fs.info(path))
+        except (FileNotFoundError, NotADirectoryError) as error:
+            cause = error.__cause__
+            if self.is_http and cause and getattr(cause, "status", None) not in (404, 410):
+                raise cause from None
+            return None
+        except PermissionError:
+            if not self._has_buckets:
+                raise
+        # S3 denies access to a missing key unless the credentials may list the whole bucket.
+        if self._list(path):
+            return {"type": "directory"}
+        return next((info for info in self._list(posixpath.dirname(path)) if info["name"] == path), None)
+
+    def _is_directory(self, path: str) -> bool:
+        info = self._info(path)
+        is_marker = self._has_buckets and info is not None and not info.get("size")
+        return info is not None and (info["type"] == "directory" or is_marker and bool(self._list(path)))
+
+    def exists(self, name: str) -> bool:
+        return self._info(self.root + name) is not None
 
     def check_bucket(self) -> None:
-        """Raise BadRequest if the path is in a bucket that does not exist. fsspec would create the bucket."""
-        if self._has_buckets and not self.fs.exists(bucket := self.root.partition("/")[0]):
-            raise BadRequest(f"{self.url} cannot be written, because the bucket {bucket!r} does not exist")
+        """Raise BadRequest if the path is in a bucket that does not exist."""
+        bucket = self.root.partition("/")[0]
+        try:
+            with suppress(PermissionError):  # credentials for one prefix may not ask about the bucket
+                if self._has_buckets:
+                    self.fs.info(bucket)
+        except FileNotFoundError:
+            raise BadRequest(f"{self.url} cannot be written, because the bucket {bucket!r} does not exist") from None
 
     def is_special(self) -> bool:
         """Whether the path is a directory, device or pipe. Such a path must not be replaced with an output file."""
         path = self.root + self.pattern
-        return os.path.exists(path) and not os.path.isfile(path) if self.is_local else bool(self.fs.isdir(path))
+        return os.path.exists(path) and not os.path.isfile(path) if self.is_local else self._is_directory(path)
 
     def inner_name(self, name: str) -> str:
         """Return the name that a file has once it is decompressed, so that its suffix can select the format."""
@@ -164,27 +243,28 @@ class Location:
             raise
 
     def rename(self, old: str, new: str) -> None:
+        from fsspec import AbstractFileSystem
+
         self._make_parent(new)
         if self.is_local:
             with suppress(FileNotFoundError):  # keep the permissions of a file that is replaced
                 os.chmod(self.root + old, os.stat(self.root + new).st_mode & 0o777)
             os.replace(self.root + old, self.root + new)
+        elif self._has_buckets or type(self.fs).mv is AbstractFileSystem.mv:
+            self.fs.cp_file(self.root + old, self.root + new)
+            self.fs.rm_file(self.root + old)
         else:
             self.fs.mv(self.root + old, self.root + new)
         self._sync(posixpath.dirname(new))
 
     def names_in(self, directory: str) -> list[str]:
-        self.fs.invalidate_cache()
-        try:
-            return sorted(posixpath.basename(path) for path in self.fs.ls(self.root + directory, detail=False))
-        except FileNotFoundError:
-            return []
+        return sorted(posixpath.basename(info["name"]) for info in self._list(self.root + directory))
 
     def remove_directory(self, directory: str) -> None:
         with suppress(FileNotFoundError):
             for name in self.names_in(directory):
                 self.fs.rm_file(f"{self.root}{directory}/{name}")
-            if self.fs.isdir(self.root + directory):  # an object store has no empty directories
+            if not self._has_buckets and self.exists(directory):  # an object store has no empty directories
                 self.fs.rmdir(self.root + directory)
 
     def _open(self, name: str, mode: str) -> Any:
@@ -195,7 +275,7 @@ class Location:
         return open(self.root + name, mode) if self.is_local else self.fs.open(self.root + name + self._query, mode)
 
     def _make_parent(self, name: str) -> None:
-        if not self._has_buckets and not self.fs.isdir(parent := posixpath.dirname(self.root + name)):
+        if not self._has_buckets and not self._is_directory(parent := posixpath.dirname(self.root + name)):
             self.fs.makedirs(parent, exist_ok=True)
 
     def _sync(self, name: str) -> None:
@@ -207,7 +287,11 @@ class Location:
                 os.close(descriptor)
 
 
-def _file_info(name: str, info: Mapping[str, Any]) -> FileInfo:
+def _is_skipped(name: str, wants_hidden: bool) -> bool:
+    return not wants_hidden and "/." in f"/{name}" or _BOOKKEEPING.search(name) is not None
+
+
+def _file_info(name: str, info: Info) -> FileInfo:
     times = [info.get(field) for field in _TIME_FIELDS]
     seconds = [value.timestamp() if value and hasattr(value, "timestamp") else value for value in times]
     return FileInfo(
