@@ -12,7 +12,7 @@ import msgspec
 from palm.connectors import kafka_source
 from palm.connectors.kafka_sink import RECORD_PREFIX, KafkaSink, OutgoingRecord
 from palm.connectors.kafka_source import KafkaSource
-from palm.connectors.kafka_topic import Topic, library, log
+from palm.connectors.kafka_topic import OFFSET_RESET, Topic, library, log, normalized_config
 from palm.core.route import RouteText
 from palm.errors import BadRequest, ConnectorError
 from palm.named_jobs.connector import Batch, Connector, JobContext, Output
@@ -46,7 +46,8 @@ class Kafka(Connector):
     starts at the oldest record. The offsets of finished records are also committed to a Kafka consumer group, so that
     tools that monitor consumer lag work.
 
-    As a sink, it writes each result at least once, with a stable id in the header `palm-id`.
+    As a sink, it writes each result at least once, with a stable id in the header `palm-id`. The last record of a
+    key is its last result in source order: if an earlier result arrives later, the newest is written again after it.
 
     Args:
         servers: The bootstrap servers, such as `"kafka-1:9092,kafka-2:9092"`.
@@ -78,7 +79,7 @@ class Kafka(Connector):
         if partition is not None and not (isinstance(partition, int) and partition >= 0):
             raise BadRequest(f"partition is {partition!r}: use a number, starting at 0")
         library()
-        self._topic = Topic(servers, topic, partition, dict(config or {}))
+        self._topic = Topic(servers, topic, partition, normalized_config(config or {}))
         self._follow = follow
         self._key = key
         self._tombstones = tombstones
@@ -149,8 +150,8 @@ class Kafka(Connector):
 
         def run(number: int) -> Any:
             config = {"group.id": f"palm-{name}", **self._topic.user_config}
-            if config.get("auto.offset.reset") == "latest" and not (is_first_run and number in numbers):
-                del config["auto.offset.reset"]  # all records of an added partition are new
+            if config.get(OFFSET_RESET) == "latest" and not (is_first_run and number in numbers):
+                del config[OFFSET_RESET]  # all records of an added partition are new
             source = copy.copy(self)
             source._topic, source._stopping = replace(self._topic, partition=number, user_config=config), stopping
             return client.run(f"{name}-{number}", source, route, into=list(map(copy.copy, sinks)))
@@ -193,7 +194,7 @@ class Kafka(Connector):
         self._job_name = job.name
         if job.is_sink:
             with self._topic.translating_errors():
-                self._sink = KafkaSink(self._topic, self._key)
+                self._sink = KafkaSink(self._topic, self._key, job)
 
     def close(self) -> None:
         """Internal: close the Kafka consumer and release the producer."""

@@ -8,8 +8,10 @@ from typing import Any
 import msgspec
 
 from palm.connectors.kafka_topic import Topic, library, log
+from palm.connectors.row_order import RowOrder
 from palm.errors import ResultRejected
-from palm.named_jobs.connector import Output
+from palm.named_jobs.connector import JobContext, Output
+from palm.named_jobs.records import id_prefix, load_identified_results
 from palm.named_jobs.row_values import as_text, decode_result
 from palm.payloads.declared import StringForm
 
@@ -38,7 +40,8 @@ class OutgoingRecord(msgspec.Struct, array_like=True):
 class KafkaSink:
     """The implementation of `Kafka` as a sink."""
 
-    def __init__(self, topic: Topic, key_field: str | None) -> None:
+    def __init__(self, topic: Topic, key_field: str | None, job: JobContext) -> None:
+        self._job = job
         self._topic = topic
         self._key_field = key_field
         admin = topic.admin()
@@ -61,21 +64,58 @@ class KafkaSink:
                 )
         errors: list[Any] = []
 
-        def on_delivery(id: str, error: Any, _: Any) -> None:
-            if error is None:
-                self._written.add(id)
-            else:
+        def on_delivery(id: str | None, error: Any, _: Any) -> None:
+            if error is not None:
                 errors.append(error)
+            elif id is not None:
+                self._written.add(id)
 
-        for id, record in records.items():
+        order = RowOrder(self._job, f"{self._topic.name}/{self._topic.partition}/{self._key_field}")
+        ids, repeats = self._arrange(order, records, output)
+        for id in ids:
             if id not in self._written:
-                self._produce(record, partial(on_delivery, id))
+                self._produce(records[id], partial(on_delivery, id))
+        for record in repeats:
+            self._produce(record, partial(on_delivery, None))
         self._producer.flush()  # ends after `message.timeout.ms` at the latest
         for error in errors:
             if error.code() in (error.MSG_SIZE_TOO_LARGE, error.INVALID_RECORD, error.INVALID_TIMESTAMP):
                 raise ResultRejected(f"the topic {self._topic.name!r} rejected the result: {error.str()}")
             raise library().KafkaException(error)
         self._written -= records.keys()
+        order.save(None)  # if the process dies first, the job repeats this output before it writes another
+
+    def _arrange(
+        self, order: RowOrder, records: dict[str, OutgoingRecord], output: Output
+    ) -> tuple[list[str], list[OutgoingRecord]]:
+        """Return the ids of the records in source order, and the newer records to write again after them."""
+        is_keyed = {id: record.key not in (None, id.encode()) for id, record in records.items()}
+        if not (output.sequences and any(is_keyed.values())):
+            return list(records), []
+        keyed = [(id, sequence) for id, sequence in zip(output.ids, output.sequences, strict=True) if is_keyed[id]]
+        rows = [{"key": records[id].key, "id": id} for id, _ in keyed]
+        arranged = order.arrange(None, rows, [sequence for _, sequence in keyed], ["key"])
+        newer = {row["key"]: later.get("id") for row, later in arranged}
+        stored = self._load_results({sequence for sequence in newer.values() if sequence is not None})
+        repeats, superseded = [], set()
+        for key, sequence in newer.items():
+            if sequence is None:
+                continue
+            results = [self._record_of(id, payload, output.form) for id, payload in stored.get(sequence, ())]
+            if same_key := [record for record in results if record.key == key]:
+                repeats.append(same_key[-1])
+            else:
+                log.warning("a result for the key %r is not written: it is older than a result beyond keep=", key)
+                superseded.add(key)
+        ids = [row["id"] for row, _ in arranged if row["key"] not in superseded]
+        return [id for id in records if not is_keyed[id]] + ids, repeats
+
+    def _load_results(self, sequences: set[int]) -> dict[int, list[tuple[str, bytes]]]:
+        if not sequences:
+            return {}
+        job = self._job
+        with job.journal.transaction(read_only=True) as tx:
+            return load_identified_results(tx, job.id, id_prefix(job.name, job.token), sequences)
 
     def _fetch_limit_bytes(self, admin: Any) -> int:
         resource = library().admin.ConfigResource("topic", self._topic.name)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from typing import Any, Iterator, Mapping
 
-from palm.connectors.kafka_topic import Topic, library, log
+from palm.connectors.kafka_topic import OFFSET_RESET, Topic, library, log
 from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import RecordBatch
 from palm.named_jobs.unreadable import Unreadable
@@ -24,10 +24,10 @@ class KafkaSource:
 
     def __init__(self, topic: Topic, group: str, *, follow: bool, tombstones: bool) -> None:
         settings = {"group.id": group, "fetch.wait.max.ms": 100, **topic.config}
-        self._starts_at_end = settings.get("auto.offset.reset") == "latest"
+        self._starts_at_end = settings.get(OFFSET_RESET) == "latest"
         # By default, librdkafka would silently skip records that retention has deleted.
-        skips_deleted = settings.get("auto.offset.reset") == "earliest"
-        settings |= {"auto.offset.reset": "earliest" if skips_deleted else "error", "enable.auto.commit": False}
+        skips_deleted = settings.get(OFFSET_RESET) == "earliest"
+        settings |= {OFFSET_RESET: "earliest" if skips_deleted else "error", "enable.auto.commit": False}
         self._consumer = library().Consumer(settings | {"enable.partition.eof": True})
         self._admin = topic.admin()
         self._topic = topic
@@ -123,6 +123,8 @@ class KafkaSource:
     def _on_error(self, message: Any) -> None:
         error, number = message.error(), message.partition()
         if error.code() == error._PARTITION_EOF:
+            # Transaction markers and aborted records have offsets, but are never delivered.
+            self._offsets[str(number)] = max(self._offsets[str(number)], message.offset())
             self._ends[number] = message.offset()
         elif error.code() == error._AUTO_OFFSET_RESET:
             known_id = self._topic_id

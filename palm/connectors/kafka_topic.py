@@ -12,6 +12,12 @@ from palm.errors import BadRequest, ConnectorError
 REQUEST_TIMEOUT_MS = 15_000
 """The default for `socket.timeout.ms`, which also limits how long a job waits for the brokers when it starts."""
 
+OFFSET_RESET = "auto.offset.reset"
+_OFFSET_RESETS = {
+    "smallest": "earliest", "earliest": "earliest", "beginning": "earliest", "largest": "latest", "latest": "latest",
+    "end": "latest", "error": "error",
+}  # fmt: skip
+
 log = logging.getLogger("palm.kafka")
 
 
@@ -21,6 +27,20 @@ def library() -> Any:
     except ImportError as error:
         raise BadRequest(f"Kafka needs confluent-kafka: pip install confluent-kafka ({error})") from error
     return confluent_kafka
+
+
+def normalized_config(config: Mapping[str, Any]) -> dict[str, Any]:
+    """Return librdkafka settings with one spelling for `auto.offset.reset`, which PALM applies itself.
+
+    Raises BadRequest if librdkafka would not accept its value.
+    """
+    settings = {**config.get("default.topic.config", {}), **config}
+    settings.pop("default.topic.config", None)
+    if (reset := settings.pop(OFFSET_RESET, settings.pop(f"topic.{OFFSET_RESET}", None))) is None:
+        return settings
+    if (name := str(reset).strip().lower()) not in _OFFSET_RESETS:
+        raise BadRequest(f"{OFFSET_RESET} is {reset!r}: use one of {', '.join(_OFFSET_RESETS)}")
+    return settings | {OFFSET_RESET: _OFFSET_RESETS[name]}
 
 
 @dataclass(frozen=True)
@@ -35,11 +55,12 @@ class Topic:
     @property
     def config(self) -> dict[str, Any]:
         defaults = {"socket.timeout.ms": REQUEST_TIMEOUT_MS, "enable.metrics.push": False, "logger": log}
-        return {"bootstrap.servers": self.servers, **defaults, **self.user_config}
+        # Otherwise a request for a mistyped topic's partitions would create the topic.
+        return {"bootstrap.servers": self.servers, **defaults, **self.user_config, "allow.auto.create.topics": False}
 
     @property
     def producer_config(self) -> dict[str, Any]:
-        return {name: value for name, value in self.config.items() if name not in ("group.id", "auto.offset.reset")}
+        return {name: value for name, value in self.config.items() if name not in ("group.id", OFFSET_RESET)}
 
     @property
     def timeout_s(self) -> float:

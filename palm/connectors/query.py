@@ -24,6 +24,15 @@ PAGE_BYTES = 4 << 20
 _COUNT = re.compile(r"[\d?(]|FIRST$|NEXT$")
 """Matches the token after LIMIT, OFFSET or FETCH, unless that word is the name of a column."""
 
+_OUTPUT_SETTINGS = {
+    "extra_float_digits": "3",
+    "DateStyle": "ISO",
+    "IntervalStyle": "postgres",
+    "bytea_output": "hex",
+    "TimeZone": "UTC",
+}
+"""The settings under which PostgreSQL writes values as text, exactly and in the forms that PALM reads."""
+
 
 class Query(Connector):
     """The rows of a SELECT statement on SQLite or PostgreSQL, as the source of a named job.
@@ -129,6 +138,15 @@ class Query(Connector):
         return self._key or list(self._columns)[:1]
 
     @property
+    def _qualified_key(self) -> list[str]:
+        return [f"palm_row.{quoted(name)}" for name in self._key_columns]
+
+    @property
+    def _key_values(self) -> str:
+        """The key as a select list. PostgreSQL returns it as text, because Python cannot hold every value."""
+        return ", ".join(name if self._is_sqlite else f"{name}::text" for name in self._qualified_key)
+
+    @property
     def _rows(self) -> str:
         return f"({self._statement}) palm_row"
 
@@ -165,13 +183,14 @@ class Query(Connector):
 
     def _check_key(self, tx: Transaction) -> None:
         """Raise BadRequest if the key has duplicates or NULLs, because paging by that key would skip rows."""
-        key = list(map(quoted, self._key_columns))
+        key = self._qualified_key
         violation = " OR ".join(["count(*) > 1", *(f"{name} IS NULL" for name in key)])
-        sql = f"SELECT {', '.join(key)} FROM {self._rows} GROUP BY {', '.join(key)} HAVING {violation} LIMIT 1"
+        sql = f"SELECT {self._key_values} FROM {self._rows} GROUP BY {', '.join(key)} HAVING {violation} LIMIT 1"
         for values in tx.execute(sql, self._parameters):
-            problem = "a row has NULL in it" if None in values else f"several rows have {', '.join(map(repr, values))}"
+            names = ", ".join(map(quoted, self._key_columns))
+            problem = "a row has NULL in it" if None in values else f"several rows have {', '.join(map(str, values))}"
             raise BadRequest(
-                f"the key of a query must be unique and not NULL, but for the key {', '.join(key)}, {problem}: "
+                f"the key of a query must be unique and not NULL, but for the key {names}, {problem}: "
                 "choose other columns with the key= argument"
             )
 
@@ -179,8 +198,8 @@ class Query(Connector):
         """Raise BadRequest if the query may select other rows for each page. Returns True if it avoids that by being
         read as one page.
         """
-        key = ", ".join(map(quoted, self._key_columns))
-        sql = f"SELECT {key} FROM {self._rows} ORDER BY {key} LIMIT {MAX_PAGE_ROWS + 1}"
+        key = ", ".join(self._qualified_key)
+        sql = f"SELECT {self._key_values} FROM {self._rows} ORDER BY {key} LIMIT {MAX_PAGE_ROWS + 1}"
         keys, limits = tx.execute(sql, self._parameters), _find_limits(self._statement)
         if repr(keys) != repr(tx.execute(sql, self._parameters)):
             cause = "it returns other keys each time, as with random(): store its result in a table, and read that"
@@ -197,12 +216,19 @@ class Query(Connector):
         return [self._types.encode_row(dict(zip(self._columns, row, strict=True))) for row in rows]
 
     def _page(self, tx: Transaction, position: Any, count: int) -> list[Row]:
-        key = [f"palm_row.{quoted(name)}" for name in self._key_columns]
-        # PostgreSQL converts the rows to JSON and the keys to text itself, so that no value loses precision in Python.
-        columns = "*" if self._is_sqlite else ", ".join(f"{value}::text" for value in ["row_to_json(palm_row.*)", *key])
+        key = ", ".join(self._qualified_key)
         after = [bytes.fromhex(value["hex"]) if isinstance(value, dict) else value for value in position or ()]
-        where = f"WHERE ({', '.join(key)}) > ({', '.join('?' * len(key))})" if after else ""
-        sql = f"SELECT {columns} FROM {self._rows} {where} ORDER BY {', '.join(key)} LIMIT {count}"
+        where = f"WHERE ({key}) > ({', '.join('?' * len(after))})" if after else ""
+        sql = f"SELECT * FROM {self._rows} {where} ORDER BY {key} LIMIT {count}"
+        if not self._is_sqlite:
+            # The user's query runs under the session's settings, on which `current_date` and literals depend. count(*)
+            # completes it before the settings change, for the rest of the transaction, and the rows become JSON.
+            settings = ", ".join(f"set_config('{name}', '{value}', true)" for name, value in _OUTPUT_SETTINGS.items())
+            sql = (
+                f"WITH palm_page AS MATERIALIZED ({sql}), palm_settings AS MATERIALIZED "
+                f"(SELECT count(*), {settings} FROM palm_page) SELECT row_to_json(palm_row.*)::text, "
+                f"{self._key_values} FROM palm_settings, palm_page palm_row ORDER BY {key}"
+            )
         return tx.execute(sql, [*self._parameters, *after])
 
 

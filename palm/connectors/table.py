@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 import zlib
+from contextlib import contextmanager
 from itertools import groupby
-from typing import Any, NamedTuple, Sequence
+from typing import Any, Iterator, NamedTuple, Sequence
 
 from palm.connectors.column_mapping import for_postgres, for_sqlite, postgres_type_for, sqlite_type_for
 from palm.connectors.row_order import RowOrder
@@ -14,17 +15,18 @@ from palm.errors import BadRequest, ConnectorError, JournalError, ResultRejected
 from palm.named_jobs.connector import Connector, JobContext, Output
 from palm.named_jobs.row_values import as_text, decode_result, fits_float, typed_value
 from palm.payloads.column_types import ColumnType
-from palm.ports.journal import Dialect, Journal, Transaction
+from palm.ports.journal import Dialect, Journal, Row, Transaction
 
 ID_COLUMN = "palm_id"
 INFERRED = "PALM inferred this type from the first results, and may widen it"
 """The comment on the PostgreSQL columns whose type PALM may change."""
 
+_MAX_POSTGRES_NAME_BYTES = 63
 _WIDENINGS = ("bigint", "double precision", "numeric")
 _COLUMNS = {
-    "sqlite": "SELECT name, upper(type), pk > 0, NULL FROM pragma_table_info(?)",
+    "sqlite": "SELECT name, upper(type), pk > 0, NULL, false FROM pragma_table_info(?)",
     "postgresql": """SELECT attname::text, format_type(atttypid, atttypmod), coalesce(attnum = ANY (indkey), false),
-        col_description(attrelid, attnum)
+        col_description(attrelid, attnum), attidentity = 'a'
         FROM pg_attribute LEFT JOIN pg_index ON indrelid = attrelid AND indisprimary
         WHERE attrelid = to_regclass(?) AND attnum > 0 AND NOT attisdropped ORDER BY attnum""",
 }
@@ -35,6 +37,32 @@ class _Column(NamedTuple):
     type: str
     is_primary_key: bool
     comment: str | None
+    is_identity: bool
+    """Whether the column is GENERATED ALWAYS AS IDENTITY, so that it cannot be written."""
+
+
+class _Statement(NamedTuple):
+    """An SQL statement, and the column of each of its parameters."""
+
+    sql: str
+    columns: Sequence[str]
+
+    def run(self, tx: Transaction, row: dict[str, Any]) -> list[Row]:
+        with self._naming_columns():
+            return tx.execute(self.sql, [row[name] for name in self.columns])
+
+    def run_for_all(self, tx: Transaction, rows: list[dict[str, Any]]) -> None:
+        with self._naming_columns():
+            tx.executemany(self.sql, [[row[name] for name in self.columns] for row in rows])
+
+    @contextmanager
+    def _naming_columns(self) -> Iterator[None]:
+        try:
+            yield
+        except JournalError as error:
+            if number := re.search(r"portal parameter \$(\d+)", str(error)):
+                error.args = (f"{error}, which is column {self.columns[int(number[1]) - 1]!r}",)
+            raise
 
 
 class Table(Connector):
@@ -53,8 +81,8 @@ class Table(Connector):
         name: The table's name, exactly as the database stores it. For PostgreSQL, it may be `"schema.table"`.
         url: The database, such as `"postgresql://host/shop"` or `"sqlite:///shop.db"`. Defaults to the journal's
             database.
-        key: A column or columns with a unique constraint. A result replaces the row that has the same key, unless
-            that row came from a later message of the job.
+        key: A column or columns with a unique constraint. A result updates the row that has the same key, except for
+            the columns that it lacks or that a later message of the job has set.
 
     Raises:
         BadRequest: An argument is invalid.
@@ -133,15 +161,59 @@ class Table(Connector):
         if key and key != [ID_COLUMN] and output.sequences:
             updates = order.arrange(journal_tx, cells, output.sequences, key)
         else:
-            updates = [(row, ()) for row in cells]
-        for (names, kept), group in groupby(updates, key=lambda update: (tuple(update[0]), update[1])):
-            try:
-                tx.executemany(self._statement(names, kept, key, columns), [list(row.values()) for row, _ in group])
-            except JournalError as error:
-                if number := re.search(r"portal parameter \$(\d+)", str(error)):
-                    error.args = (f"{error}, which is column {names[int(number[1]) - 1]!r}",)
-                raise
+            updates = [(row, {}) for row in cells]
+        for (names, kept), group in groupby(updates, key=lambda update: (tuple(update[0]), tuple(update[1]))):
+            self._write_rows(tx, [row for row, _ in group], names, kept, key, columns)
         return order
+
+    def _write_rows(
+        self,
+        tx: Transaction,
+        rows: list[dict[str, Any]],
+        names: Sequence[str],
+        kept: Sequence[str],
+        key: list[str],
+        columns: dict[str, _Column],
+    ) -> None:
+        """Write rows that have the columns `names`. An update leaves the columns `kept` unchanged.
+
+        An upsert checks the constraints of the row that it would insert, even if it then updates. A row that lacks
+        columns, or has an identity, therefore tries an UPDATE first.
+        """
+        # PostgreSQL fixes the parameter types of a prepared statement, so other column types need another text.
+        table = f"/* {zlib.crc32(repr(columns).encode())} */ {self._sql_name}"
+        identities = [name for name in names if columns[name].is_identity]
+        changed = [name for name in names if name not in (*key, *kept, *identities)] if key != [ID_COLUMN] else []
+        insert, marks = f"INSERT INTO {table} ({', '.join(map(quoted, names))})", ", ".join("?" * len(names))
+        upsert_action = ", ".join(f"{quoted(name)} = excluded.{quoted(name)}" for name in changed)
+        on_conflict = (
+            f"ON CONFLICT ({', '.join(map(quoted, key))}) DO {f'UPDATE SET {upsert_action}' if changed else 'NOTHING'}"
+        )
+        upsert = _Statement(f"{insert} VALUES ({marks}) {on_conflict if key else ''}", names)
+        if key in ([], [ID_COLUMN]) or len(names) == len(columns) and not identities:
+            upsert.run_for_all(tx, rows)
+            return
+        where = " AND ".join(f"{quoted(name)} = ?" for name in (*key, *identities))
+        assignments = ", ".join(f"{quoted(name)} = ?" for name in changed)
+        sql = (
+            f"UPDATE {table} SET {assignments} WHERE {where} RETURNING 1"
+            if changed
+            else f"SELECT 1 FROM {table} WHERE {where}"
+        )
+        update = _Statement(sql, [*changed, *key, *identities])
+        if self._dialect == "postgresql" and not identities:  # one statement, so that the rows share a round trip
+            sql = f"WITH palm_old AS ({sql}) {insert} SELECT {marks} WHERE NOT EXISTS (TABLE palm_old) {on_conflict}"
+            _Statement(sql, [*update.columns, *names]).run_for_all(tx, rows)
+            return
+        for row in rows:
+            if update.run(tx, row):
+                continue
+            if identities:
+                raise ResultRejected(
+                    f"the table {self._name!r} has no row with this key and {identities[0]!r} = {row[identities[0]]}, "
+                    "and a new row cannot set that column, which is GENERATED ALWAYS AS IDENTITY"
+                )
+            upsert.run(tx, row)
 
     def _cells(
         self, raw_rows: list[dict[str, Any]], rows: list[dict[str, Any]], columns: dict[str, _Column], key: list[str]
@@ -184,6 +256,7 @@ class Table(Connector):
                 if field == ID_COLUMN:  # a row from another job's table
                     with_id = True
                 elif field and "\0" not in field:
+                    self._check_length(field)
                     cells.setdefault(spellings.setdefault(field.lower(), field), []).append(cell)
         if not cells or not {name.lower() for name in self._key} <= set(spellings):
             raise ResultRejected(
@@ -222,6 +295,7 @@ class Table(Connector):
                 continue
             if is_number and needed != "numeric" and tx.execute(f"{any_row} abs({target} / 2) > 2 ^ 52 LIMIT 1"):
                 needed = "numeric"
+            tx.execute("SET LOCAL extra_float_digits = 3")  # or the text of a float may be rounded
             tx.execute(f"ALTER TABLE {self._sql_name} ALTER {target} TYPE {needed} USING {target}::text::{needed}")
             columns = columns | {name: column._replace(type=needed)}
         return columns
@@ -243,8 +317,17 @@ class Table(Connector):
         similar = (columns[name] for name in columns if name.lower() == field.strip().lower())
         column = columns.get(field) or next(similar, None)
         if column is None:
+            self._check_length(field)
             raise ResultRejected(f"the table {self._name!r} has no column {field!r:.80}{did_you_mean(field, columns)}")
         return column
+
+    def _check_length(self, field: str) -> None:
+        """Refuse a name that PostgreSQL would shorten, because it could then be taken for another."""
+        if self._dialect == "postgresql" and len(field.encode()) > _MAX_POSTGRES_NAME_BYTES:
+            raise ResultRejected(
+                f"the field {field!r:.100} cannot be a column, because PostgreSQL limits names to "
+                f"{_MAX_POSTGRES_NAME_BYTES} bytes: rename it"
+            )
 
     def _upsert_key(self, columns: dict[str, _Column], rows: list[dict[str, Any]]) -> list[str]:
         if self._key:
@@ -263,15 +346,3 @@ class Table(Connector):
                 f"rows: pass key=, return the primary key in each result, or add a unique text column {ID_COLUMN}"
             )
         return key
-
-    def _statement(self, names: Sequence[str], kept: Sequence[str], key: list[str], columns: dict[str, _Column]) -> str:
-        """Return the statement that inserts the columns `names`. An update leaves the columns `kept` unchanged."""
-        # PostgreSQL fixes the parameter types of a prepared statement, so other column types need another text.
-        version = zlib.crc32(repr(columns).encode())
-        sql = f"INSERT /* {version} */ INTO {self._sql_name} ({', '.join(map(quoted, names))})"
-        sql += f" VALUES ({', '.join('?' * len(names))})"
-        if not key:
-            return sql
-        updates = [f"{quoted(name)} = excluded.{quoted(name)}" for name in names if name not in (*key, *kept)]
-        action = f"UPDATE SET {', '.join(updates)}" if updates and key != [ID_COLUMN] else "NOTHING"
-        return f"{sql} ON CONFLICT ({', '.join(map(quoted, key))}) DO {action}"

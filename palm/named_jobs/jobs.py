@@ -16,7 +16,7 @@ from palm.client_core.jobs.message_outcomes import Outcome, decode_outcome
 from palm.client_core.payloads import ResultDecoder
 from palm.core.route import RouteText, parse_route
 from palm.errors import NoSuchJob, did_you_mean
-from palm.named_jobs.records import Chunk, load_chunk, load_results, results_of, unpack, unpack_error
+from palm.named_jobs.records import Chunk, id_prefix, load_chunk, load_results, results_of, unpack, unpack_error
 from palm.named_jobs.rejections import load_rejected_results, queue_rejected_results
 from palm.named_jobs.streams.reading import StreamState
 from palm.observe.ledger import Ledger
@@ -70,7 +70,7 @@ class JobInfo:
     @property
     def prefix(self) -> str:
         """The prefix of generated message ids. The job generates ids if its source does not supply them."""
-        return f"{self.name}:{self.token}:"
+        return id_prefix(self.name, self.token)
 
 
 class NamedJobs:

@@ -12,7 +12,7 @@ from palm.named_jobs.connector import Connector, JobContext, Output, Sink
 from palm.named_jobs.iterable_sources import description_of
 from palm.named_jobs.jobs import JobInfo
 from palm.named_jobs.progress import Progress
-from palm.named_jobs.records import pack_error
+from palm.named_jobs.records import pack_error, result_ids
 from palm.named_jobs.rejections import MessageResults, Rejection, save_rejections
 from palm.named_jobs.shared_state import SharedState
 from palm.payloads.declared import StringForm
@@ -42,6 +42,8 @@ def write_isolating_rejections(
             if error.sequence is None:  # no ledger counts such a result
                 shared.warn(f"{error}; to write {messages[0].id} later, use `palm jobs retry`")
             return [(messages[0], error)]
+    if not shared.is_stateful:  # an update must not be tried before the insert of its row
+        messages = sorted(messages, key=lambda message: message.sequence or 0)
     half = len(messages) // 2
     first = write_isolating_rejections(write, f"{id}a", messages[:half], form, shared)
     return first + write_isolating_rejections(write, f"{id}b", messages[half:], form, shared)
@@ -57,7 +59,7 @@ def _output_of(id: str, messages: Sequence[MessageResults], form: StringForm, sh
             payloads.append(results)
             sequences.append(message.sequence)
         else:
-            ids += [message.id] if len(results) == 1 else [f"{message.id}/{i}" for i in range(len(results))]
+            ids += result_ids(message.id, len(results))
             payloads += results
             sequences += [message.sequence] * len(results)
     is_ordered = shared.is_stateful or None in sequences

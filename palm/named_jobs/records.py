@@ -134,6 +134,33 @@ def load_results(tx: Transaction, job: int, start: int) -> dict[int, bytes | lis
     return results
 
 
+def load_identified_results(
+    tx: Transaction, job: int, prefix: str, sequences: set[int]
+) -> dict[int, list[tuple[str, bytes]]]:
+    """Read the results of some messages with their ids, as a sink gets them. Pruned messages are left out."""
+    found: dict[int, list[tuple[str, bytes]]] = {}
+    for sequence in sorted(sequences):
+        is_stored = "SELECT 1 FROM palm_inputs WHERE job = ? AND start <= ? AND stop > ?"
+        if sequence not in found and tx.execute(is_stored, [job, sequence, sequence]):
+            chunk = load_chunk(tx, job, prefix, sequence)
+            for number, ending in load_results(tx, job, chunk.start).items():
+                if number in sequences:
+                    results = results_of(ending)
+                    found[number] = list(
+                        zip(result_ids(chunk.ids[number - chunk.start], len(results)), results, strict=True)
+                    )
+    return found
+
+
+def id_prefix(name: str, token: str) -> str:
+    """Return the text with which the numbered ids of a job start."""
+    return f"{name}:{token}:"
+
+
+def result_ids(message_id: str, count: int) -> list[str]:
+    return [message_id] if count == 1 else [f"{message_id}/{index}" for index in range(count)]
+
+
 def encode_payloads(values: Sequence[Any], limit_bytes: int) -> tuple[list[bytes], str, dict[int, str]]:
     """Encode source records as payloads.
 

@@ -1,11 +1,14 @@
 """The servers of the manual's Kafka examples, taken from its pages, and one for typed rows."""
 
+import os
 import re
+import time
 from dataclasses import dataclass
 from datetime import datetime
 from decimal import Decimal
 from pathlib import Path
 
+import palm
 from palm import Kafka, KeyedServer, Window, WindowedServer  # noqa: F401  # the examples use them
 
 DOCS = Path(__file__).parents[2] / "docs"
@@ -28,3 +31,16 @@ class Payments(KeyedServer):
 
     def copy(self, state: None, payment: Payment) -> tuple[None, Payment]:
         return None, payment
+
+
+class Updates(palm.RegisteredServer):
+    @palm.function(concurrency=8)
+    def row(self, update: dict) -> dict:
+        """Delay the update, or fail until its gate file exists."""
+        assert update["pace"] != "fails" or os.path.exists(update["gate"])
+        time.sleep(0.2 if update["pace"] == "slow" else 0)
+        return update
+
+    @palm.function(concurrency=8)
+    def record(self, update: dict) -> bytes:
+        return palm.Kafka.record(self.row(update), key=update["key"])

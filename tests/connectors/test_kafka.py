@@ -7,6 +7,7 @@ import re
 import time
 import uuid
 from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime
 from decimal import Decimal
 from functools import cache
@@ -17,7 +18,9 @@ import msgspec
 import pyarrow.parquet
 import pytest
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
-from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic
+from confluent_kafka.admin import AdminClient, NewPartitions, NewTopic, OffsetSpec
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from palm import Client, ConnectorError, Files, Kafka
 from palm.cli.main import main
@@ -27,6 +30,7 @@ from palm.journal.urls import open_journal
 from palm.named_jobs.connector import JobContext
 from palm.testing import Simulation
 from tests.connectors import stream_servers
+from tests.connectors.generation import generated
 from tests.support.cluster import Cluster, wait_until
 from tests.support.etcd import free_ports
 from tests.support.letters import Letters
@@ -38,7 +42,7 @@ class Broker:
     def __init__(self, servers: str) -> None:
         self.servers = servers
         self._config = {"bootstrap.servers": servers, "enable.metrics.push": False}
-        self.admin = AdminClient(self._config)
+        self.admin = AdminClient(self._config | {"allow.auto.create.topics": False})
 
     def topic(self, *partitions: list[bytes | None], name: str = "", config: dict[str, str] | None = None) -> str:
         name = name or uuid.uuid4().hex
@@ -99,7 +103,7 @@ def client(letters: Cluster, tmp_path: Path) -> Iterator[Client]:
 
 @pytest.fixture(scope="module")
 def served(letters: Cluster) -> None:
-    for server in ("Users", "Minutes", "Relay", "Payments"):
+    for server in ("Users", "Minutes", "Relay", "Payments", "Updates"):
         letters.serve(script=f"{stream_servers.__file__}:{server}")
 
 
@@ -341,6 +345,70 @@ def test_a_partition_that_is_added_gets_a_job(broker, client, monkeypatch) -> No
     with pytest.raises(InterruptedError):
         Kafka(broker.servers, topic).run_partitions(client, "c", "letters.echo", into=sink)
     assert sink.results == [b"old", b"new"]
+
+
+def test_a_missing_topic_is_not_created(broker, client) -> None:
+    sink, source = Kafka(broker.servers, "mistyped"), Kafka(broker.servers, "mistyped", follow=False)
+    with pytest.raises(ConnectorError, match="Unknown topic"):
+        client.run("job", [b"1"], "letters.echo", into=sink)
+    with pytest.raises(ConnectorError, match="Unknown topic"):
+        source.run_partitions(client, "job", "letters.echo")
+    broker.topic([], name="mistyped")  # fails if the broker has created it
+
+
+@pytest.mark.parametrize(
+    "value", ["smallest", "Beginning", "earliest", "largest", " end", "LATEST", "error", "lastest"]
+)
+def test_the_offset_reset_means_what_it_means_to_librdkafka(broker, value) -> None:
+    topic, config = broker.topic([b"old"]), {"topic.auto.offset.reset": value}
+    settings = {"bootstrap.servers": broker.servers, "group.id": "new", "enable.partition.eof": True}
+    try:
+        consumer = Consumer(settings | config | {"enable.metrics.push": False, "fetch.wait.max.ms": 10})
+    except KafkaException:
+        with pytest.raises(BadRequest, match="auto.offset.reset is 'lastest'"):
+            Kafka(broker.servers, topic, config=config)
+        return
+    consumer.assign([TopicPartition(topic, 0)])
+    start = 0 if value == "error" else consumer.poll(30).offset()
+    consumer.close()
+    with closing(Kafka(broker.servers, topic, config=config)) as source:
+        assert source.read(None).position == {"0": start}
+
+
+def test_transaction_markers_and_aborted_records_are_neither_lag_nor_loss(broker, client) -> None:
+    topic = broker.topic([])
+    producer = Producer({"bootstrap.servers": broker.servers, "transactional.id": topic, "enable.metrics.push": False})
+    producer.init_transactions(60)
+    for value, finish in ((b"kept", producer.commit_transaction), (b"aborted", producer.abort_transaction)):
+        producer.begin_transaction()
+        producer.produce(topic, value)
+        producer.flush(30)
+        finish(30)
+    end = {TopicPartition(topic, 0): OffsetSpec.latest()}
+    wait_until(
+        lambda: [one.result().offset for one in broker.admin.list_offsets(end).values()] == [4], 30, lambda: topic
+    )
+    assert client.run(topic, Kafka(broker.servers, topic, follow=False), "letters.echo").ledger.sent == 1
+    assert broker.committed(f"palm-{topic}", topic) == 4
+
+
+@generated(3)
+@example(updates=[(0, "fails"), (0, "slow"), (0, "quick"), (1, "fails")], builds_records=False)
+@given(
+    updates=st.lists(st.tuples(st.integers(0, 2), st.sampled_from(["quick", "slow", "fails"])), min_size=4, max_size=9),
+    builds_records=st.booleans(),
+)
+def test_a_keyed_topic_ends_on_the_last_update_in_the_source(broker, served, client, tmp_path, updates, builds_records):
+    topic, gate = broker.topic([]), tmp_path / uuid.uuid4().hex
+    rows = [{"key": key, "pace": pace, "n": n, "gate": str(gate)} for n, (key, pace) in enumerate(updates)]
+    route, sink = f"updates.{'record' if builds_records else 'row'}", Kafka(broker.servers, topic, key="key")
+    for _ in range(2):
+        client.run(topic, rows, route, into=sink)
+        gate.touch()
+        client.named_jobs.retry(topic)
+    written = [(dict(record.headers())["palm-id"], json.loads(record.value())) for record in broker.records(topic)]
+    assert {row["key"]: row for _, row in written} == {row["key"]: row for row in rows}
+    assert sorted(row["n"] for row in dict(written).values()) == list(range(len(rows)))
 
 
 def test_the_simulator_says_what_to_use_instead() -> None:

@@ -119,7 +119,9 @@ def kafka_servers() -> Iterator[str]:
         controller.listener.names=CONTROLLER
         listeners=PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:{controller}
         log.dirs={folder}/data
-        auto.create.topics.enable=false
+        transaction.state.log.replication.factor=1
+        transaction.state.log.min.isr=1
+        transaction.state.log.num.partitions=1
         offsets.topic.replication.factor=1
         offsets.topic.num.partitions=1
         group.initial.rebalance.delay.ms=0
