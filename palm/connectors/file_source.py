@@ -21,7 +21,7 @@ from palm.connectors.partitions import Partitions, add_columns
 from palm.connectors.read_options import Format, ReadOptions
 from palm.connectors.readers import Reader, open_reader
 from palm.core.text.printable import encodable
-from palm.errors import BadRequest, ConnectorError, JobChanged
+from palm.errors import ConnectorError, JobChanged
 from palm.named_jobs.connector import Batch, RecordBatch
 from palm.named_jobs.job_types import JobTypes
 from palm.named_jobs.row_values import as_text
@@ -104,6 +104,10 @@ class FileSource:
             raise ConnectorError(f"{name} cannot be read: {error_text(error)}") from error
         self._returned_position = batch.position if batch else position
         return batch
+
+    @property
+    def last_file(self) -> str:
+        return encodable(self._files[-1].name) if self._files else ""
 
     def close(self) -> None:
         self._stack.close()

@@ -22,7 +22,7 @@ function can always yield one result per record.
 """
 
 
-class Files(Connector):
+class Files(FileConnector):
     """Files on a local disk or at an fsspec URL such as `s3://bucket/key`, as the source or sink of a named job.
 
     As a source, it reads the matching files in the order of their names, and sends each record as a message. Rows of

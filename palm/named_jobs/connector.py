@@ -217,3 +217,12 @@ class Connector:
 
         The job may call `finish` again after a crash, or after failed messages were retried.
         """
+
+
+class FileConnector(Connector):
+    """A source that reads files one after another, in the order of their names. Each file has its own watermark."""
+
+    @property
+    def last_file(self) -> str:
+        """The `Record.file` of the last file, or "" until the files have been listed."""
+        return ""

@@ -271,7 +271,7 @@ def _run_sender(shared: SharedState, job: JobInfo, route: Route, spec: JobSpec) 
     """Send the job's inputs. Depending on the route, they are processed as a stateful stream, as a reduction, or as
     independent messages.
     """
-    context = SenderContext(shared, job.id, route, spec.options)
+    context = SenderContext(shared, job.id, route, spec.options, spec.source)
     kinds = [kind_named(instance.kind) for instance in context.find_instances()]
     shared.is_reducing = any(kind.reduces for kind in kinds)
     shared.is_stateful = any(kind.stateful for kind in kinds)

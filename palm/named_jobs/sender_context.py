@@ -10,6 +10,7 @@ from typing import Callable, Iterator
 from palm.core.message import Instance
 from palm.core.route import Route
 from palm.errors import BadRequest
+from palm.named_jobs.connector import FileConnector, Source
 from palm.named_jobs.progress import Inputs
 from palm.named_jobs.sender import SendOptions, send
 from palm.named_jobs.shared_state import SharedState, Value
@@ -23,11 +24,13 @@ class SenderContext:
 
     Attributes:
         id: The job's key in the table `palm_jobs`.
+        files: The job's source, if it reads files.
         send: `palm.named_jobs.sender.send` for this job.
     """
 
-    def __init__(self, shared: SharedState, id: int, route: Route, options: SendOptions) -> None:
+    def __init__(self, shared: SharedState, id: int, route: Route, options: SendOptions, source: Source) -> None:
         self.shared, self.id, self.route = shared, id, route
+        self.files = source if isinstance(source, FileConnector) else None
         self.send = partial(send, shared, options)
 
     def read(self, query: Callable[[Transaction], Value]) -> Value:

@@ -130,6 +130,7 @@ class WindowedStage:
         self._job = job
         self._key = [job.id, index]
         self._reads_source = reads_source
+        self._files = job.files if reads_source else None
         self._server = _StatefulServer(job, index, description)
         self.classify = self._server.classify
         self._value_encoding = description.value_encoding
@@ -159,7 +160,9 @@ class WindowedStage:
             if event.time_us > clock_limit_us and event.time_us > watermarks.highest + self._ahead_us:
                 event.error = self._future_error(event)
                 continue
-            ends, partition = ends_of(event.time_us), event.record.partition
+            ends, partition = ends_of(event.time_us), event.record.file if self._files else event.record.partition
+            if isinstance(partition, str) and partition not in by_partition:
+                watermarks.start_file(partition)
             own = by_partition.get(partition, NO_WATERMARK)
             if event.counted is None:
                 # Judging by the event's own partition makes the outcome independent of how partitions are interleaved.
@@ -194,6 +197,9 @@ class WindowedStage:
 
     def advance(self, next_sequence: int, has_backlog: Callable[[], bool]) -> None:
         """Advance the watermark as far as the partitions allow. The messages before `next_sequence` have passed."""
+        if self._files:
+            self._advance_to(self._watermarks.reachable_in_files(self._files.last_file))
+            return
         partitions = self._job.shared.partitions if self._reads_source else {}
         # No stage sees an unreadable record, which may have been the last. Read the partitions before the backlog.
         processed = next_sequence if has_backlog() else inf

@@ -20,9 +20,12 @@ class Watermarks:
     A partition's watermark is its newest event time minus the allowed lateness. The events of a source without
     partitions belong to the partition None. The `combined` watermark closes windows. It is the lowest watermark of the
     partitions that are not idle, and it never goes back by itself.
+
+    Files are partitions whose keys are their names. They are read one after another, so only the watermark of the
+    current file is kept, and only that of the last file closes windows.
     """
 
-    def __init__(self, combined: int, by_partition: dict[int | None, int], idle_s: float | None) -> None:
+    def __init__(self, combined: int, by_partition: dict[int | str | None, int], idle_s: float | None) -> None:
         self.combined = combined
         self.by_partition = by_partition
         self._idle_s = idle_s or PARTITION_IDLE_S
@@ -35,6 +38,14 @@ class Watermarks:
     @property
     def has_partitions(self) -> bool:
         return not self.by_partition.keys() <= {None}
+
+    def start_file(self, name: str) -> None:
+        """Forget the watermarks of other files. If `name` is an earlier file, whose event is being retried, keep that
+        of the current file.
+        """
+        newest = max([name, *(one for one in self.by_partition if isinstance(one, str))])
+        for partition in self.by_partition.keys() - {newest}:
+            del self.by_partition[partition]
 
     def on_events(self, now: float) -> None:
         """Note that events have arrived. If the whole source was quiet before, no partition counts as idle at first,
@@ -58,6 +69,10 @@ class Watermarks:
             if caught_up is None or caught_up.sequence > processed or not self._is_idle(partition, caught_up.since, now)
         ]
         return max(self.combined, min(holding, default=self.highest))
+
+    def reachable_in_files(self, last_file: str) -> int:
+        """Like `reachable`. Until the last file is read, a file may follow that covers the same hours."""
+        return max(self.combined, self.by_partition.get(last_file, NO_WATERMARK))
 
     def reset(self, watermark: int) -> None:
         self.combined = min(self.combined, watermark)
