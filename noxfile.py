@@ -161,6 +161,8 @@ def whole(session: nox.Session) -> None:
     )
     generated = ("tests/connectors/test_type_matrix.py", "tests/gateway/test_metrics_under_faults.py")
     session.run("pytest", *generated, "tests/cli/test_scenario.py", env={"PALM_ALL_EXAMPLES": "yes"})
+    compared = [*map(str, sorted(Path("tests").rglob("test_*_against_*.py"))), "tests/connectors/test_kafka.py"]
+    session.run("pytest", *compared, "tests/connectors/test_failing_requests.py", env={"PALM_ALL_EXAMPLES": "yes"})
     real = ("tests/conformance/test_etcd_machine.py", "tests/conformance/test_scenarios_real.py")
     session.run("pytest", *real, env={"PALM_ALL_EXAMPLES": "yes"})
     session.run("pytest", "tests/cluster/test_etcd_in_containers.py", env={"PALM_CHAOS_S": "90"})

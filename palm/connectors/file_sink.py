@@ -7,6 +7,7 @@ into one file when the job ends.
 
 from __future__ import annotations
 
+import glob
 import io
 import logging
 import os
@@ -23,7 +24,7 @@ from palm.connectors.locations import Location, error_text, split_compression
 from palm.connectors.parquet import import_pyarrow
 from palm.connectors.read_options import Format, ReadOptions
 from palm.connectors.readers import format_of
-from palm.connectors.writers import Opener, encode_lines, write_file
+from palm.connectors.writers import Opener, encode_lines, typed_batches, write_file
 from palm.errors import BadRequest, ConnectorError, PalmError, ResultRejected
 from palm.named_jobs.connector import JobContext, Output
 from palm.payloads.column_types import ColumnType
@@ -92,8 +93,21 @@ class FileSink:
                     file.write(lines)
                 return
             name = self._name_for(f"{self._job.token}-{output.id}")
+            if self._format == "parquet":
+                self._add_parquet_file(name, lambda: io.BytesIO(lines), output.types)
+                return
             with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
                 self._write_file(file, [lambda: io.BytesIO(lines)], output.types)
+
+    def _add_parquet_file(self, name: str, part: Opener, types: ColumnType) -> None:
+        """Write one of several files, with the schema that they share."""
+        from palm.connectors.parquet_writer import FolderSchema, WrittenFiles  # imports pyarrow
+
+        pattern = glob.escape(self._target).replace("{id}", f"{self._job.token}-*")
+        files = WrittenFiles(self._location, pattern, self._scratch)
+        content = FolderSchema(self._job, self._location.url).encode(partial(typed_batches, [part], types), files)
+        with self._location.open_for_writing(name, self._scratch, compress_as=name) as file:
+            file.write(content)
 
     def find_overwritten(self, source: Location) -> str | None:
         """Return the name of one of the source's files that this sink may write, or None."""

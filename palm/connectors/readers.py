@@ -77,7 +77,7 @@ def open_reader(
     if format == "whole":
         return _WholeFile(name, file), format
     if format == "parquet":
-        parquet = ParquetRows(name, file, types.encode_row, options.chunk)
+        parquet = ParquetRows(name, file, types, options.chunk)
         types.add_source(None if options.chunk else parquet.types)
         return parquet, format
     with location.open_for_reading(name) as second_handle:  # some decompressors cannot seek backwards

@@ -10,7 +10,7 @@ from typing import BinaryIO, Callable, ContextManager, Iterator, Sequence
 import msgspec
 
 from palm.connectors.csv_writer import CsvWriter, Rows, decode_rows
-from palm.connectors.parquet import read_parquet, write_parquet
+from palm.connectors.parquet import read_parquet
 from palm.connectors.read_options import Format
 from palm.errors import ResultRejected
 from palm.named_jobs.connector import Output
@@ -82,10 +82,8 @@ def write_file(
     def parquet_batches() -> Iterator[tuple[Rows, ColumnType]]:
         if open_existing is not None:
             with open_existing() as existing:
-                yield from (
-                    (_decode_exactly(lines, old_types), old_types) for lines, old_types in read_parquet(existing)
-                )
-        yield from ((_decode_exactly(lines, types), types) for lines in _batches_of_lines(parts))
+                yield from read_parquet(existing)
+        yield from typed_batches(parts, types)
 
     def csv_batches() -> Iterator[Rows]:
         if open_existing is not None:
@@ -94,7 +92,9 @@ def write_file(
         yield from map(decode_rows, _batches_of_lines(parts))
 
     if format == "parquet":
-        write_parquet(file, parquet_batches)
+        from palm.connectors.parquet_writer import choose_schema, write_parquet  # imports pyarrow
+
+        write_parquet(file, choose_schema(parquet_batches()), parquet_batches())
     elif format != "csv":
         for part in [open_existing, *parts] if open_existing else parts:
             with part() as lines:
@@ -105,13 +105,14 @@ def write_file(
             file.write(csv.format_rows(names, rows).encode())
 
 
+def typed_batches(parts: Sequence[Opener], types: ColumnType) -> Iterator[tuple[Rows, ColumnType]]:
+    """Yield the rows of parts in batches, each with its column types."""
+    for lines in _batches_of_lines(parts):
+        yield decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER, [types]), types
+
+
 def _batches_of_lines(parts: Sequence[Opener]) -> Iterator[bytes]:
     for part in parts:
         with part() as file:
             while lines := file.read(_BATCH_BYTES):
                 yield lines + file.readline()
-
-
-def _decode_exactly(lines: bytes, types: ColumnType) -> Rows:
-    rows: Rows = decode_result(b"[%b]" % lines.rstrip().replace(b"\n", b","), StringForm.OTHER, [types])
-    return rows

@@ -35,7 +35,7 @@ from palm.payloads.column_types import (
 from palm.payloads.values import check_finite
 from palm.ports.journal import Transaction
 
-SOURCE_TYPES_STAGE, ROW_ORDER_STAGE = -100, -101
+SOURCE_TYPES_STAGE, ROW_ORDER_STAGE, PARQUET_SCHEMA_STAGE = -100, -101, -102
 """The stage numbers under which a job keeps its own records among the states of its stages. Releases that do not know
 these records ignore them, and delete them with the job.
 """
@@ -92,6 +92,10 @@ class JobTypes:
         """
         return override_type(_merge(_merge(self.source, self._hinted), self.marked), self._declared)
 
+    def declared_columns(self) -> dict[str, ColumnType]:
+        """Return the fields of the last function's return hint."""
+        return self._declared if isinstance(self._declared, dict) else {}
+
     def has_untyped_results(self) -> bool:
         """Whether the results may have columns whose types the last function does not declare."""
         return _is_untyped(self._declared)
@@ -103,7 +107,8 @@ class JobTypes:
 
     def may_lose_digits(self, payload: bytes) -> bool:
         """Whether the payload may have a number that a float would round, or a decimal with trailing zeros."""
-        return has_long_number(payload) or bool(TRAILING_ZERO.search(payload) and "decimal" in scalars_in(self.source))
+        has_decimals = "decimal" in map(kind_of, scalars_in(self.source))
+        return has_long_number(payload) or bool(has_decimals and TRAILING_ZERO.search(payload))
 
     def fetch_result(self) -> None:
         """Ask the route's servers for the types that `result` needs. Only a job with sinks calls this."""
@@ -128,7 +133,7 @@ class JobTypes:
 
     def inherited_bytes(self) -> set[bytes]:
         """Return the names of the columns that sinks take for bytes, although the last function does not say so."""
-        result, declared = self.result(), self._declared if isinstance(self._declared, dict) else {}
+        result, declared = self.result(), self.declared_columns()
         columns = result.items() if isinstance(result, dict) else ()
         return {name.encode() for name, found in columns if kind_of(found) == "binary" and not declared.get(name)}
 
@@ -249,7 +254,7 @@ def _recode_rows(payloads: list[bytes], columns: Mapping[str, tuple[ColumnType, 
 
 
 def _is_untyped(declared: ColumnType) -> bool:
-    return not isinstance(declared, dict) or None in declared.values() or "json" in scalars_in(declared)
+    return not isinstance(declared, dict) or None in declared.values() or bool({"json", MIXED} & scalars_in(declared))
 
 
 def _merge(earlier: ColumnType, later: ColumnType) -> ColumnType:

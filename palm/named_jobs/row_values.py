@@ -13,7 +13,7 @@ from uuid import UUID
 import msgspec
 
 from palm.payloads import marks
-from palm.payloads.column_types import ColumnType, kind_of
+from palm.payloads.column_types import ColumnType, kind_of, map_members
 from palm.payloads.declared import StringForm
 
 NANOSECONDS = re.compile(r"(?<=:\d\d[.,]\d{6})0*[1-9]|(?<=\.\d{6})0*[1-9]\d*S$")
@@ -30,6 +30,7 @@ _NON_FINITE = {"NaN": math.nan, "Infinity": math.inf, "-Infinity": -math.inf}
 
 encode_exactly = msgspec.json.Encoder(decimal_format="number").encode
 """Encodes a value from `decode_result` as JSON again."""
+_decode_raw_floats = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
 _decode_decimals = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
@@ -73,12 +74,24 @@ def fits_float(number: Decimal | int) -> bool:
     return Decimal(repr(float(Decimal(number)))) == number
 
 
+def is_printed_float(text: str) -> bool:
+    """Whether a number is a float that was printed with more digits than it needs, as by C's `%.17g`.
+
+    A large number with a few decimals can be one by chance, so it counts only with an exponent.
+    """
+    number = Decimal(text)
+    is_rounded_float = Decimal(f"{float(number):.{len(number.as_tuple().digits) - 1}e}") == number
+    return is_rounded_float and (number.adjusted() < 13 or "e" in text.lower())
+
+
 def typed_value(value: Any, column_type: ColumnType) -> Any:
     """Convert a JSON value to a Python value of the given type.
 
     A value that does not have the type is returned unchanged, because a function without type hints is free to replace
     the value of a source's column.
     """
+    if isinstance(value, dict) and (members := map_members(column_type)):
+        return {key: typed_value(item, members[1]) for key, item in value.items()}
     if isinstance(column_type, str):
         parse = _PARSERS.get((column_type, type(value))) or _PARSERS.get((kind_of(column_type), type(value)))
         try:
@@ -127,18 +140,27 @@ def json_value(value: Any, target: ColumnType) -> Any:
     return typed_value(value, "bool[int]") if target == "bool" else value
 
 
-def restore_numbers(result: bytes, payload: bytes) -> bytes:
-    """Undo the rounding of the payload's numbers in a result.
+def restore_numbers(result: bytes, payload: bytes, types: ColumnType) -> bytes:
+    """Undo the rounding of the payload's exact numbers in a result. `types` are the payload's column types.
 
-    A function that takes a `dict` receives every fraction as a float. If it returns that float, it means the original
-    number, in the same column or under a new name. Trailing zeros are restored only in the same column.
+    A function that takes a `dict` receives every fraction as a float. A number is exact if it is in a decimal column,
+    or has digits that are not those of a printed float. If the function returns its float, it means that number: in
+    the same column, or under a new name if the payload has no other number with the same float. Trailing zeros are
+    restored only in the same column.
     """
-    originals: dict[float, Decimal] = {}
+    meanings: dict[float, set[Decimal]] = {}
 
-    def read_original(text: str) -> Decimal:
-        number = Decimal(text)
-        if len(text) > 15 and not fits_float(number):
-            originals[float(number)] = number
+    def read_exact(value: Any, column_type: ColumnType) -> Any:
+        """Replace each exact number with a Decimal, and any other scalar with None."""
+        if isinstance(value, list | dict):
+            return _convert_items(read_exact, value, column_type)
+        if not isinstance(value, msgspec.Raw):
+            return None
+        number = Decimal(text := bytes(value).decode())
+        if kind_of(column_type) != "decimal" and (fits_float(number) or is_printed_float(text)):
+            meanings.setdefault(float(number), set()).add(Decimal(repr(float(number))))
+            return None
+        meanings.setdefault(float(number), set()).add(number)
         return number
 
     def restore(value: Any, original: Any) -> Any:
@@ -150,14 +172,14 @@ def restore_numbers(result: bytes, payload: bytes) -> bytes:
             return list(map(restore, value, original if is_aligned else [None] * len(value)))
         if not isinstance(value, msgspec.Raw) or not fits_float(number := Decimal(bytes(value).decode())):
             return value
-        is_same = isinstance(original, Decimal) and float(original) == float(number)
-        exact = original if is_same else originals.get(float(number), number)
-        return value if exact == number and exact.compare_total_mag(number) >= 0 else msgspec.Raw(str(exact))
+        if isinstance(original, Decimal) and float(original) == float(number):
+            is_intact = original == number and original.compare_total_mag(number) >= 0
+            return value if is_intact else msgspec.Raw(str(original))
+        exact, *others = meanings.get(float(number), [number])
+        return value if others or exact == number else msgspec.Raw(str(exact))
 
     try:
-        original = msgspec.json.Decoder(float_hook=read_original).decode(payload)
-        if not originals and not TRAILING_ZERO.search(payload):
-            return result
+        original = read_exact(_decode_raw_floats(payload), types)
         restored = restore(rounded := marks.parse_marked(result), original)
         return result if restored == rounded else marks.write_marked(restored)
     except (ValueError, ArithmeticError, RecursionError):  # one of them is not JSON
@@ -169,14 +191,15 @@ def _convert_items(convert: Callable[[Any, ColumnType], Any], value: Any, column
     if isinstance(value, list):
         return [convert(item, column_type[0] if isinstance(column_type, list) else None) for item in value]
     fields = column_type if isinstance(column_type, dict) else {}
-    return {name: convert(item, fields.get(name)) for name, item in value.items()}
+    *_, default = None, *map_members(column_type)
+    return {name: convert(item, fields.get(name, default)) for name, item in value.items()}
 
 
 def _with_floats(value: Any, column_type: ColumnType) -> Any:
     """Replace the decimals that are outside decimal columns with floats, unless that would round them."""
     if isinstance(value, list | dict):
         return _convert_items(_with_floats, value, column_type)
-    return _float_or_decimal(str(value)) if isinstance(value, Decimal) and column_type != "decimal" else value
+    return _float_or_decimal(str(value)) if isinstance(value, Decimal) and kind_of(column_type) != "decimal" else value
 
 
 def _float_or_decimal(text: str) -> float | Decimal:

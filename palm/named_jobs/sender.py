@@ -287,8 +287,8 @@ def _with_digits(shared: SharedState, ending: Ending, payload: bytes) -> Ending:
     ):
         return ending
     if isinstance(ending, bytes):
-        return restore_numbers(ending, payload)
-    return tuple(restore_numbers(result, payload) for result in ending)
+        return restore_numbers(ending, payload, shared.types.source)
+    return tuple(restore_numbers(result, payload, shared.types.source) for result in ending)
 
 
 def reduce_all(shared: SharedState, options: SendOptions, route: Route) -> None:

@@ -7,6 +7,7 @@ itself JSON, so that servers can report it and the journal can store it:
   `timestamp`, `duration`, `uuid` or `json`. A suffix in brackets adds a detail, as in `timestamp[ns, tz=UTC]`, or names
   a JSON encoding other than msgspec's, as in `binary[utf8]`.
 - A list of one type is a list, and a dict of types is a struct, such as a whole row.
+- A map is JSON with the types of its keys and values as a suffix, as in `json["string","int64"]`.
 - None is an unknown type.
 """
 
@@ -15,6 +16,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from enum import Enum
+from functools import lru_cache
 from itertools import chain
 from typing import Any, NamedTuple, TypeAlias
 
@@ -44,7 +46,7 @@ _BY_CLASS_NAME = {
 _BY_MSGSPEC_TYPE: dict[type, str] = {
     inspect.BoolType: "bool", inspect.IntType: "int64", inspect.FloatType: "double", inspect.DecimalType: "decimal",
     inspect.StrType: "string", inspect.DateType: "date32", inspect.TimeType: "time64", inspect.UUIDType: "uuid",
-    inspect.DateTimeType: "timestamp", inspect.TimeDeltaType: "duration", inspect.DictType: "json",
+    inspect.DateTimeType: "timestamp", inspect.TimeDeltaType: "duration",
 }  # fmt: skip
 
 
@@ -61,12 +63,31 @@ def kind_of(column_type: ColumnType) -> str:
     return column_type.partition("[")[0] if isinstance(column_type, str) else ""
 
 
+def map_of(key: ColumnType, value: ColumnType) -> str:
+    """Return the type of a map. If the type of its values is unknown, it is any JSON."""
+    if value in (None, MIXED, "json"):
+        return "json"
+    return "json" + msgspec.json.encode(["int64" if key == "int64" else "string", value]).decode()
+
+
+def map_members(column_type: ColumnType) -> list[ColumnType]:
+    """Return the types of a map's keys and values, or nothing for any other type."""
+    if isinstance(column_type, str) and column_type.startswith('json["'):
+        return _decode_members(column_type.removeprefix("json"))
+    return []
+
+
+_decode_members = lru_cache(256)(msgspec.json.Decoder(list[Any]).decode)
+
+
 def scalars_in(column_type: ColumnType) -> set[str]:
     """Return the names of all scalar types in a type."""
+    if members := map_members(column_type):
+        return {"json", *scalars_in(members[1])}
     if column_type is None or isinstance(column_type, str):
         return {column_type} if column_type else set()
-    members = column_type.values() if isinstance(column_type, dict) else column_type
-    return {name for member in members for name in scalars_in(member)}
+    parts = column_type.values() if isinstance(column_type, dict) else column_type
+    return {name for member in parts for name in scalars_in(member)}
 
 
 def with_base64(column_type: ColumnType) -> ColumnType:
@@ -75,6 +96,8 @@ def with_base64(column_type: ColumnType) -> ColumnType:
         return {name: with_base64(member) for name, member in column_type.items()}
     if isinstance(column_type, list):
         return [with_base64(column_type[0])]
+    if members := map_members(column_type):
+        return map_of(members[0], with_base64(members[1]))
     return "binary" if kind_of(column_type) == "binary" else column_type
 
 
@@ -127,8 +150,8 @@ def common_type(first: ColumnType, second: ColumnType) -> ColumnType:
         return merged if len(names) <= max(_MAX_COLUMNS, len(first), len(second)) else MIXED
     if isinstance(first, list) and isinstance(second, list):
         return [common_type(first[0], second[0])]
-    if kind_of(first) == kind_of(second) == "timestamp":
-        return "timestamp"
+    if kind_of(first) == kind_of(second) in ("timestamp", "json", "int64"):
+        return kind_of(first)
     by_kind = {kind_of(first): first, kind_of(second): second}
     by_kind.pop("int64", None)
     return by_kind.popitem()[1] if by_kind.keys() in ({"double"}, {"decimal"}) else MIXED
@@ -140,7 +163,8 @@ def override_type(inherited: ColumnType, declared: ColumnType) -> ColumnType:
         return {name: override_type(inherited.get(name), column) for name, column in declared.items()}
     if isinstance(inherited, list) and isinstance(declared, list):
         return [override_type(inherited[0], declared[0])]
-    is_refined = declared == "timestamp" == kind_of(inherited) or declared == "json" and isinstance(inherited, dict)
+    has_details = declared in ("timestamp", "decimal", "int64") and declared == kind_of(inherited)
+    is_refined = has_details or declared == "json" and bool(isinstance(inherited, dict) or map_members(inherited))
     return inherited if declared is None or is_refined else declared
 
 
@@ -174,13 +198,15 @@ class _HintReader:
         common = None
         for member in info.types:
             common = common_type(common, self._field(member, depth).type)
-        return Field(None if common == MIXED else common, info.includes_none)
+        return Field(None if common == MIXED and (self._is_payload or not depth) else common, info.includes_none)
 
     def _type(self, info: Any, depth: int) -> ColumnType:
         if isinstance(info, inspect.BytesType | inspect.ByteArrayType):
             return self._binary
         if isinstance(info, inspect.CollectionType):
             return [self._field(info.item_type, depth + 1).type]
+        if isinstance(info, inspect.DictType):
+            return map_of(self._field(info.key_type, depth + 1).type, self._field(info.value_type, depth + 1).type)
         if isinstance(info, inspect.TupleType):
             return {str(index): self._field(item, depth + 1).type for index, item in enumerate(info.item_types)}
         if isinstance(info, inspect.EnumType | inspect.LiteralType):

@@ -26,6 +26,7 @@ from palm.named_jobs.sender_context import SenderContext
 from palm.named_jobs.streams.partitions import Event, Operation, PartitionedSender, State
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks
+from palm.payloads.column_types import ColumnType
 from palm.payloads.declared import StringForm, convert
 from palm.ports.journal import Transaction
 from palm.wire.source_record import lines_later
@@ -328,7 +329,7 @@ class _StatefulServer:
         before = [state.value for state in states]
         self._sender.apply(events)
         if self._has_json_windows and self._job.shared.types.is_untyped_stage(self._index, is_windowed=True):
-            _restore_window_digits(events, states, before)
+            _restore_window_digits(events, states, before, self._job.shared.types.source)
         after = [state.value for state in states]
         changes.writes.append(partial(self._save, states, before, after))
         changes.size_bytes += sum(map(len, filter(None, after))) + STATE_OVERHEAD_BYTES * len(states)
@@ -368,7 +369,7 @@ class _StatefulServer:
         return self._job.send((self._job.route[self._index],), Inputs(range(len(ids)), ids, payloads))[0]
 
 
-def _restore_window_digits(events: list[Event], states: list[State], before: Values) -> None:
+def _restore_window_digits(events: list[Event], states: list[State], before: Values, types: ColumnType) -> None:
     """Undo the rounding of numbers that each window has taken from its events or from its previous value."""
     originals = {state: [value] if value else [] for state, value in zip(states, before, strict=True)}
     for event in events:
@@ -376,7 +377,7 @@ def _restore_window_digits(events: list[Event], states: list[State], before: Val
             originals[state].append(event.payload)
     for state, payloads in originals.items():
         if state.value and has_long_number(joined := b",".join(payloads)):
-            state.value = restore_numbers(state.value, b"[%b]" % joined)
+            state.value = restore_numbers(state.value, b"[%b]" % joined, [types])
 
 
 def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None:
@@ -385,7 +386,9 @@ def _restore_digits(job: SenderContext, index: int, events: list[Event]) -> None
         return
     for event in events if job.shared.types.may_lose_digits(b" ".join([event.payload for event in events])) else ():
         if event.payload.startswith(b"{") and job.shared.types.may_lose_digits(event.payload):
-            event.results = tuple(restore_numbers(result, event.payload) for result in results_of(event.results))
+            event.results = tuple(
+                restore_numbers(result, event.payload, job.shared.types.source) for result in results_of(event.results)
+            )
 
 
 def _forms_of(events: list[Event]) -> str:

@@ -11,7 +11,7 @@ import msgspec
 
 from palm.core.kinds import Traits
 from palm.payloads.codecs import form_of, is_json, remove_from_union
-from palm.payloads.column_types import field_of_hint, fields_of_hint, type_of_hint
+from palm.payloads.column_types import field_of_hint, fields_of_hint, kind_of, type_of_hint
 from palm.payloads.declared import StringForm
 from palm.payloads.pydantic.codec import wants_pydantic
 from palm.runtime.user_code.declarations.options import options_of
@@ -55,7 +55,7 @@ def _columns(name: str, signature: Signature, traits: Traits) -> Json:
         key = traits.key and type_of_hint(hints_of(traits.key, "key", payload.codec_name)[1])
         key = key if key in _KEY_TYPES else None
         result_type = {"key": key, "start": "double", "end": "double", "value": result_type}
-    return {"payload": fields, "result": None if result_type == "json" else result_type}
+    return {"payload": fields, "result": None if kind_of(result_type) == "json" else result_type}
 
 
 def _describe(route: str, signature: Signature) -> Json:

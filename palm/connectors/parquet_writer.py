@@ -1,0 +1,169 @@
+"""Writes rows to Parquet files. Import this module only after `import_pyarrow` has succeeded."""
+
+from __future__ import annotations
+
+import io
+import logging
+import zlib
+from itertools import chain
+from typing import Any, BinaryIO, Callable, Iterable, NamedTuple
+
+import pyarrow.parquet
+
+from palm.connectors.arrow_columns import ColumnSurvey, completed, to_array, written_type
+from palm.connectors.csv_writer import Rows
+from palm.connectors.locations import Location
+from palm.connectors.parquet import read_parquet
+from palm.errors import ResultRejected
+from palm.named_jobs.connector import JobContext
+from palm.named_jobs.job_types import PARQUET_SCHEMA_STAGE
+from palm.named_jobs.streams.tables import StateTable
+from palm.payloads.column_types import ColumnType
+
+Schema = Any
+Batches = Iterable[tuple[Rows, ColumnType]]
+"""Batches of JSON rows, each with its column types."""
+
+_ROW_GROUP_BYTES = 16 << 20
+
+
+def choose_schema(batches: Batches, *, is_final: bool = True) -> Schema:
+    """Return a schema that holds all the rows. A column whose values have no common type becomes text.
+
+    Unless `is_final` is set, the types leave room for the rows of later files.
+    """
+    columns: dict[str, ColumnSurvey] = {}
+    for rows, types in batches:
+        for name in dict.fromkeys(chain.from_iterable(rows)):
+            columns.setdefault(name, ColumnSurvey()).add([row.get(name) for row in rows], _at(types, name))
+    return pyarrow.schema(column.field(name, is_final=is_final) for name, column in columns.items())
+
+
+def write_parquet(file: BinaryIO, schema: Schema, batches: Batches) -> None:
+    """Raises ResultRejected if the schema cannot hold a value unchanged."""
+    with pyarrow.parquet.ParquetWriter(file, schema) as writer:
+        group, size = [], 0
+        for rows, types in batches:
+            group.append(_table(schema, rows, types))
+            size += group[-1].nbytes
+            if size >= _ROW_GROUP_BYTES:
+                writer.write_table(pyarrow.concat_tables(group))
+                group, size = [], 0
+        if group:
+            writer.write_table(pyarrow.concat_tables(group))
+
+
+class WrittenFiles(NamedTuple):
+    """The files that a job has written to a folder. `pattern` is their glob, and `scratch` the sink's directory."""
+
+    location: Location
+    pattern: str
+    scratch: str
+
+    def read_all(self) -> Batches:
+        return chain.from_iterable(self._read(file.name) for file in self.location.matches(self.pattern))
+
+    def rewrite_all(self, schema: Schema) -> None:
+        for name, _, _ in self.location.matches(self.pattern):
+            with self.location.open_for_writing(name, self.scratch, compress_as=name) as file:
+                write_parquet(file, schema, self._read(name))
+
+    def _read(self, name: str) -> Batches:
+        with self.location.open_for_reading(name) as file:
+            yield from read_parquet(file)
+
+
+class FolderSchema:
+    """The schema that all files of a sink share. It is kept in the journal, so it outlasts restarts and retries.
+
+    Readers of a folder take the schema of its first file, and convert the other files to it. A column's type therefore
+    never changes once the column has had a value. The hint `datetime` leaves one detail to the first value:
+    if that has a time zone, the earlier files are written again with it.
+    """
+
+    def __init__(self, job: JobContext, url: str) -> None:
+        self._job = job
+        self._url = url
+        self._states = StateTable(job.id, PARQUET_SCHEMA_STAGE)
+        self._key = (zlib.crc32(ascii(url).encode()), b"")
+
+    def encode(self, batches: Callable[[], Batches], files: WrittenFiles) -> bytes:
+        """Return the next file. Raises ResultRejected if the schema cannot hold a value unchanged."""
+        stored = self._load()
+        if stored is None:  # files may exist all the same, because release 0.4.0 chose a schema for each
+            schema = self._choose(chain(files.read_all(), batches()))
+        else:
+            schema = _extended(stored, self._choose(batches()))
+        written = _written_schema(schema)
+        write_parquet(content := io.BytesIO(), written, batches())
+        if stored is None or _has_gained_zone(stored, schema):
+            files.rewrite_all(written)
+        elif changed := [field.name for field in written if field not in _written_schema(stored)]:
+            logging.getLogger("palm.client").warning(
+                "the earlier files of %s lack the column %s or its type: read the folder with an option that merges "
+                "schemas, such as DuckDB's union_by_name, or declare the column in the function's return hint",
+                self._url,
+                " and ".join(map(repr, changed)),
+            )
+        if stored is None or schema != stored:
+            with self._job.journal.transaction() as tx:
+                self._states.save(tx, [(*self._key, schema.serialize().to_pybytes())])
+        return content.getvalue()
+
+    def _load(self) -> Schema | None:
+        with self._job.journal.transaction(read_only=True) as tx:
+            stored = self._states.load(tx, [self._key]).get(self._key)
+        return pyarrow.ipc.read_schema(pyarrow.py_buffer(stored)) if stored else None
+
+    def _choose(self, batches: Batches) -> Schema:
+        """Return a schema for the rows, with all columns of the function's return hint."""
+        declared = self._job.types.declared_columns() if self._job.types else {}
+        # A field with the hint `dict` can have any keys, whichever the source's rows have had so far.
+        free: dict[str, ColumnType] = {name: "json" for name, column_type in declared.items() if column_type == "json"}
+        typed = ((rows, types | free if isinstance(types, dict) else types) for rows, types in batches)
+        schema = choose_schema(typed, is_final=False)
+        if schema.names == ["value"] and "value" not in declared:  # a named tuple has fields, but is not an object
+            return schema
+        return _extended(schema, choose_schema([([dict.fromkeys(declared)], declared)], is_final=False))
+
+
+def _extended(schema: Schema, other: Schema) -> Schema:
+    """Return `schema` with the columns that only `other` has, and with its types for what has been empty so far."""
+    for field in other:
+        if (index := schema.get_field_index(field.name)) < 0:
+            schema = schema.append(field)
+        elif pyarrow.types.is_null(known := schema[index].type):
+            schema = schema.set(index, field)
+        else:
+            schema = schema.set(index, schema[index].with_type(completed(known, field.type)))
+    return schema
+
+
+def _written_schema(schema: Schema) -> Schema:
+    return pyarrow.schema(field.with_type(written_type(field.type)) for field in schema)
+
+
+def _has_gained_zone(before: Schema, after: Schema) -> bool:
+    """Whether a timestamp that the earlier files have without a zone, and without any value, now has one."""
+    return any(
+        completed(written_type(field.type), written_type(after.field(field.name).type))
+        != written_type(after.field(field.name).type)
+        for field in before
+    )
+
+
+def _table(schema: Schema, rows: Rows, types: ColumnType) -> Any:
+    arrays = []
+    for field in schema:
+        try:
+            arrays.append(to_array([row.get(field.name) for row in rows], _at(types, field.name), field))
+        except ValueError as error:
+            raise ResultRejected(
+                f"the column {field.name!r} has the type {field.type} in the earlier files, which cannot hold the "
+                f"value unchanged ({error}): declare a type for all its values in the function's return hint"
+            ) from error
+    return pyarrow.Table.from_arrays(arrays, schema=schema)
+
+
+def _at(types: ColumnType, name: str) -> ColumnType:
+    return types.get(name) if isinstance(types, dict) else types if name == "value" else None
