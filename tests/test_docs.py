@@ -94,6 +94,7 @@ def test_python_compiles(page: Path) -> None:
 
 RUN = [
     "streams",
+    "sources-and-sinks",
     "servers",
     "functions",
     "payloads",
