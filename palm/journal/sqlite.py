@@ -22,18 +22,22 @@ _FAILURES = (sqlite3.Error, OverflowError, UnicodeEncodeError)
 
 
 class SqliteDatabase:
-    """A SQLite database file. The first connection creates the file and its directory."""
+    """A SQLite database file. The first connection creates the file and its directory.
+
+    If `connector` is given, it opens the connections, which must be in autocommit mode and usable on any thread.
+    """
 
     dialect: Dialect = "sqlite"
 
-    def __init__(self, path: str) -> None:
+    def __init__(self, path: str, connector: Callable[[], sqlite3.Connection] | None = None) -> None:
+        self._connector = connector or self._open
         self.path = os.path.abspath(os.path.expanduser(path))
         self.url = f"sqlite:///{self.path}"
 
     def connect(self) -> SqliteConnection:
         try:
             os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)  # payloads may be private
-            raw = sqlite3.connect(self.path, _lock_timeout_s(), isolation_level=None, check_same_thread=False)
+            raw = self._connector()
         except (OSError, sqlite3.Error) as error:
             raise JournalError(f"the journal {self.url} cannot be opened: {error}", "refused") from error
         path = os.path.realpath(self.path)
@@ -49,6 +53,9 @@ class SqliteDatabase:
             connection.close()
             raise
         return connection
+
+    def _open(self) -> sqlite3.Connection:
+        return sqlite3.connect(self.path, _lock_timeout_s(), isolation_level=None, check_same_thread=False)
 
     def listen(self, channel: str) -> named_pipes.PipeListener:
         with forks.postponing_forks():

@@ -22,6 +22,13 @@ _NEAR_MISS = re.compile(
 
 _URL_ADVICE = "use sqlite:///relative/path.db, sqlite:////absolute/path.db or postgresql://user@host/database"
 
+_REGISTERED: dict[str, Database] = {}
+
+
+def register_database(name: str, database: Database) -> None:
+    """Make `name` the URL, in this process, of a database that opens its connections in a way of its own."""
+    _REGISTERED[name] = database
+
 
 def open_journal(url: str = "", migrations: Sequence[Migration] = MIGRATIONS) -> Journal:
     """Return the journal at a URL or path, without connecting. The default is a file in the user's state directory.
@@ -41,6 +48,8 @@ def database_at(url: str) -> Database:
 
     Raises BadRequest for anything else. The error does not quote the text, which may contain a password.
     """
+    if url in _REGISTERED:
+        return _REGISTERED[url]
     parts = _URL.fullmatch(url)
     if parts is None and _KEYWORDS.match(url):
         return _postgres_database(url)
