@@ -41,6 +41,7 @@ class JournalView(NamedTuple):
     error_groups: Sequence[ErrorGroup] = ()
     paused: Sequence[str] = ()
     functions: Mapping[str, Collection[str]] = {}
+    by_name: Sequence[tuple[str, Backlog]] = ()
     error: str = ""
 
     def as_dict(self) -> dict[str, Any]:
@@ -48,6 +49,7 @@ class JournalView(NamedTuple):
         jobs = sorted(self.jobs, key=lambda job: (job.state != "running", -job.created_at))
         return {
             "task_counts": [backlog._asdict() for backlog in self.backlogs],
+            "task_names": [{"name": name, "server": one.server, **one.counts} for name, one in self.by_name],
             "tasks": list(map(_task, self.latest)),
             "failed_tasks": list(map(_task, self.failed)),
             "task_errors": [
@@ -100,6 +102,7 @@ class JournalWatch:
                     groups,
                     table.paused(),
                     table.functions(),
+                    table.backlogs_by_name(),
                 )
                 self._failures = failures
                 pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - started_at))

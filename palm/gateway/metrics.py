@@ -155,11 +155,18 @@ def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
         backlog.server: backlog for backlog in journal.backlogs
     }
     tasks = [
-        (_labels(server=backlog.server, state=state), getattr(backlog, state))
+        (_labels(server=backlog.server, state=state), count)
         for backlog in backlogs.values()
-        for state in ("waiting", "delayed", "running", "done", "failed", "cancelled")
+        for state, count in backlog.counts.items()
     ]
     yield from _family("palm_tasks", "gauge", "Background tasks in the journal, by state", tasks)
+    named = [
+        (_labels(server=backlog.server, task=name, state=state), count)
+        for name, backlog in journal.by_name
+        for state, count in backlog.counts.items()
+    ]
+    if named:
+        yield from _family("palm_django_tasks", "gauge", "Django tasks in the journal, by dotted name and state", named)
     dispatchers = [(_labels(server=backlog.server), backlog.dispatchers) for backlog in backlogs.values()]
     yield from _family("palm_task_dispatchers", "gauge", "Processes that dispatch the server's tasks", dispatchers)
 

@@ -25,7 +25,7 @@ const triesView = tries => tries.some(one => one.error) && h("details", h("summa
 
 const searchView = () => [h("form", {"data-key": "task search", role: "search"},
   h("input", {name: "id", placeholder: "task id", "aria-label": "task id"}),
-  h("input", {name: "function", placeholder: "server.function", "aria-label": "function"}),
+  h("input", {name: "function", placeholder: "function or task name", "aria-label": "function"}),
   h("select", {name: "state", "aria-label": "state"}, h("option", {value: ""}, "any state"), TASK_STATES.map(state => h("option", state))),
   h("button", "Find tasks")),
   ...(view.foundTasks?.length === 0 ? [h("p.note", "No task matches.")] : taskTable("Found tasks", view.foundTasks ?? [])),
@@ -41,7 +41,7 @@ function errorGroupsView(groups, total, failed) {
 
 function taskTable(key, tasks, total = tasks.length, command = "") {
   const rows = visibleRows(key, tasks, TASK_ROWS).map(task => h("tr", {"data-key": task.id}, stateCell(task.is_cancelled ? "cancelled" : task.state),
-    h("td", task.id, h("span.note", ` · ${arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
+    h("td", task.id, h("span.note", ` · ${task.name || arrows(task.route)}${task.due_at ? `, due ${dateTime(task.due_at)}` : ""}`),
       task.attempts > 1 && h("span.note", ` · attempt ${task.attempts}`), task.is_blocked && h("span.note", " · waits for other tasks"),
       !task.is_cancelled && task.error && h("p.note.bad", errorText(task.error)), triesView(task.tries)),
     h("td.number.wide", dateTime(task.enqueued_at)),
@@ -52,21 +52,25 @@ function taskTable(key, tasks, total = tasks.length, command = "") {
     showAll(key, tasks, {count: TASK_ROWS, total, command})] : [];
 }
 
+const STATE_COLUMNS = {waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number", cancelled: "number.wide"};
+const stateCells = counts => [countCell(counts.waiting), countCell(counts.delayed, false, "wide"), countCell(counts.running),
+  countCell(counts.done, false, "wide"), countCell(counts.failed, counts.failed), countCell(counts.cancelled, false, "wide")];
+
 function tasksView({task_counts: counts = [], tasks = [], failed_tasks: failed = [], task_errors: groups = [], task_error_count: groupCount,
-  paused_tasks: paused = [], schedules = []}) {
+  task_names: names = [], paused_tasks: paused = [], schedules = []}) {
   const rows = counts.map(backlog => h("tr", {"data-key": backlog.server}, h("td", backlog.server),
-    countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running),
-    countCell(backlog.waiting), countCell(backlog.delayed, false, "wide"), countCell(backlog.running), countCell(backlog.done, false, "wide"),
-    countCell(backlog.failed, backlog.failed), countCell(backlog.cancelled, false, "wide")));
+    countCell(backlog.dispatchers, !backlog.dispatchers && backlog.waiting + backlog.delayed + backlog.running), ...stateCells(backlog)));
+  const nameRows = visibleRows("task names", names).map(one => h("tr", {"data-key": `${one.server} ${one.name}`},
+    h("td", one.name, h("span.note", ` · ${one.server}`)), ...stateCells(one)));
   const total = (...states) => sum(counts.flatMap(backlog => states.map(state => backlog[state])));
   const taskCount = total(...TASK_STATES, "delayed", "cancelled");
-  const columns = {server: "", dispatchers: "number", waiting: "number", delayed: "number.wide", running: "number", done: "number.wide", failed: "number",
-    cancelled: "number.wide"};
+  const columns = {server: "", dispatchers: "number", ...STATE_COLUMNS};
   const scheduleRows = visibleRows("schedules", schedules).map(schedule => h("tr", {"data-key": schedule.name},
-    h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${arrows(schedule.route)}`),
+    h("td", schedule.name, schedule.name !== schedule.route && h("span.note", ` · ${schedule.task_name || arrows(schedule.route)}`),
       schedule.missing_function && h("p.note.bad", `No running instance has the function ${schedule.missing_function}.`)),
     h("td", h("code", schedule.cron), h("span.note", ` ${schedule.timezone}`)), h("td.number", dateTime(schedule.next_at))));
   return (counts.length || schedules.length) && [heading("Tasks", "finished tasks count until they expire"), rows.length && table(columns, rows),
+    ...(names.length ? [h("h3", "Django tasks"), table({task: "", ...STATE_COLUMNS}, nameRows), showAll("task names", names)] : []),
     ...paused.map(target => h("p.note.bad", `The tasks of ${target || "all servers"} are paused. `, actionButton("Resume", "resumeTasks", target))),
     ...searchView(), ...errorGroupsView(groups, groupCount, total("failed")), ...taskTable("Failed tasks", failed, total("failed"),
       `palm tasks ls --state failed --limit ${total("failed", "cancelled")}`),

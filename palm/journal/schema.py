@@ -333,8 +333,18 @@ STREAM_REPLAYS: Migration = (
     "CREATE INDEX palm_rejected_results_by_sequence ON palm_rejected_results (job, sequence)",
 )
 
+DJANGO_TASKS: Migration = (
+    "ALTER TABLE palm_dispatchers ADD COLUMN declarations TEXT NOT NULL DEFAULT ''",
+    "ALTER TABLE palm_tasks ADD COLUMN name TEXT NOT NULL DEFAULT ''",
+    "ALTER TABLE palm_schedules ADD COLUMN declaration TEXT NOT NULL DEFAULT ''",
+    """CREATE INDEX palm_django_tasks_by_name ON palm_tasks (namespace, server, name, state, number, due_at)
+        WHERE SUBSTR(server, 1, 6) = 'django'""",
+    """CREATE INDEX palm_django_tasks_by_state ON palm_tasks (namespace, server, state, number)
+        WHERE SUBSTR(server, 1, 6) = 'django'""",
+)
+
 MIGRATIONS: Sequence[Migration] = ((*NAMED_JOBS, *TASKS, *STREAMS),)
-ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS)
+ADDITIONS: Sequence[Migration] = (TASK_OPTIONS, STREAM_REPLAYS, DJANGO_TASKS)
 
 _SERIAL_KEY = {
     "sqlite": "INTEGER PRIMARY KEY AUTOINCREMENT",

@@ -27,8 +27,8 @@ from palm.ports.journal import MIN_TIMEOUT_S, Journal, journal_timeout
 from palm.runtime.client.route_text import route_text
 from palm.tasks.checks import checked_tasks
 from palm.tasks.notices import FINISHED_CHANNEL
-from palm.tasks.requests import NewTask, Request, TaskId, TaskOptions, check_id, in_chunks, request_for
-from palm.tasks.schedules import MAX_NAME_LENGTH, Schedule, Schedules, timezone_name
+from palm.tasks.requests import NewTask, Request, TaskId, TaskOptions, in_chunks, request_for
+from palm.tasks.schedules import Schedule, Schedules, check_schedule_name, timezone_name
 from palm.tasks.table import StoredTask, TaskTable, server_of
 
 POLL_INTERVAL_S = 1.0
@@ -157,9 +157,7 @@ class TaskOperations:
         if name is None:  # from the cut text, so that the names of stored schedules stay the same
             name = route_text(request.queue.route).replace(" -> ", ",")
             name += f"-{hashlib.sha256(remove_marks(task.payload)).hexdigest()[:8]}" if task.payload else ""
-        name = check_id(name, "schedule name")
-        if len(name) > MAX_NAME_LENGTH:
-            raise BadRequest(f"the schedule name {name[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
+        name = check_schedule_name(name)
         schedule = yield from self.run(partial(self.schedules.put, name, cron, zone, request, task, overlap), wake)
         if is_unnamed:
             before, self._unnamed_schedules[name] = self._unnamed_schedules.get(name), (cron, zone, schedule.route)

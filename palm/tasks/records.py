@@ -16,6 +16,7 @@ from palm.core.route import Route, RouteText, parse_route
 from palm.core.text.names import check_name
 from palm.errors import PalmError
 from palm.runtime.client.route_text import route_text
+from palm.tasks.names import is_dotted_name
 from palm.tasks.states import TaskState
 from palm.wire.failure import shorten
 
@@ -63,6 +64,7 @@ class TaskInfo:
         key: The task's `key`, or None.
         start_by: The time by which a task with `expires` must start, or None.
         is_blocked: Whether the task is waiting for the tasks in its `after`, or for an earlier task with its `key`.
+        name: The dotted name of a Django task, or "".
     """
 
     id: str
@@ -80,6 +82,7 @@ class TaskInfo:
     key: str | None = None
     start_by: float | None = None
     is_blocked: bool = False
+    name: str = ""
 
     @property
     def is_cancelled(self) -> bool:
@@ -160,8 +163,11 @@ def decode_tries(history: str) -> tuple[TaskTry, ...]:
 
 def route_pattern(target: str) -> str:
     """Return text that occurs in the key of a queue if its route includes `target`, which is a server or a
-    `server.function`. An empty target matches every queue. Raises BadRequest if the target is invalid.
+    `server.function`. An empty target matches every queue, and the dotted name of a Django task matches none.
+    Raises BadRequest if the target is invalid.
     """
+    if is_dotted_name(target):
+        return json.dumps(target)
     if "." in target:
         return json.dumps(str(parse_route(target)[0]))
     return json.dumps(f"{check_name('server', target)}." if target else "")[:-1]

@@ -18,6 +18,7 @@ from palm.errors import BadRequest
 from palm.journal.subscriptions import channel_id
 from palm.payloads.codecs import form_of_value
 from palm.ports.journal import Dialect
+from palm.tasks.names import is_django_route, task_name
 from palm.tasks.notices import CHECK, DUE, READY, queue_tag, work_channel
 from palm.tasks.records import Queue, queue_for
 from palm.tasks.states import IS_FINISHED
@@ -133,14 +134,17 @@ class Request(NamedTuple):
         # Ids that increase with time keep the inserts at the end of the index.
         prefix = f"{int(now * 1000):012x}{os.urandom(8).hex()}"
         ids, reused, values = [], [], [*columns.values()]
+        has_names = queue.server.startswith("django") and is_django_route(queue.text)
         for index, (id, form, payload) in enumerate(tasks):
             if id:
                 reused.append((namespace, id, now))
             ids.append(id or f"{prefix}{index:04x}")
             values += ids[-1], form, payload
+            if has_names:
+                values.append(task_name(queue.text, payload))
         if dialect == "postgresql":
             values += channel_id(work_channel(namespace, queue.server)), notice
-        insert = _insert_sql(dialect, tuple(columns), len(tasks), len(reused) > 1), [values]
+        insert = _insert_sql(dialect, tuple(columns), len(tasks), len(reused) > 1, has_names), [values]
         probe = index_probe(dialect, namespace, queue) if is_delayed or is_blocked else []
         return ids, [*probe, (_DELETE_EXPIRED, sorted(reused)), insert] if reused else [*probe, insert]
 
@@ -158,13 +162,14 @@ def index_probe(dialect: Dialect, namespace: str, queue: Queue) -> list[Statemen
 
 
 @lru_cache(maxsize=64)
-def _insert_sql(dialect: Dialect, columns: tuple[str, ...], count: int, has_given_ids: bool) -> str:
+def _insert_sql(dialect: Dialect, columns: tuple[str, ...], count: int, has_given_ids: bool, has_names: bool) -> str:
     """Return the statement that inserts `count` tasks.
 
-    Its parameters are the shared `columns`, and then the id, form and payload of each task. For PostgreSQL, a channel
-    and a notice follow, with `#` in the place of the first row number.
+    Its parameters are the shared `columns`, and then the id, form, payload and perhaps name of each task. For
+    PostgreSQL, a channel and a notice follow, with `#` in the place of the first row number.
     """
-    names, listed = ", ".join([*columns, "id, payload_form, payload"]), ", ".join(["(?, ?, ?)"] * count)
+    names = ", ".join([*columns, "id, payload_form, payload", *["name"] * has_names])
+    listed = ", ".join(["(?, ?, ?, ?)" if has_names else "(?, ?, ?)"] * count)
     select = f"SELECT {'?, ' * len(columns)}* FROM"
     sql = f"({names}) {select} (VALUES {listed}) AS listed WHERE TRUE"
     if dialect == "postgresql" and has_given_ids:

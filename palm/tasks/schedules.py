@@ -17,10 +17,11 @@ from typing import Collection, Iterable, Mapping
 
 from palm.core.text.names import BUILT_IN
 from palm.errors import BadRequest, did_you_mean
-from palm.ports.journal import Journal, Transaction
+from palm.ports.journal import Dialect, Journal, Transaction
+from palm.tasks.names import IS_DJANGO, task_name
 from palm.tasks.notices import work_channel
 from palm.tasks.records import parse_queue
-from palm.tasks.requests import NewTask, Request, index_probe
+from palm.tasks.requests import NewTask, Request, TaskId, check_id, index_probe
 from palm.tasks.table import insert
 from palm.tasks.transaction import TaskTransaction
 from palm.wire.metadata import decode_metadata, encode_metadata
@@ -42,6 +43,8 @@ release 0.3.0, which would fire it regardless.
 """
 
 _OF_SERVER = "namespace = ? AND server IN (?, ?)"
+_IS_FIRED_HERE = f"{_OF_SERVER} AND (declaration = '' OR LENGTH(REPLACE(?, declaration, '')) < ?)"
+"""Also requires that a declared schedule is in a dispatcher's `Declarations.text`. It takes the text and its length."""
 
 _STAGE = re.compile(r"([\w-]+)\.([\w-]+)")
 
@@ -69,6 +72,7 @@ class Schedule:
         route: The route of its tasks, as text.
         next_at: The time of the next firing, in seconds since the Unix epoch.
         overlap: Whether the schedule fires while its last task is unfinished.
+        task_name: The dotted name of the Django task that it enqueues, or "".
     """
 
     name: str
@@ -77,6 +81,7 @@ class Schedule:
     route: str
     next_at: float
     overlap: bool = True
+    task_name: str = ""
 
     @property
     def next_task_id(self) -> str:
@@ -97,42 +102,71 @@ class Schedules:
         """Create or replace a schedule. A replaced schedule keeps its next run time, unless the cron expression or time
         zone has changed.
         """
-        queue, next_at = request.queue, next_firing(cron, timezone, time.time())
-        server = queue.server if overlap else queue.server + _NO_OVERLAP
-        stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload
+        next_firing(cron, timezone, time.time())  # rejects a wrong expression even if the journal is down
         with self._journal.transaction() as tx:
-            for sql, rows in index_probe(self._journal.dialect, self._namespace, queue):
-                tx.executemany(sql, rows)
-            correct_schedules(tx, self._namespace, queue.server, time.time())
-            [(next_at,)] = tx.execute(
-                "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, "
-                "keep_s, metadata, payload_form, payload) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
-                "ON CONFLICT (namespace, name) DO UPDATE SET metadata = excluded.metadata, "
-                "server = excluded.server, cron = excluded.cron, timezone = excluded.timezone, "
-                "queue = excluded.queue, keep_s = excluded.keep_s, payload_form = excluded.payload_form, "
-                "payload = excluded.payload, next_at = CASE WHEN stored.cron = excluded.cron AND "
-                "stored.timezone = excluded.timezone THEN stored.next_at ELSE excluded.next_at END RETURNING next_at",
-                [self._namespace, name, server, cron, timezone, next_at, queue.key, *stored],
+            return put_schedule(
+                tx, self._journal.dialect, self._namespace, name, cron, timezone, request, task, overlap
             )
-            tx.notify(work_channel(self._namespace, queue.server))
-        return Schedule(name, cron, timezone, queue.text, next_at, overlap)
 
     def all(self) -> list[Schedule]:
         with self._journal.transaction(read_only=True) as tx:
             rows = tx.execute(
-                "SELECT name, cron, timezone, queue, next_at, server FROM palm_schedules WHERE namespace = ? "
-                "ORDER BY name",
+                f"SELECT name, cron, timezone, queue, next_at, server, CASE WHEN {IS_DJANGO} THEN payload END "
+                "FROM palm_schedules WHERE namespace = ? ORDER BY name",
                 [self._namespace],
             )
         return [
-            Schedule(name, cron, zone, parse_queue(queue).text, at, not server.endswith(_NO_OVERLAP))
-            for name, cron, zone, queue, at, server in rows
+            Schedule(name, cron, zone, route, at, not server.endswith(_NO_OVERLAP), task_name(route, payload))
+            for name, cron, zone, queue, at, server, payload in rows
+            for route in [parse_queue(queue).text]
         ]
 
     def remove(self, name: str) -> bool:
         with self._journal.transaction() as tx:
             sql = "DELETE FROM palm_schedules WHERE namespace = ? AND name = ? RETURNING 1"
             return bool(tx.execute(sql, [self._namespace, name]))
+
+
+def put_schedule(
+    tx: Transaction,
+    dialect: Dialect,
+    namespace: str,
+    name: str,
+    cron: str,
+    timezone: str,
+    request: Request,
+    task: NewTask,
+    overlap: bool,
+    declaration: str = "",
+) -> Schedule:
+    """Do `Schedules.put` in an open transaction. For `declaration`, see `palm.tasks.declared_schedules`."""
+    queue, next_at = request.queue, next_firing(cron, timezone, time.time())
+    server = queue.server if overlap else queue.server + _NO_OVERLAP
+    stored = request.keep_s, _without_trace(request.metadata), task.form, task.payload, declaration
+    for sql, rows in index_probe(dialect, namespace, queue):
+        tx.executemany(sql, rows)
+    correct_schedules(tx, namespace, queue.server, time.time())
+    tx.execute(
+        "INSERT INTO palm_schedules AS stored (namespace, name, server, cron, timezone, next_at, queue, keep_s, "
+        "metadata, payload_form, payload, declaration) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?) "
+        "ON CONFLICT (namespace, name) DO UPDATE SET metadata = excluded.metadata, server = excluded.server, "
+        "cron = excluded.cron, timezone = excluded.timezone, queue = excluded.queue, keep_s = excluded.keep_s, "
+        "payload_form = excluded.payload_form, payload = excluded.payload, declaration = excluded.declaration, "
+        "next_at = CASE WHEN stored.cron = excluded.cron AND stored.timezone = excluded.timezone THEN stored.next_at "
+        "ELSE excluded.next_at END",
+        [namespace, name, server, cron, timezone, next_at, queue.key, *stored],
+    )
+    [(next_at,)] = tx.execute("SELECT next_at FROM palm_schedules WHERE namespace = ? AND name = ?", [namespace, name])
+    tx.notify(work_channel(namespace, queue.server))
+    return Schedule(name, cron, timezone, queue.text, next_at, overlap, task_name(queue.text, task.payload))
+
+
+def check_schedule_name(name: TaskId) -> str:
+    """Return a schedule's name as text. Raises BadRequest if it is invalid."""
+    text = check_id(name, "schedule name")
+    if len(text) > MAX_NAME_LENGTH:
+        raise BadRequest(f"the schedule name {text[:40]!r}... is longer than {MAX_NAME_LENGTH} characters")
+    return text
 
 
 def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, Collection[str]]) -> dict[str, str]:
@@ -145,22 +179,22 @@ def missing_functions_of(schedules: Iterable[Schedule], functions: Mapping[str, 
     }
 
 
-def next_schedule_at(tx: TaskTransaction, server: str) -> float:
+def next_schedule_at(tx: TaskTransaction, server: str, declared: str = "") -> float:
     """Return the time of the next firing of any of the server's schedules, or infinity if it has none."""
-    sql = f"SELECT MIN(next_at) FROM palm_schedules WHERE {_OF_SERVER}"
-    [(next_at,)] = tx.execute(sql, [tx.namespace, server, server + _NO_OVERLAP])
+    sql = f"SELECT MIN(next_at) FROM palm_schedules WHERE {_IS_FIRED_HERE}"
+    [(next_at,)] = tx.execute(sql, [tx.namespace, server, server + _NO_OVERLAP, declared, len(declared)])
     return inf if next_at is None else float(next_at)
 
 
-def enqueue_due_schedules(tx: TaskTransaction, server: str) -> None:
+def enqueue_due_schedules(tx: TaskTransaction, server: str, declared: str = "") -> None:
     """Enqueue one task for each of the server's cron schedules that is due. A schedule that has missed several runs
     still gets only one task.
     """
     namespace, now = tx.namespace, tx.now
     for name, cron, timezone, due_at, stored_server, last_task, queue, keep_s, metadata, form, payload in tx.execute(
         "SELECT name, cron, timezone, next_at, server, last_task, queue, keep_s, metadata, payload_form, payload "
-        f"FROM palm_schedules WHERE {_OF_SERVER} AND next_at <= ? ORDER BY name {tx.skip_locked}",
-        [namespace, server, server + _NO_OVERLAP, now],
+        f"FROM palm_schedules WHERE {_IS_FIRED_HERE} AND next_at <= ? ORDER BY name {tx.skip_locked}",
+        [namespace, server, server + _NO_OVERLAP, declared, len(declared), now],
     ):
         try:
             next_at = next_firing(cron, timezone, now)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import os
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any, Collection, NamedTuple, Sequence
@@ -18,6 +18,7 @@ from palm.payloads.declared import StringForm
 from palm.ports.journal import Dialect, Journal, Row, Transaction
 from palm.runtime.client.running_jobs import duration_text
 from palm.tasks import blocking
+from palm.tasks.names import IS_DJANGO
 from palm.tasks.notices import CANCELLED, CHECK, work_channel
 from palm.tasks.records import (
     MISSING_FUNCTION_WAIT_S,
@@ -41,11 +42,11 @@ MAX_GROUPED_TASKS = 10_000
 
 _INFO = (
     "id, state, queue, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error, history, dispatcher, "
-    "key, start_by, is_blocked"
+    "key, start_by, is_blocked, name"
 )
 _NOT_EXPIRED = f"NOT ({IS_FINISHED} AND due_at <= ?)"
-_ON_ROUTE = "REPLACE(queue, ?, '') <> queue"
-"""The SQL condition that a task's route includes the server or function of a `route_pattern`."""
+_ON_ROUTE = "(REPLACE(queue, ?, '') <> queue OR name = ?)"
+"""The SQL condition that a task's route includes the function of a `function_pattern`, or that it has this name."""
 
 
 class StoredTask(NamedTuple):
@@ -75,13 +76,18 @@ class Backlog(NamedTuple):
     cancelled: int = 0
 
     @property
+    def counts(self) -> dict[str, int]:
+        """The number of tasks by state."""
+        return {state: getattr(self, state) for state in self._fields[2:]}
+
+    @property
     def is_stranded(self) -> bool:
         """Whether the server has unfinished tasks, but no dispatcher."""
         return not self.dispatchers and self.waiting + self.delayed + self.running > 0
 
 
 class ErrorGroup(NamedTuple):
-    """The failed tasks of one route that have the same error. `latest` is the id of the one enqueued last."""
+    """The failed tasks of one route or Django name that have the same error. `latest` is the id of the newest."""
 
     route: str
     error: str
@@ -226,7 +232,7 @@ class TaskTable:
         Args:
             state: "waiting", "running", "done" or "failed".
             server: The server at which the route starts.
-            function: A `server.function`, or only a function's name, anywhere on the route.
+            function: A `server.function`, or only a function's name, anywhere on the route; or a Django task's name.
             with_cancelled: Whether the state "failed" includes cancelled tasks.
         """
         states = [stored for stored in _stored_states(state) if with_cancelled or stored != "cancelled"]
@@ -235,7 +241,7 @@ class TaskTable:
                 # The concatenation disables the index, so that the database scans the table backwards instead of
                 # sorting.
                 where = f"namespace || '' = ? AND {_ON_ROUTE} AND {_NOT_EXPIRED}"
-                values = [self.namespace, function_pattern(function), time.time()]
+                values = [self.namespace, function_pattern(function), function, time.time()]
             else:
                 where, values = self._filter(tx, states, server, function)
             rows = tx.execute(
@@ -250,13 +256,13 @@ class TaskTable:
         with self.journal.transaction(read_only=True) as tx:
             where, values = self._filter(tx, ["failed"], server, function)
             rows = tx.execute(
-                "SELECT id, queue, error FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks "
+                "SELECT id, queue, name, error FROM palm_tasks WHERE number IN (SELECT number FROM palm_tasks "
                 f"WHERE {where} ORDER BY number DESC LIMIT {MAX_GROUPED_TASKS}) ORDER BY number DESC",
                 values,
             )
         groups: dict[tuple[str, str], ErrorGroup] = {}
-        for id, queue, error in rows:
-            key = parse_queue(queue).text, _error_summary(id, decode_error(error))
+        for id, queue, name, error in rows:
+            key = name or parse_queue(queue).text, _error_summary(id, decode_error(error))
             group = groups.get(key) or ErrorGroup(*key, 0, id)
             groups[key] = group._replace(tasks=group.tasks + 1)
         return sorted(groups.values(), key=lambda group: -group.tasks)
@@ -271,33 +277,42 @@ class TaskTable:
     ) -> tuple[str, list[Any]]:
         servers = [server] if server else self._servers(tx) or [""]
         where = f"namespace = ? AND server IN ({_placeholders(servers)}) AND state IN ({_placeholders(states)})"
-        values = [self.namespace, *servers, *states, function_pattern(function), time.time()]
+        values = [self.namespace, *servers, *states, function_pattern(function), function, time.time()]
         return f"{where} AND {_ON_ROUTE} AND {_NOT_EXPIRED}", values
 
     def backlogs(self) -> list[Backlog]:
         """Count the tasks of each server that has tasks or a dispatcher. The query reads one database index entry for
         each task.
         """
-        now, counts = time.time(), Counter[tuple[str, str]]()
         with self.journal.transaction(read_only=True) as tx:
-            dispatchers = self._dispatchers(tx)
-            for server, state, count, past_due in tx.execute(
-                "SELECT server, state, COUNT(*), COUNT(*) FILTER (WHERE due_at <= ?) FROM palm_tasks "
-                "WHERE namespace = ? GROUP BY server, state",
-                [now, self.namespace],
-            ):
-                if state == "scheduled":
-                    counts[server, "waiting"] += past_due
-                    counts[server, "delayed"] += count - past_due
-                elif state_named(state).is_final:
-                    counts[server, state] += count - past_due
-                else:
-                    counts[server, state_named(state).public] += count
-        servers = sorted({*dispatchers, *(server for server, _ in counts)})
-        return [
-            Backlog(name, dispatchers[name], *(counts[name, field] for field in Backlog._fields[2:]))
-            for name in servers
-        ]
+            dispatchers, counts = self._dispatchers(tx), self._count(tx, "server", "TRUE")
+        servers = sorted({*dispatchers, *(server for (server,) in counts)})
+        return [Backlog(server, dispatchers[server], **counts[server,]) for server in servers]
+
+    def backlogs_by_name(self) -> list[tuple[str, Backlog]]:
+        """Count Django's tasks for each dotted name and server."""
+        with self.journal.transaction(read_only=True) as tx:
+            dispatchers, counts = self._dispatchers(tx), self._count(tx, "server, name", IS_DJANGO)
+        return sorted(
+            (name, Backlog(server, dispatchers[server], **found)) for (server, name), found in counts.items() if name
+        )
+
+    def _count(self, tx: Transaction, columns: str, where: str) -> dict[Row, Counter[str]]:
+        """Return the counts of `Backlog` for each value of the columns."""
+        groups = defaultdict[Row, Counter[str]](Counter)
+        for *group, state, count, past_due in tx.execute(
+            f"SELECT {columns}, state, COUNT(*), COUNT(*) FILTER (WHERE due_at <= ?) FROM palm_tasks "
+            f"WHERE namespace = ? AND {where} GROUP BY {columns}, state",
+            [time.time(), self.namespace],
+        ):
+            counts = groups[tuple(group)]
+            if state == "scheduled":
+                counts.update(waiting=past_due, delayed=count - past_due)
+            elif state_named(state).is_final:
+                counts[state] += count - past_due
+            else:
+                counts[state_named(state).public] += count
+        return groups
 
     def has_dispatcher(self, server: str) -> bool:
         with self.journal.transaction(read_only=True) as tx:
@@ -361,7 +376,7 @@ class TaskTable:
         if info.is_blocked:
             return f"it is waiting for an earlier task with the key {info.key!r}"
         for target in self.paused():
-            if route_pattern(target) in queue:
+            if route_pattern(target) in queue or target == info.name:
                 return paused_message(target)
         return self.missing_functions(server_of(info)).get(info.route, "")
 
@@ -480,7 +495,7 @@ def _placeholders(values: Sequence[object]) -> str:
 
 def _info(row: Sequence[Any]) -> TaskInfo:
     id, state, key, enqueued_at, due_at, keep_s, started_at, finished_at, attempts, error = row[:10]
-    history, dispatcher, task_key, start_by, is_blocked = row[10:]
+    history, dispatcher, task_key, start_by, is_blocked, name = row[10:]
     queue, success = parse_queue(key), [TaskTry(finished_at, dispatcher, None, started_at)] if state == "done" else []
     return TaskInfo(
         id=id,
@@ -498,4 +513,5 @@ def _info(row: Sequence[Any]) -> TaskInfo:
         key=task_key,
         start_by=start_by,
         is_blocked=bool(is_blocked) and finished_at is None,
+        name=name,
     )
