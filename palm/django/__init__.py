@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from palm.django.backend import Backend
+from palm.django.declarations import task
 from palm.django.server import Server
 
-__all__ = ["Backend", "Server"]
+__all__ = ["Backend", "Server", "task"]

@@ -5,10 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from django.apps import AppConfig
-from django.core import mail
 from django.db import DEFAULT_DB_ALIAS, connections
 from django.db.models.signals import post_migrate, pre_migrate
 
+from palm.django import isolation
 from palm.django.backend import palm_backends
 from palm.django.journal import VENDORS, DjangoJournal
 
@@ -16,8 +16,10 @@ from palm.django.journal import VENDORS, DjangoJournal
 class PalmConfig(AppConfig):  # type: ignore[misc]  # Django ships no types
     name = "palm.django"
     label = "palm"
+    verbose_name = "PALM"
 
     def ready(self) -> None:
+        isolation.remember_real_journals()
         # The journal has its own migrations. They run first, so that a data migration can enqueue tasks.
         pre_migrate.connect(_migrate, sender=self)
         post_migrate.connect(_flush_in_tests, sender=self)
@@ -38,7 +40,13 @@ def _migrate(using: str, **kwargs: Any) -> None:
 def _flush_in_tests(using: str, **kwargs: Any) -> None:
     """Delete the tasks when a `TransactionTestCase` empties the tables of the models.
 
-    `flush` sends the signal without a plan, but so do some data migrations. `mail.outbox` exists only in tests.
+    `flush` sends the signal without a plan, but so do some data migrations.
     """
-    if "plan" not in kwargs and hasattr(mail, "outbox") and _has_journal(using):
+    if "plan" in kwargs or not isolation.is_testing():
+        return
+    if _has_journal(using) and not isolation.stand_in("", using):
         DjangoJournal(using).execute("DELETE FROM palm_tasks")
+    for backend in palm_backends().values():
+        if isolation.stand_in(backend.journal_url, backend.database):
+            with backend._table().journal.transaction() as tx:
+                tx.execute("DELETE FROM palm_tasks")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import time
+from datetime import datetime
 from functools import cache, partial
 from typing import Any, Iterator, Mapping, Sequence
 
@@ -16,17 +17,21 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from palm.core.limits import MAX_PAYLOAD_BYTES
 from palm.core.text.names import check_name, is_name
-from palm.django.journal import DjangoJournal
+from palm.django import isolation
+from palm.django.declarations import Task, run_options
+from palm.django.journal import DjangoJournal, database_identity
 from palm.django.results import Call, new_result, stored_result, task_at
+from palm.django.schedules import declared_schedule
 from palm.django.tasks_api import BaseTaskBackend, InvalidTask, exceptions, signals, task_backends
 from palm.errors import BadRequest, NoSuchTask, did_you_mean
 from palm.journal.urls import open_journal
-from palm.tasks.requests import KEEP_S, check_id, new_task, request_for
-from palm.tasks.table import TaskTable
+from palm.tasks.declared_schedules import DeclaredSchedule
+from palm.tasks.requests import KEEP_S, NewTask, Request, check_id, new_task, request_for
+from palm.tasks.table import TaskTable, insert, server_of
 
 SERVER = "django"
 FUNCTION = "run"
-OPTIONS = ("DATABASE", "JOURNAL", "NAMESPACE", "KEEP")
+OPTIONS = ("DATABASE", "JOURNAL", "NAMESPACE", "KEEP", "TIMEOUT", "SCHEDULES")
 
 _shared_journal = cache(open_journal)  # Django creates a backend for each thread and request
 
@@ -35,6 +40,7 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
     """Stores tasks in the journal, from which `manage.py palm_worker` runs them. docs/django.md lists its options."""
 
     supports_defer = supports_async_task = supports_get_result = supports_priority = True
+    task_class = Task
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
@@ -44,34 +50,30 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
         self._keep = self.options.get("KEEP", KEEP_S)
 
     def server_for(self, queue_name: str) -> str:
-        """Return the name of the server that runs a queue. If `QUEUES` is empty, one server runs all of them."""
-        if queue_name == "default" or not self.queues:
-            return SERVER
-        name = f"{SERVER}-{queue_name}"
-        return name if is_name(name) else f"{SERVER}-{hashlib.sha256(queue_name.encode()).hexdigest()[:12]}"
+        """Return the name of the server that runs a queue. If `QUEUES` is empty, one server runs all of them.
+
+        If several entries of `TASKS` have this queue in one journal, only the first keeps the usual name.
+        """
+        server = _usual_server(self, queue_name)
+        [first, *_] = [other.alias for other, _ in sharing_queue(self, queue_name)] or [self.alias]
+        return server if first == self.alias else _own_prefix(self) + server.removeprefix(SERVER)
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Add a task as part of the current transaction, and return its `TaskResult`."""
-        self.validate_task(task)
-        try:
-            task_at(task.module_path)
-        except ImportError as error:
-            raise InvalidTask(f"A worker could not import this task: {error}") from error
-        call, table = Call(task, list(args), dict(kwargs)), self._table()
-        request = request_for(
-            f"{self.server_for(task.queue_name)}.{FUNCTION}",
-            at=task.run_after and task.run_after.astimezone(),
-            priority=int(task.priority),
-            keep=self._keep,
-        )
         now = time.time()
         id = f"{int(now * 1000):012x}{os.urandom(10).hex()}"  # increasing ids keep inserts at the end of the index
-        add = partial(table.add, request, [new_task(id, call.encode(), request.queue, MAX_PAYLOAD_BYTES)])
-        if self.journal_url and connections[self.database].in_atomic_block:
-            transaction.on_commit(add, self.database)
+        request, new = prepare(self, Call(task, list(args), dict(kwargs), now), id)
+        table = self._table()
+        if not connections[self.database].in_atomic_block:
+            try:
+                table.add(request, [new])
+            except NoSuchTask as error:
+                raise exceptions.TaskResultDoesNotExist(str(error)) from error
+        elif isinstance(table.journal, DjangoJournal):
+            _insert(table, request, new)
         else:
-            add()
-        result = new_result(id, call, now)
+            transaction.on_commit(partial(_insert, table, request, new), self.database)
+        result = new_result(id, Call.decode(new.payload, request.queue.priority, self.alias), now)
         signals.task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -82,8 +84,10 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
             stored, payload = table.read(id := check_id(result_id)), table.payload(id)
         except (NoSuchTask, BadRequest) as error:
             raise exceptions.TaskResultDoesNotExist(result_id) from error
-        server, _, function = stored.info.route.partition(".")
-        if (server.partition("-")[0], function) != (SERVER, FUNCTION):  # another server's task in the same journal
+        server = server_of(stored.info)
+        if stored.info.route != f"{server}.{FUNCTION}" or server.partition("-")[0] not in (SERVER, _own_prefix(self)):
+            raise exceptions.TaskResultDoesNotExist(result_id)  # another server's task in the same journal
+        if (alias := Call.backend_of(payload)) != self.alias and alias in palm_backends():
             raise exceptions.TaskResultDoesNotExist(result_id)
         return stored_result(stored, Call.decode(payload, stored.info.priority, self.alias))
 
@@ -95,17 +99,100 @@ class Backend(BaseTaskBackend):  # type: ignore[misc]  # the base class is chose
             for name in self.options:
                 if name not in OPTIONS:
                     raise ImproperlyConfigured(f"there is no option {name!r}{did_you_mean(name, OPTIONS)}")
+            if not isinstance(self.options.get("SCHEDULES", {}), Mapping):
+                raise ImproperlyConfigured("SCHEDULES must be a dict from names to schedules")
             check_name("namespace", self.namespace)
             request_for(f"{SERVER}.{FUNCTION}", keep=self._keep)
+            run_options(None, self.options.get("TIMEOUT"))
             self._table()
         except (ImproperlyConfigured, ConnectionDoesNotExist, BadRequest) as error:
             yield checks.Error(f"task backend {self.alias!r}: {error}", id="palm.E001")
+            return
+        for name in self.options.get("SCHEDULES", {}):
+            try:
+                _schedule(self, name)
+            except Exception as error:  # importing the task can raise anything
+                yield checks.Error(f"task backend {self.alias!r}: schedule {name!r}: {error}", id="palm.E002")
 
     def _table(self) -> TaskTable:
-        journal = _shared_journal(self.journal_url) if self.journal_url else DjangoJournal(self.database)
-        return TaskTable(journal, self.namespace)
+        url = isolation.stand_in(self.journal_url, self.database) or self.journal_url
+        return TaskTable(_shared_journal(url) if url else DjangoJournal(self.database), self.namespace)
 
 
 def palm_backends() -> dict[str, Backend]:
     """Return the entries of the setting `TASKS` that use `Backend`, by alias."""
     return {backend.alias: backend for backend in task_backends.all() if isinstance(backend, Backend)}
+
+
+def queues_of(backend: Backend) -> list[str]:
+    return sorted(backend.queues) or ["default"]
+
+
+def sharing_queue(backend: Backend, queue_name: str) -> list[tuple[Backend, str]]:
+    """Return the entries of `TASKS`, each with its queue, that would have the same server in the same journal as this
+    queue. The entry "default" comes first.
+    """
+    server = _usual_server(backend, queue_name)
+    return [
+        (other, queue)
+        for other in sorted(palm_backends().values(), key=lambda other: other.alias != "default")
+        if other.alias == backend.alias or journal_identity(other) == journal_identity(backend)
+        for queue in queues_of(other)
+        if _usual_server(other, queue) == server
+    ]
+
+
+def schedules_of(backend: Backend) -> list[DeclaredSchedule]:
+    return [_schedule(backend, name) for name in backend.options.get("SCHEDULES", {})]
+
+
+def prepare(backend: Backend, call: Call, id: str | None = None) -> tuple[Request, NewTask]:
+    """Validate a call, and return what the journal stores for it."""
+    task = call.task
+    backend.validate_task(task)
+    try:
+        task_at(task.module_path)
+    except ImportError as error:
+        raise InvalidTask(f"A worker could not import this task: {error}") from error
+    options = call.order_options()
+    if isinstance(options.get("expires"), datetime):
+        options["expires"] = options["expires"].astimezone()
+    request = request_for(
+        f"{backend.server_for(task.queue_name)}.{FUNCTION}",
+        at=task.run_after and task.run_after.astimezone(),
+        priority=int(task.priority),
+        keep=backend._keep,
+        **options,
+    )
+    return request, new_task(id, call.encode(), request.queue, MAX_PAYLOAD_BYTES)
+
+
+def _schedule(backend: Backend, name: str) -> DeclaredSchedule:
+    return declared_schedule(backend.alias, name, backend.options["SCHEDULES"][name], partial(prepare, backend))
+
+
+def _insert(table: TaskTable, request: Request, task: NewTask) -> None:
+    """Add a task without looking up its `after`, which takes a lock that must not last for a user's transaction."""
+    with table.journal.transaction() as tx:
+        insert(tx, table.journal.dialect, table.namespace, request, [task])
+
+
+def journal_identity(backend: Backend) -> object:
+    """Return a value that is equal for the entries of `TASKS` whose tasks are in the same namespace and journal."""
+    return backend.namespace, database_identity(backend.journal_url, backend.database)
+
+
+def _usual_server(backend: Backend, queue_name: str) -> str:
+    if queue_name == "default" or not backend.queues:
+        return SERVER
+    name = f"{SERVER}-{queue_name}"
+    return name if is_name(name) else f"{SERVER}-{_digest(queue_name)}"
+
+
+def _own_prefix(backend: Backend) -> str:
+    is_plain = is_name(backend.alias) and "-" not in backend.alias
+    return f"{SERVER}_{backend.alias if is_plain else _digest(backend.alias)}"
+
+
+def _digest(name: str) -> str:
+    return hashlib.sha256(name.encode()).hexdigest()[:12]

@@ -15,9 +15,26 @@ from palm.journal import named_pipes
 from palm.journal.placeholders import with_percent_placeholders
 from palm.journal.schema import MIGRATIONS, is_current, migrate
 from palm.journal.subscriptions import channel_id
+from palm.journal.urls import database_at
 from palm.ports.journal import Dialect, Row, Transaction
 
 VENDORS = ("postgresql", "sqlite")
+
+
+def database_identity(url: str, alias: str) -> object:
+    """Return a value that is equal for the settings that evidently lead to one journal: a URL, or else an alias."""
+    if not url:
+        database = connections[alias].settings_dict
+        if connections[alias].vendor == "sqlite":
+            return os.path.realpath(database["NAME"])
+        found = {"host": database["HOST"], "port": database["PORT"], "dbname": database["NAME"], **database["OPTIONS"]}
+    elif (journal := database_at(url)).dialect == "sqlite":
+        return os.path.realpath(journal.url.removeprefix("sqlite:///"))
+    else:
+        from palm.journal.connection_strings import parse_connection_string  # needs psycopg
+
+        found = parse_connection_string(journal.url)[0]
+    return str(found.get("port") or 5432), *(found.get(key) or "" for key in ("host", "dbname", "service", "options"))
 
 
 class DjangoJournal:

@@ -10,12 +10,14 @@ from typing import Any, NamedTuple
 from django.conf import settings
 from django.utils.module_loading import import_string
 
+from palm.django.declarations import Task
 from palm.django.tasks_api import base, normalize_json
 from palm.errors import HandlerFailed, PalmError, Retry
 from palm.tasks.records import TaskTry
 from palm.tasks.table import StoredTask
 
 _STATUSES = {"waiting": "READY", "running": "RUNNING", "done": "SUCCESSFUL", "failed": "FAILED"}
+_ORDER_OPTIONS = ("key", "expires", "after")
 _CLASS_NOTE = "exception class: "
 _CLASS_LINE = re.compile(rf"(?m)^[ |]*{_CLASS_NOTE}(\S+)\n")
 
@@ -30,13 +32,24 @@ class Call(NamedTuple):
     task: Any
     args: list[Any]
     kwargs: dict[str, Any]
+    enqueued_at: float | None = None
+    """The time that `enqueue` reported, which is before the row is written."""
+
+    def order_options(self) -> dict[str, Any]:
+        """Return the values of `key`, `expires` and `after` that the task has."""
+        options = {name: getattr(self.task, name, None) for name in _ORDER_OPTIONS}
+        return {name: value for name, value in options.items() if value not in (None, ())}
 
     def encode(self) -> bytes:
         task = self.task
         fields = {"task": task.module_path, "args": self.args, "kwargs": self.kwargs, "queue_name": task.queue_name}
-        return json.dumps(
-            normalize_json(fields) | {"run_after": task.run_after and task.run_after.isoformat()}
-        ).encode()
+        options = {"run_after": task.run_after, "backend": task.backend, "enqueued_at": self.enqueued_at}
+        return json.dumps(normalize_json(fields) | options | self.order_options(), default=datetime.isoformat).encode()
+
+    @staticmethod
+    def backend_of(payload: bytes) -> str | None:
+        alias: str | None = json.loads(payload).get("backend")
+        return alias
 
     @classmethod
     def decode(cls, payload: bytes, priority: int, backend: str) -> Call:
@@ -46,7 +59,11 @@ class Call(NamedTuple):
         task = task_at(fields["task"]).using(
             priority=priority, queue_name=fields.get("queue_name"), run_after=run_after, backend=backend
         )
-        return cls(task, fields.get("args", []), fields.get("kwargs", {}))
+        if isinstance(fields.get("expires"), str):
+            fields["expires"] = datetime.fromisoformat(fields["expires"])
+        if isinstance(task, Task) and (options := {name: fields[name] for name in _ORDER_OPTIONS if name in fields}):
+            task = task.using(**options)
+        return cls(task, fields.get("args", []), fields.get("kwargs", {}), fields.get("enqueued_at"))
 
 
 def task_at(path: str) -> Any:
@@ -63,7 +80,7 @@ def new_result(id: str, call: Call, enqueued_at: float) -> Any:
         task=call.task,
         id=id,
         status=base.TaskResultStatus.READY,
-        enqueued_at=to_datetime(enqueued_at),
+        enqueued_at=to_datetime(call.enqueued_at or enqueued_at),
         started_at=None,
         last_attempted_at=None,
         finished_at=None,
@@ -89,7 +106,7 @@ def stored_result(stored: StoredTask, call: Call) -> Any:
         started_at=to_datetime(tries[0].started_at if tries else info.started_at),
         last_attempted_at=to_datetime(info.started_at),
         finished_at=to_datetime(info.finished_at),
-        errors=[_task_error(error) for error in errors if error],
+        errors=[task_error(error) for error in errors if error],
         worker_ids=[one.instance for one in tries] + current,
         _return_value=json.loads(stored.results[0]) if stored.results else None,
     )
@@ -114,13 +131,16 @@ def class_path(error: BaseException) -> str:
     return f"{type(error).__module__}.{type(error).__qualname__}"
 
 
-def note_class(error: BaseException) -> None:
-    """Add the path of the exception's class to its traceback, because the journal stores only the class's name."""
-    error.add_note(_CLASS_NOTE + class_path(error))
+def note_class(error: BaseException, original: BaseException) -> None:
+    """Add the path of the original exception's class to a traceback, because the journal stores only a class's name."""
+    error.add_note(_CLASS_NOTE + class_path(original))
 
 
-def _task_error(error: PalmError) -> Any:
+def task_error(error: PalmError) -> Any:
+    """Return the `TaskError` for an error in the journal."""
     traceback = error.remote_traceback if isinstance(error, HandlerFailed) else ""
+    if isinstance(error, HandlerFailed) and error.kind == "TimeoutError" and not traceback:
+        return base.TaskError(exception_class_path="builtins.TimeoutError", traceback=f"TimeoutError: {error.text}\n")
     paths = _CLASS_LINE.findall(traceback)
     return base.TaskError(
         exception_class_path=paths[-1] if paths else class_path(error),

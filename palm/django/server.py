@@ -33,11 +33,20 @@ class Server(RegisteredServer):
         for connection in connections.all(initialized_only=True):
             if connection.connection is not None and not connection.is_usable():
                 connection.close()  # the server dropped it while it was idle
+        check_pools()
         try:
             with forbid_open_transactions():
                 yield
         finally:
             close_old_connections()
+
+
+def check_pools() -> None:
+    """Replace the dropped connections in psycopg's pools. `CONN_HEALTH_CHECKS` would back off after finding each."""
+    for alias, database in connections.settings.items():
+        pool: Any = getattr(connections[alias], "pool", None) if database["OPTIONS"].get("pool") else None
+        if hasattr(pool, "check") and not pool.closed:
+            pool.check()
 
 
 @contextmanager

@@ -15,5 +15,5 @@ base = import_module(f"{_PACKAGE}.base")
 exceptions = import_module(f"{_PACKAGE}.exceptions")
 signals = import_module(f"{_PACKAGE}.signals")
 BaseTaskBackend = import_module(f"{_PACKAGE}.backends.base").BaseTaskBackend
-InvalidTask = exceptions.InvalidTaskError if _IS_BACKPORT else exceptions.InvalidTask
+InvalidTask = getattr(exceptions, "InvalidTask", None) or exceptions.InvalidTaskError  # its name in django-tasks 0.12
 normalize_json = import_module("django_tasks.utils" if _IS_BACKPORT else "django.utils.json").normalize_json

@@ -1,13 +1,22 @@
-"""The server that `manage.py palm_worker` runs for each queue."""
+"""The server that `manage.py palm_worker` runs for each queue.
+
+Its one function runs in child processes, so that no task can stop the heartbeats or end the dispatcher. The function
+takes its options from the task that each payload names.
+"""
 
 from __future__ import annotations
 
 import json
 import time
 import traceback
+from functools import cache
 from typing import Any
 
-from palm.django.backend import Backend
+from django.core.management.base import CommandError
+from django.db import connections
+
+from palm.django.backend import FUNCTION, SERVER, Backend, palm_backends, queues_of, sharing_queue
+from palm.django.declarations import run_options
 from palm.django.results import (
     Call,
     TaskNotDeployed,
@@ -15,14 +24,16 @@ from palm.django.results import (
     is_not_deployed,
     note_class,
     stored_result,
+    task_at,
     to_datetime,
     update,
 )
 from palm.django.server import Server, forbid_open_transactions
 from palm.django.tasks_api import base, normalize_json, signals
-from palm.errors import JournalError, Retry
-from palm.runtime.user_code.declarations.options import MAX_RETRIES, function
+from palm.errors import JobCancelled, JournalError, Retry, did_you_mean
+from palm.runtime.user_code.declarations.options import Options, set_options
 from palm.server.nested import nested
+from palm.tasks.names import task_name
 from palm.tasks.records import MISSING_FUNCTION_WAIT_S
 from palm.tasks.table import StoredTask
 
@@ -30,18 +41,67 @@ JOURNAL_RETRY_S = 1.0
 IMPORT_RETRY_S = 10.0
 
 
+class TaskInterrupted(BaseException):
+    """Replaces a task's KeyboardInterrupt, which would end the process that the task shares with others."""
+
+
+def choose_queues(alias: str | None, names: str | None) -> list[tuple[Backend, str]]:
+    """Return the backends and queues that the options `--backend` and `--queue-name` select."""
+    backends = palm_backends()
+    chosen = alias or next(iter(backends), "default")
+    if chosen not in backends:
+        raise CommandError(f'TASKS[{chosen!r}] must have "BACKEND": "palm.django.Backend"')
+    backend = backends[chosen]
+    known = queues_of(backend)
+    queues = known if names is None else [names] if names in known else sorted(set(names.split(",")))
+    for queue in queues:
+        if queue not in known:
+            raise CommandError(f"the queue {queue!r} is not in QUEUES{did_you_mean(queue, known)}")
+    if alias:
+        return [(backend, queue) for queue in queues]
+    return [pair for queue in queues for pair in sharing_queue(backend, queue)]
+
+
+def prepare_connections() -> None:
+    """Close the connections that start-up has opened, and make SQLite's `atomic` blocks wait for the write lock.
+
+    By default, a block that reads before it writes fails at once if the dispatcher has committed in between.
+    """
+    for connection in connections.all():
+        connection.close()
+        if connection.vendor == "sqlite":
+            connection.settings_dict["OPTIONS"].setdefault("transaction_mode", "IMMEDIATE")
+
+
 def worker_class(backend: Backend, concurrency: int | None) -> type[Server]:
-    """Return a server class that runs the backend's tasks, on `concurrency` threads or else on the main thread."""
+    """Return a server class that runs up to `concurrency` of the backend's tasks at once, or else one."""
+    default_timeout = backend.options.get("TIMEOUT")
+    options_of_task = cache(lambda name: run_options(task_at(name), default_timeout))
+
+    def options_for(payload: bytes) -> Options:
+        try:
+            return options_of_task(task_name(f"{SERVER}.{FUNCTION}", payload))
+        except BaseException:  # `run` imports the task again, and reports the error
+            return run_options(None, default_timeout)
 
     class DjangoWorker(Server):
-        @function(concurrency=concurrency, retries=MAX_RETRIES, retry_on=Retry)
+        _palm_keeps_logging = True
+
         def run(self, payload: bytes) -> bytes:
             try:
                 stored = _read_current_task(self)
-                return _execute(stored_result(stored, _decode(payload, stored, backend)), type(backend))
+                result = stored_result(stored, _decode(payload, stored, backend))
+                options, tries = options_for(payload), self.message.tries
+                return _execute(result, type(backend), (Retry, *options.retry_on) if tries <= options.retries else ())
+            except KeyboardInterrupt as error:
+                replacement = TaskInterrupted("the task raised KeyboardInterrupt")
+                note_class(replacement, error)
+                raise replacement from error
             except BaseException as error:  # re-raised
-                note_class(error)
+                note_class(error, error)
                 raise
+
+        set_options(run, Options(process=True, shares_process=True, concurrency=concurrency, for_payload=options_for))
 
     return DjangoWorker
 
@@ -60,14 +120,16 @@ def _read_current_task(server: Server) -> StoredTask:
     """Read the current task from the journal. An outage must not fail a task that has not run, so wait it out."""
     while True:
         try:
-            return nested(server).client._palm_tasks.table.read(server.message.id)
-        except JournalError as error:
-            if error.reason != "unavailable" or server.message.cancelled:
-                raise
-        time.sleep(JOURNAL_RETRY_S)
+            stored = nested(server).client._palm_tasks.table.read(server.message.id)
+        except JournalError:
+            time.sleep(JOURNAL_RETRY_S)
+            continue
+        if stored.info.state != "running":  # a neighbour may have held the GIL for long since the claim
+            raise JobCancelled(f"task {stored.info.id!r} was cancelled or taken over before it started")
+        return stored
 
 
-def _execute(result: Any, sender: type[Backend]) -> bytes:
+def _execute(result: Any, sender: type[Backend], retried: tuple[type[BaseException], ...]) -> bytes:
     """Call the task between its signals, and return its value as JSON. A failing receiver does not fail the task."""
     task = result.task
     signals.task_started.send_robust(sender, task_result=result)
@@ -76,7 +138,7 @@ def _execute(result: Any, sender: type[Backend]) -> bytes:
         with forbid_open_transactions():  # here too, so that `task_finished` reports the failure
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
         encoded = json.dumps(value).encode()
-    except Retry:
+    except retried:
         raise  # the task has not finished
     except BaseException as error:  # re-raised
         result.errors.append(base.TaskError(exception_class_path=class_path(error), traceback=traceback.format_exc()))

@@ -39,6 +39,52 @@ def test_bank_example_simulated_services_and_the_django_db_mark_work_under_pytes
     run_pytest(EXAMPLE.parent / "testing/django_bank", *options, **variables)
 
 
+ISOLATED = {
+    "settings.py": """
+import django
+INSTALLED_APPS = ["palm.django", "shop", *["django_tasks"] * (django.VERSION < (6,))]
+DATABASES = {alias: {"ENGINE": "django.db.backends.sqlite3", "NAME": f"{alias}.db"} for alias in ("default", "queue")}
+OPTIONS = {"default": {}, "separate": {"JOURNAL": "journal.db"}, "other": {"DATABASE": "queue"}}
+TASKS = {alias: {"BACKEND": "palm.django.Backend", "OPTIONS": options} for alias, options in OPTIONS.items()}
+""",
+    "shop/tasks.py": """
+from palm.django import task
+@task
+def ping(): ...
+def ping_all(*ignored):
+    return [ping.using(backend=alias).enqueue() for alias in ("default", "separate", "other")]
+""",
+    "shop/migrations/__init__.py": "",
+    "shop/migrations/0001_ping.py": """
+from django.db import migrations
+from shop.tasks import ping_all
+class Migration(migrations.Migration):
+    operations = [migrations.RunPython(ping_all)]
+""",
+    "test_shop.py": """
+from django.test import TransactionTestCase
+from shop.tasks import ping_all
+ping_all()
+class Ping(TransactionTestCase):
+    def test_ping(self):
+        for result in ping_all():
+            assert result.task.get_result(result.id) == result
+""",
+}
+
+
+@pytest.mark.parametrize("runner", ["manage.py", "pytest"])
+def test_tests_reach_no_real_journal_from_an_import_a_migration_or_a_test(runner: str, tmp_path: Path) -> None:
+    (tmp_path / "shop/migrations").mkdir(parents=True)
+    for name, text in ISOLATED.items():
+        (tmp_path / name).write_text(text)
+    if runner == "pytest":
+        run_pytest(tmp_path, "--ds=settings", "-o", "pythonpath=.")
+    else:
+        forked.run([sys.executable, "-m", "django", "test", "--settings=settings"], cwd=tmp_path, check=True)
+    assert [path.name for path in tmp_path.glob("*.db") if path.stat().st_size] == []
+
+
 @pytest.mark.parametrize("selection", ["not crashes", pytest.param("crashes", marks=pytest.mark.long)])
 @pytest.mark.parametrize("vendor", ["sqlite3", "postgresql"])
 def test_backend_honours_the_contract(vendor: str, selection: str, redis_url: str, tmp_path: Path, request) -> None:

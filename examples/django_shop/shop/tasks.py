@@ -1,9 +1,19 @@
-"""The tasks, which are plain Django tasks."""
+"""The tasks: a charge with retries and a time limit, a receipt that waits for it, and a nightly clean-up."""
 
 from django.core.mail import send_mail
-from django_tasks import task
+from django.core.management import call_command
 
+from palm.django import task
 from shop.models import Order
+
+
+@task(retries=2, backoff=0.5, retry_on=ConnectionError, timeout=10)
+def charge(order_id: int) -> str:
+    """Stands in for a request to a bank, which cannot be reached for an address that ends in `.invalid`."""
+    order = Order.objects.get(id=order_id)
+    if order.address.endswith(".invalid"):
+        raise ConnectionError("the bank does not answer")
+    return f"charged for {order.item}"
 
 
 @task
@@ -11,3 +21,8 @@ def send_receipt(order_id: int) -> str:
     order = Order.objects.get(id=order_id)
     send_mail("Your receipt", f"Thank you for buying {order.item}.", "shop@example.com", [order.address])
     return f"sent to {order.address}"
+
+
+@task
+def clean() -> None:
+    call_command("clearsessions")

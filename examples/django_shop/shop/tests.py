@@ -1,10 +1,11 @@
 """The shop's tests. Run them with `pytest examples/django_shop`, which needs pytest-django."""
 
 import pytest
+from django.core.management import call_command
 from django.db import transaction
-from django_tasks.exceptions import TaskResultDoesNotExist
 
 from shop.tasks import send_receipt
+from shop.urls import TaskResultDoesNotExist
 
 pytestmark = pytest.mark.django_db
 
@@ -24,3 +25,12 @@ def test_task_disappears_if_its_transaction_rolls_back():
         transaction.set_rollback(True)
     with pytest.raises(TaskResultDoesNotExist):
         receipt.refresh()
+
+
+def test_admin_lists_the_tasks_of_an_order(client, admin_client):
+    client.post("/orders", {"address": "ann@example.com", "item": "rope"})
+    assert "shop.tasks.charge" in admin_client.get("/admin/palm/task/?state=waiting").text
+
+
+def test_schedule_is_valid():
+    call_command("check")

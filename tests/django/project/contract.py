@@ -1,5 +1,6 @@
 """Django's contract for task backends, with a real worker. `tests/django/test_django.py` runs this file."""
 
+import json
 import os
 import re
 import signal
@@ -8,8 +9,10 @@ import sys
 import time
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from pathlib import Path
 
 import jobs
+import psutil
 import pytest
 import redis
 from asgiref.sync import async_to_sync
@@ -38,10 +41,20 @@ def finished(result):
     return result
 
 
+def runs(path):
+    """Return the process of each run of `jobs.wait_for`."""
+    file = Path(f"{path}.runs")
+    return list(map(int, file.read_text().split())) if file.exists() else []
+
+
 @contextmanager
-def running_worker(log, *options):
+def running_worker(log, *options, **task_options):
+    command, variables = (
+        [sys.executable, "manage.py", "palm_worker", *options],
+        {"TASK_OPTIONS": json.dumps(task_options)},
+    )
     with open(log, "w") as output:
-        worker = subprocess.Popen([sys.executable, "manage.py", "palm_worker", *options], stdout=output, stderr=output)
+        worker = subprocess.Popen(command, stdout=output, stderr=output, env=os.environ | variables)
     try:
         until(lambda: "serves at" in log.read_text() or worker.poll() is not None)
         assert worker.poll() is None, log.read_text()
@@ -56,7 +69,7 @@ def worker(django_db_setup, django_db_blocker, tmp_path_factory):
     """A worker for all queues on PostgreSQL, and for the default queue on SQLite."""
     options = ["--queue-name", "default"] if connection.vendor == "sqlite" else []
     with running_worker(log := tmp_path_factory.mktemp("worker") / "log", *options) as process:
-        yield
+        yield log
     assert process.returncode == 0 and "secret" not in log.read_text()
 
 
@@ -149,7 +162,10 @@ def test_values_and_signals_of_a_successful_task(worker):
 
 @pytest.mark.parametrize(
     ("how", "expected"),
-    [("chain", jobs.OutOfStock), ("group", ExceptionGroup), ("exit", SystemExit), ("result", TypeError)],
+    [
+        *[("chain", jobs.OutOfStock), ("group", ExceptionGroup), ("exit", SystemExit), ("result", TypeError)],
+        *[("interrupt", KeyboardInterrupt), ("signal", KeyboardInterrupt)],
+    ],
 )
 def test_failed_task_has_its_exception_class_and_traceback(worker, how, expected):
     result = finished(jobs.fail.enqueue(how))
@@ -185,6 +201,44 @@ def test_retries_are_attempts_and_only_the_last_one_finishes_the_task(worker):
     assert result.started_at.isoformat() == first_start
     events = finished(jobs.events.enqueue(result.id)).return_value
     assert [status for _, status, _ in events] == ["RUNNING"] * 3 + ["SUCCESSFUL"]
+
+
+@pytest.mark.parametrize(
+    ("errors", "status", "attempts"),
+    [(["connection"] * 2, "SUCCESSFUL", 3), (["connection"] * 3, "FAILED", 3), (["connection", "stock"], "FAILED", 2)],
+)
+def test_declared_retries_repeat_only_the_named_exceptions(worker, errors, status, attempts):
+    result = finished(jobs.charge.enqueue(errors))
+    assert (result.status, result.attempts, len(result.errors)) == (status, attempts, len(errors))
+    assert result.errors[0].exception_class is ConnectionResetError
+    events = finished(jobs.events.enqueue(result.id)).return_value
+    assert [status for _, status, _ in events] == ["RUNNING"] * attempts + [status]
+
+
+def test_timeout_kills_the_process_of_its_task_but_not_the_shared_one(worker, tmp_path):
+    shared, is_main_thread = finished(jobs.process.enqueue()).return_value
+    result = finished(jobs.wait_briefly.enqueue(path := str(tmp_path / "never")))
+    [error] = result.errors
+    assert error.exception_class is TimeoutError and "jobs.wait_briefly ran longer" in error.traceback
+    until(lambda: not any(map(psutil.pid_exists, runs(path))))
+    assert finished(jobs.process.enqueue()).return_value == [shared, True] and is_main_thread
+    assert worker.read_text().count("logged once") == 2
+
+
+def test_key_after_and_expires_order_tasks(worker, tmp_path):
+    later = timezone.now() + timedelta(seconds=0.5)
+    with transaction.atomic():
+        first = jobs.describe.using(key=7, run_after=later).enqueue()
+        second = jobs.describe.using(key="7", priority=9).enqueue()
+        third = jobs.describe.using(after=[second]).enqueue()
+        orphan = jobs.echo.using(after=jobs.fail.enqueue("chain")).enqueue()
+    expired = jobs.echo.using(key=7, expires=timedelta(0)).enqueue()
+    starts = [finished(result).return_value[-1] for result in (first, second, third)]
+    assert starts == sorted(starts)
+    assert finished(orphan).errors[0].exception_class is palm.DependencyFailed
+    assert finished(expired).errors[0].exception_class is palm.DeadlineExpired
+    with pytest.raises(exceptions.TaskResultDoesNotExist):
+        jobs.echo.using(after="missing").enqueue()
 
 
 def test_task_that_the_worker_does_not_have_yet_waits(worker, client, monkeypatch):

@@ -1,7 +1,11 @@
 """The tasks of the test project."""
 
+import ctypes
+import logging
 import os
+import signal
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -10,6 +14,7 @@ from django.db import connection, transaction
 from django.dispatch import receiver
 
 import palm
+import palm.django
 from palm.django.tasks_api import base, signals
 
 task = base.task
@@ -39,6 +44,12 @@ def echo(*args, **kwargs):
 def fail(how):
     if how == "exit":
         sys.exit(3)
+    if how == "interrupt":
+        raise KeyboardInterrupt
+    if how == "signal":
+        os.kill(os.getpid(), signal.SIGTERM)
+    if how == "crash":
+        os._exit(1)
     if how.startswith("atomic"):
         transaction.atomic().__enter__()
         echo.enqueue("rolled back")
@@ -102,6 +113,57 @@ def hang_once(context, path):
         os.rename(f"{path}.new", path)
         time.sleep(600)
     return context.attempt
+
+
+@palm.django.task(takes_context=True, retries=2, backoff=0.01, retry_on=ConnectionError)
+def charge(context, errors):
+    if context.attempt <= len(errors):
+        raise {"connection": ConnectionResetError, "stock": OutOfStock}[errors[context.attempt - 1]]
+
+
+@task
+def process():
+    logging.getLogger("jobs").warning("logged once", extra={"lock": threading.Lock()})
+    return os.getpid(), threading.current_thread() is threading.main_thread()
+
+
+def wait_for(path):
+    """Append this process's id to `PATH.runs`, and wait until the file `PATH` exists."""
+    with open(f"{path}.runs", "a") as runs:
+        print(os.getpid(), file=runs)
+    while not os.path.exists(path):
+        time.sleep(0.02)
+    return os.getpid()
+
+
+@task
+def wait(path):
+    return wait_for(path)
+
+
+@palm.django.task(timeout=2)
+def wait_briefly(path):
+    return wait_for(path)
+
+
+@palm.django.task(timeout=None)
+def wait_without_limit(path):
+    return wait_for(path)
+
+
+@palm.django.task(at_most_once=True)
+def wait_once(path):
+    return wait_for(path)
+
+
+@task
+def hold_gil(seconds):
+    ctypes.PyDLL(None).sleep(seconds)
+
+
+@palm.django.task(rate="5/s")
+def limited():
+    return time.time()
 
 
 def plain():

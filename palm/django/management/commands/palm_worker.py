@@ -3,35 +3,43 @@
 from __future__ import annotations
 
 import argparse
+import io
 import os
+import signal
 import sys
 from typing import Any
 
+from django.conf import settings
 from django.core.management.base import BaseCommand, CommandError
-from django.db import connections
 
+from palm.cli.logs import set_up_logging
 from palm.cli.options import endpoints, workers
 from palm.cli.run import add_serving_options, serve_or_supervise, supervise_servers
 from palm.cli.run_server_arguments import ServerSpec
-from palm.django.backend import FUNCTION, Backend, palm_backends
-from palm.django.journal import DjangoJournal
-from palm.django.worker import worker_class
-from palm.errors import did_you_mean
+from palm.django.backend import FUNCTION
+from palm.django.connections import journal_url
+from palm.django.worker import choose_queues, prepare_connections, worker_class
 from palm.process.channel import supervisor_channel
 from palm.process.dev_registry import DevRegistry, start_private_registry
 from palm.process.launch import own_launch
 from palm.process.parent import end_with_parent
-from palm.process.program import running_program
-from palm.process.stopping import exit_on_sigterm_as_init
+from palm.process.program import Program, running_program
+from palm.process.stopping import SIGNALS, exit_on_sigterm_as_init
+from palm.process.terminal import identify, print_json
+from palm.runtime.user_code.loading.script import current_interceptor
 
 
 class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
     help = "Runs the tasks of a PALM task backend. Ctrl-C or SIGTERM lets the running tasks finish."
 
     def add_arguments(self, parser: argparse.ArgumentParser) -> None:
-        parser.add_argument("--backend", metavar="ALIAS", help="entry in TASKS (default: the first that uses PALM)")
+        parser.add_argument(
+            "--backend",
+            metavar="ALIAS",
+            help="entry in TASKS (default: the first that uses PALM, and those with its queues in its journal)",
+        )
         parser.add_argument("--queue-name", metavar="NAME[,...]", help="queues to run (default: all in QUEUES)")
-        parser.add_argument("--concurrency", type=workers, metavar="N", help="threads in each process (default: 1)")
+        parser.add_argument("--concurrency", type=workers, metavar="N", help="tasks at once per queue (default: 1)")
         add_serving_options(parser)
         parser.set_defaults(journal="", namespace=None)
 
@@ -44,46 +52,51 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django ships no types
             raise CommandError(
                 "the worker must agree with the web processes: set JOURNAL or NAMESPACE in TASKS instead"
             )
-        backend = _choose_backend(args.backend)
-        queues = _choose_queues(backend, args.queue_name)
-        args.journal = backend.journal_url or DjangoJournal(backend.database).connection_string()
-        args.namespace = backend.namespace
-        _prepare_connections()
+        queues = choose_queues(args.backend, args.queue_name)
+        backend, queue = queues[0]
+        args.journal, args.namespace = backend.journal_url or journal_url(backend.database), backend.namespace
+        prepare_connections()
+        spec = ServerSpec(worker_class(backend, args.concurrency), backend.server_for(queue), (FUNCTION,))
+        if (serve_as_child := current_interceptor()) is not None:
+            _prepare_child(args, spec.name)
+            serve_as_child(*spec)
         if not endpoints(args):
             # The machine's development registry would let the workers of different projects run each other's tasks.
             args.etcd = start_private_registry()
             launch = launch.with_arguments("--etcd", args.etcd)
         if len(queues) > 1:
-            launches = {f"queue {queue}": launch.with_arguments(f"--queue-name={queue}") for queue in queues}
+            launches = {
+                f"queue {name}" + f" of {entry.alias}" * (entry is not backend): launch.with_arguments(
+                    f"--backend={entry.alias}", f"--queue-name={name}"
+                )
+                for entry, name in queues
+            }
             sys.exit(supervise_servers(launches, args))
-        spec = ServerSpec(worker_class(backend, args.concurrency), backend.server_for(queues[0]), (FUNCTION,))
-        sys.exit(serve_or_supervise(spec, args, running_program(os.getcwd()), launch, DevRegistry(endpoints(args))))
+        program = running_program(os.getcwd())
+        if not self._called_from_command_line and settings.SETTINGS_MODULE:  # children must not repeat the script
+            arguments = f"--backend={backend.alias}", f"--queue-name={queue}", f"--concurrency={args.concurrency or 1}"
+            paths = f"--settings={settings.SETTINGS_MODULE}", f"--pythonpath={os.path.abspath(sys.path[0])}"
+            program = Program(
+                module="django.__main__", arguments=("palm_worker", *arguments, *paths), folder=os.getcwd()
+            )
+        sys.exit(serve_or_supervise(spec, args, program, launch, DevRegistry(endpoints(args))))
 
 
-def _choose_backend(alias: str | None) -> Backend:
-    backends = palm_backends()
-    alias = alias or next(iter(backends), "default")
-    if alias not in backends:
-        raise CommandError(f'TASKS[{alias!r}] must have "BACKEND": "palm.django.Backend"')
-    return backends[alias]
+def _prepare_child(args: argparse.Namespace, server: str) -> None:
+    """Set up a process that runs tasks. It gets here by running the worker's command line again."""
+    set_up_logging(args)
+    if args.json_logs:
+        print_json()
+        identify(server)
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(line_buffering=True)  # a timeout would lose what is buffered
+    ignoring = signal.getsignal(signal.SIGTERM)
 
+    # A child ignores stop signals, because service managers send them to every process. Python cannot tell who sent a
+    # signal, so a task that would stop its own process is failed before it does.
+    def on_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
+        is_own = event in ("os.kill", "os.killpg") and abs(arguments[0]) in (0, os.getpid())
+        if is_own and arguments[1] in SIGNALS and signal.getsignal(arguments[1]) is ignoring:
+            raise KeyboardInterrupt(f"the task sent {signal.Signals(arguments[1]).name} to its own process")
 
-def _choose_queues(backend: Backend, names: str | None) -> list[str]:
-    if names is None:
-        return sorted(backend.queues) or ["default"]
-    queues = [names] if names in backend.queues else sorted(set(names.split(",")))
-    for queue in queues:
-        if queue not in backend.queues:
-            raise CommandError(f"the queue {queue!r} is not in QUEUES{did_you_mean(queue, backend.queues)}")
-    return queues
-
-
-def _prepare_connections() -> None:
-    """Close the connections that start-up has opened, and make SQLite's `atomic` blocks wait for the write lock.
-
-    By default, a block that reads before it writes fails at once if the dispatcher has committed in between.
-    """
-    for connection in connections.all():
-        connection.close()
-        if connection.vendor == "sqlite":
-            connection.settings_dict["OPTIONS"].setdefault("transaction_mode", "IMMEDIATE")
+    sys.addaudithook(on_audit_event)

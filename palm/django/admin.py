@@ -1,0 +1,213 @@
+"""The page in Django's admin that lists, shows, replays and cancels tasks.
+
+It reads the journal without importing any task, so it also shows those whose functions have been removed.
+"""
+
+from __future__ import annotations
+
+import json
+from contextlib import nullcontext, suppress
+from typing import Any, Iterable, Iterator
+from urllib.parse import urlencode
+
+from django.contrib import admin, messages
+from django.contrib.admin.utils import quote, unquote
+from django.core.exceptions import PermissionDenied
+from django.db import transaction
+from django.http import Http404, HttpResponseRedirect
+from django.template.response import TemplateResponse
+from django.urls import path, reverse
+
+from palm.django.backend import Backend, journal_identity, palm_backends
+from palm.django.listing import NO_NUMBER, PAGE_TASKS, STATE_OF, Page, read_page
+from palm.django.models import Task
+from palm.django.results import task_error, to_datetime
+from palm.errors import BadRequest, HandlerFailed, JournalError, NoSuchTask, PalmError, format_exception_line
+from palm.tasks.names import is_django_route, task_name
+from palm.tasks.requests import check_id
+from palm.tasks.table import StoredTask, server_of
+
+MAX_TEXT_LENGTH = 100_000
+"""The length to which arguments and results are cut. A payload can have many megabytes."""
+
+_DONE = {"replay": "Replayed", "cancel": "Cancelled"}
+
+
+@admin.register(Task)
+class TaskAdmin(admin.ModelAdmin):  # type: ignore[misc]  # Django ships no types
+    """The list of tasks, and a page for each. Both need `view_task`, and each action needs its own permission too."""
+
+    def has_add_permission(self, request: Any) -> bool:
+        return False
+
+    def has_change_permission(self, request: Any, obj: Any = None) -> bool:
+        return False
+
+    def has_delete_permission(self, request: Any, obj: Any = None) -> bool:
+        return False
+
+    def get_urls(self) -> list[Any]:
+        view = self.admin_site.admin_view
+        return [
+            path("", view(self.changelist_view), name="palm_task_changelist"),
+            path("<path:object_id>/change/", view(self.change_view), name="palm_task_change"),
+        ]
+
+    def changelist_view(self, request: Any, extra_context: Any = None) -> Any:
+        context, journals = self._context(request), _journals()
+        chosen = {key: request.GET.get(key, "") for key in ("backend", "state", "name")}
+        backend = journals.get(chosen["backend"] or next(iter(journals), ""))
+        if request.method == "POST":
+            return self._act(request, request.POST.getlist("task")[:PAGE_TASKS])
+        before, page = request.GET.get("before", ""), Page([], [], None)
+        number = int(before) if before.isdecimal() and len(before) < 19 else NO_NUMBER
+        try:
+            if backend is not None:
+                with _savepoint(backend):
+                    page = read_page(backend._table(), chosen["name"], chosen["state"], number)
+        except JournalError as error:
+            self.message_user(request, str(error), messages.ERROR)
+        filters = {"state": ["", *dict.fromkeys(STATE_OF.values())], "name": ["", *page.names]}
+        if backend is not None and len(journals) > 1:
+            filters, chosen["backend"] = {"backend": list(journals), **filters}, backend.alias
+        context |= {
+            "title": "Tasks",
+            "filters": [(key, list(_choices(chosen, key, values))) for key, values in filters.items()],
+            "tasks": [
+                task._asdict()
+                | _times(task.enqueued_at, task.started_at, task.finished_at)
+                | {"url": self._url("change", quote(task.id)), "error": task.error and _summary(task.error)}
+                for task in page.tasks
+            ],
+            "newest": before and _query(chosen),
+            "older": page.next_before and _query(chosen | {"before": page.next_before}),
+        }
+        return TemplateResponse(request, "admin/palm/task/tasks.html", context)
+
+    def change_view(self, request: Any, object_id: str, form_url: str = "", extra_context: Any = None) -> Any:
+        context, id = self._context(request), unquote(object_id)
+        if request.method == "POST":
+            return self._act(request, [id])
+        try:
+            backend, stored = _find(id)
+            table, info = backend._table(), stored.info
+            payload = table.payload(id)
+            has_worker = table.has_dispatcher(server_of(info))
+            why = info.finished_at is None and (table.explain(info) if has_worker else "no worker runs its queue")
+        except NoSuchTask as error:
+            raise Http404(str(error)) from error
+        except JournalError as error:
+            self.message_user(request, str(error), messages.ERROR)
+            return HttpResponseRedirect(self._url("changelist"))
+        call = _parse(payload)
+        call = call if isinstance(call, dict) else {"args": call}
+        context |= _times(info.enqueued_at, info.started_at, info.finished_at) | {
+            "title": task_name(info.route, payload),
+            "task": info,
+            "state": "cancelled" if info.is_cancelled else info.state,
+            "why": why and _text(why),
+            "queue": _text(str(call.get("queue_name", ""))),
+            "args": _json(call.get("args", [])),
+            "kwargs": _json(call.get("kwargs", {})),
+            "result": stored.results and _json(_parse(stored.results[0])),
+            "traceback": info.error and _text(task_error(info.error).traceback),
+            "tries": [
+                _times(None, one.started_at, one.at)
+                | {"worker": one.instance, "error": one.error and _summary(one.error)}
+                | {"traceback": one.error and _text(task_error(one.error).traceback)}
+                for one in info.tries
+            ],
+        }
+        return TemplateResponse(request, "admin/palm/task/task.html", context)
+
+    def _context(self, request: Any) -> dict[str, Any]:
+        """Return what both templates need. Raises PermissionDenied unless the user may see tasks."""
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        request.current_app = self.admin_site.name
+        allowed = {f"can_{action}": request.user.has_perm(f"palm.{action}_task") for action in _DONE}
+        return {**self.admin_site.each_context(request), "opts": self.opts, **allowed}
+
+    def _act(self, request: Any, ids: list[str]) -> Any:
+        """Replay or cancel tasks, and send the user back to the same page."""
+        action, count = request.POST.get("action"), 0
+        if action not in _DONE or not request.user.has_perm(f"palm.{action}_task"):
+            raise PermissionDenied
+        for id in ids:
+            try:
+                backend, _ = _find(id)
+                with _savepoint(backend):
+                    if action == "replay":
+                        backend._table().replay(id)
+                    elif not backend._table().cancel(id):
+                        raise BadRequest(f"task {id!r} has already finished")
+            except PalmError as error:
+                self.message_user(request, str(error), messages.WARNING)
+            else:
+                self.log_change(request, Task(id=id), f"{_DONE[action]}.")
+                count += 1
+        if count or not ids:
+            self.message_user(request, f"{_DONE[action]} {count} task{'s' * (count != 1)}.")
+        return HttpResponseRedirect(request.get_full_path())
+
+    def _url(self, view: str, *arguments: str) -> str:
+        return str(reverse(f"admin:palm_task_{view}", args=arguments, current_app=self.admin_site.name))
+
+
+def _journals() -> dict[str, Backend]:
+    """Return the first backend of each journal, by alias."""
+    first: dict[object, Backend] = {}
+    for backend in palm_backends().values():
+        first.setdefault(journal_identity(backend), backend)
+    return {backend.alias: backend for backend in first.values()}
+
+
+def _find(id: str) -> tuple[Backend, StoredTask]:
+    """Return a Django task and a backend with its journal. Raises NoSuchTask for the tasks of other servers too."""
+    for backend in _journals().values():
+        with suppress(NoSuchTask, BadRequest):
+            if is_django_route((stored := backend._table().read(check_id(id))).info.route):
+                return backend, stored
+    raise NoSuchTask(f"there is no task {id!r:.200}: it may have expired")
+
+
+def _savepoint(backend: Backend) -> Any:
+    """Confine the journal's errors and planner settings to a block, if it uses one of Django's connections."""
+    return nullcontext() if backend.journal_url else transaction.atomic(backend.database)
+
+
+def _choices(chosen: dict[str, str], key: str, values: Iterable[str]) -> Iterator[tuple[str, str, bool]]:
+    for value in values:
+        yield value or "All", _query(chosen | {key: value}), value == chosen[key]
+
+
+def _query(parameters: dict[str, Any]) -> str:
+    return "?" + urlencode({key: value for key, value in parameters.items() if value})
+
+
+def _times(enqueued_at: float | None, started_at: float | None, finished_at: float | None) -> dict[str, Any]:
+    took = "" if started_at is None or finished_at is None else f"{max(0, finished_at - started_at):,.2f} s"
+    times = {"enqueued": enqueued_at, "started": started_at, "finished": finished_at}
+    return {name: to_datetime(at) for name, at in times.items()} | {"took": took}
+
+
+def _summary(error: PalmError) -> str:
+    kind, text = (error.kind, error.text) if isinstance(error, HandlerFailed) else (type(error).__name__, str(error))
+    return _text(format_exception_line(kind, text))
+
+
+def _parse(data: bytes) -> Any:
+    try:
+        return json.loads(data)
+    except (ValueError, RecursionError):  # a client may have stored anything
+        return data.decode(errors="replace")
+
+
+def _json(value: Any) -> str:
+    return _text(json.dumps(value, ensure_ascii=False))
+
+
+def _text(text: str) -> str:
+    """Cut a text, and escape the lone surrogates that UTF-8 cannot encode."""
+    cut = text[:MAX_TEXT_LENGTH] + " …" * (len(text) > MAX_TEXT_LENGTH)
+    return cut.encode(errors="backslashreplace").decode()

@@ -1,0 +1,128 @@
+"""The `task` decorator, and the `Task` class that adds PALM's options to Django's."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from functools import partial
+from types import EllipsisType
+from typing import Any, Callable, Iterable
+
+from palm.django.tasks_api import InvalidTask, base
+from palm.errors import BadRequest, Retry, did_you_mean
+from palm.runtime.user_code.declarations.options import MAX_RETRIES, Options, function, options_of
+from palm.tasks.requests import After, Duration, TaskId, check_id
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task(base.Task):  # type: ignore[misc,name-defined]  # the base class is chosen at import
+    """Django's `Task` with PALM's options, which `task` and `using` describe. Other backends ignore them."""
+
+    retries: int = 0
+    backoff: Duration = 0.1
+    max_backoff: Duration | None = None
+    retry_on: type[BaseException] | tuple[type[BaseException], ...] = Exception
+    timeout: Duration | EllipsisType | None = ...
+    rate: str | None = None
+    at_most_once: bool = False
+    key: str | None = None
+    expires: float | datetime | None = None
+    after: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        super().__post_init__()
+        try:
+            run_options(self, None)
+        except BadRequest as error:
+            raise InvalidTask(str(error)) from None
+
+    def using(
+        self,
+        *,
+        key: TaskId | None = None,
+        expires: Duration | datetime | None = None,
+        after: After | None = None,
+        **options: Any,
+    ) -> Task:
+        """Return a copy of the task with other options for enqueueing it.
+
+        Args:
+            key: Tasks with the same key run one at a time, in the order of enqueueing.
+            expires: Seconds, a `timedelta` or a `datetime` by which the task must start.
+            after: The results or ids of the tasks that must succeed first.
+            **options: Django's `priority`, `queue_name`, `run_after` and `backend`.
+        """
+        task: Task = super().using(**options)
+        changes: dict[str, Any] = {}
+        try:
+            if key is not None:
+                changes["key"] = check_id(key, "key")
+            if expires is not None:
+                changes["expires"] = as_seconds(expires)
+            if after is not None:
+                parents: Iterable[Any] = (
+                    after if isinstance(after, Iterable) and not isinstance(after, str) else [after]
+                )
+                changes["after"] = tuple(check_id(getattr(one, "id", one), "task in after=") for one in parents)
+        except BadRequest as error:
+            raise InvalidTask(str(error)) from None
+        return replace(task, **changes) if changes else task
+
+
+_DEFAULTS = {
+    "priority": base.DEFAULT_TASK_PRIORITY,
+    "queue_name": base.DEFAULT_TASK_QUEUE_NAME,
+    "backend": base.DEFAULT_TASK_BACKEND_ALIAS,
+    "takes_context": False,
+}
+_FUNCTION_OPTIONS = ("retries", "backoff", "max_backoff", "retry_on", "timeout", "rate", "at_most_once")
+
+
+def task(function: Callable[..., Any] | None = None, **options: Any) -> Any:
+    """Turn a function into a task, as Django's `@task` does, with PALM's options as well.
+
+    Args:
+        function: The function, when the decorator is used without parentheses.
+        **options: Django's `priority`, `queue_name`, `backend` and `takes_context`, and the options `retries`,
+            `backoff`, `max_backoff`, `retry_on`, `timeout`, `rate` and `at_most_once` of `palm.function`. `timeout`
+            defaults to the backend's `TIMEOUT`, and `None` means no limit.
+
+    Returns:
+        The task, or else a decorator.
+
+    Raises:
+        InvalidTask: Django's exception, if an option is unknown or invalid.
+    """
+    known = [*_DEFAULTS, *_FUNCTION_OPTIONS]
+    for name in options:
+        if name in ("key", "expires", "after", "run_after"):
+            raise InvalidTask(f"{name} is chosen for each call: write your_task.using({name}=...).enqueue()")
+        if name not in known:
+            raise InvalidTask(f"@task has no option {name!r}{did_you_mean(name, known)}")
+    if function is None:
+        return partial(task, **options)
+    return Task(func=function, run_after=None, **_DEFAULTS | options)
+
+
+def run_options(task: Any, default_timeout: Duration | None) -> Options:
+    """Return the options with which a worker runs a task, which may be a plain one or None for an unknown one.
+
+    Raises BadRequest if one is invalid.
+    """
+    given = {name: as_seconds(getattr(task, name)) for name in _FUNCTION_OPTIONS if isinstance(task, Task)}
+    if given.get("timeout", ...) is ...:
+        given["timeout"] = as_seconds(default_timeout)
+
+    def placeholder() -> None: ...
+
+    placeholder.__name__ = "TIMEOUT" if task is None else task.module_path
+    options = options_of(function(process=True, **given)(placeholder))
+    if not options.retries:  # the task may still ask for a retry
+        options = replace(options, retries=MAX_RETRIES, retry_on=(Retry,))
+    is_shared = options.timeout_ns is None
+    label = "the task" if task is None else f"task {task.module_path}"
+    return replace(options, shares_process=is_shared, runs_to_completion=is_shared, label=label)
+
+
+def as_seconds(value: Any) -> Any:
+    return value.total_seconds() if isinstance(value, timedelta) else value

@@ -1,0 +1,6 @@
+"""The test project has only the admin."""
+
+from django.contrib import admin
+from django.urls import path
+
+urlpatterns = [path("admin/", admin.site.urls)]
