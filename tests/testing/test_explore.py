@@ -15,6 +15,7 @@ import palm
 from palm import MessageFailed, RegisteredServer
 from palm.errors import BadRequest, HarnessError
 from palm.testing import Simulation, WeakTestWarning, explore
+from palm.testing.explorer.exploration import MIN_RUNS
 from palm.testing.explorer.plan import Plan, Point
 
 SEEN_BY_PROCESS: list[str] = []
@@ -229,6 +230,51 @@ def test_an_async_test_is_explored() -> None:
 def test_a_test_that_proves_little_gets_a_warning(use: Any, options: dict[str, Any], warning: str) -> None:
     with pytest.warns(WeakTestWarning, match=warning):
         explore(budget_s=0.01, **options)(lambda sim: sim.serve(Work, name="work") and use(sim))()
+
+
+def burn(seconds: float) -> None:
+    end = time.process_time() + seconds
+    while time.process_time() < end:
+        pass
+
+
+def test_set_up_that_runs_once_does_not_use_up_the_budget() -> None:
+    runs = []
+
+    def test(sim: Simulation) -> None:
+        burn(0 if runs else 0.2)
+        runs.append(sim.serve(Work, name="work") and sim.client().call("work.echo", "a"))
+
+    explore(budget_s=0.2, pairs=False, faults=["delay"])(test)()
+    assert len(runs) > 1 + MIN_RUNS
+
+
+class ManyLines(RegisteredServer):
+    def write(self, text: str) -> str:
+        self.store.put("a", b"")
+        self.store.put("b", b"")
+        self.store.put("c", b"")
+        self.store.put("d", b"")
+        return text
+
+
+def test_a_pass_names_the_source_lines_that_got_no_fault() -> None:
+    with pytest.warns(WeakTestWarning, match=r"2 of 5 source lines got no fault \(test_explore.py:\d+, test_explore"):
+        explore(budget_s=1e-6)(lambda sim: sim.serve(ManyLines, name="w") and sim.client().call("w.write", "a"))()
+
+
+def test_faults_that_a_later_run_does_not_reach_are_not_counted(capsys: pytest.CaptureFixture[str]) -> None:
+    runs = []
+
+    def test(sim: Simulation) -> None:
+        sim.serve(Work, name="work")
+        runs.append(sim.client().call("work.echo" if runs else "work.note", "a"))
+
+    with pytest.warns(WeakTestWarning) as caught:
+        explore(pairs=False, faults=["pause"])(test)()
+    tried, points = map(int, re.findall(r"covered (\d+) of (\d+)", capsys.readouterr().out)[0])
+    assert "a run differed before its fault" in str(caught[0].message) and "got no fault" in str(caught[1].message)
+    assert tried <= points - 2  # before and after the write to the store
 
 
 def test_wrong_options_are_refused() -> None:

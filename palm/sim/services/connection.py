@@ -81,6 +81,8 @@ class Connection:
         if is_step:
             effect = effects.begin(service.kind, request.description, writes=request.writes, takes_time=blocks)
             service.requests += 1
+        if effect is not None:
+            effect.statements = request.statements
         fault = None if effect is None else effect.fault
         if isinstance(fault, Refuse) or self.is_reset:
             self._reset()

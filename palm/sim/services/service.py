@@ -5,7 +5,7 @@ from __future__ import annotations
 import ipaddress
 import os
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple, Protocol
@@ -13,6 +13,7 @@ from urllib.parse import SplitResult, urlsplit
 
 from palm.errors import BadRequest
 from palm.sim.kernel import Kernel
+from palm.sim.user_code.effects import Statement
 from palm.sim.user_code.patching.patches import set_environment_variables
 
 LOOPBACK = "127.0.0.1"
@@ -27,11 +28,13 @@ class Request(NamedTuple):
             recorded nor subject to per-request faults.
         writes: Whether the request may change the service's data.
         execute: The function that runs the request when it reaches the service.
+        statements: The SQL statements of a request to a database.
     """
 
     description: str
     writes: bool
     execute: Callable[[], None]
+    statements: Sequence[Statement] = ()
 
 
 class Client(Protocol):

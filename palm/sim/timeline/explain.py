@@ -13,8 +13,10 @@ from dataclasses import dataclass
 from itertools import combinations, groupby, islice
 from pathlib import PurePath
 
-from palm.sim.kernel import NANOSECONDS
+from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.timeline.model import AWAIT, EVENT, SEND, STORE_NOT_READY, Execution, Step, Timeline
+from palm.sim.timeline.races import Race, likeliest_race
+from palm.sim.timeline.targets import key_of
 from palm.sim.user_code.origin import SourceLine
 
 MAX_LISTED_FAULTS = 6
@@ -28,7 +30,7 @@ are searched first. The number of calls is limited because the search for races 
 """
 
 _OVERWRITING = ("store.put", "SET", "HSET", "PUT", "UPDATE", "REPLACE")
-_TRANSACTION_CONTROL = ("BEGIN", "SAVEPOINT", "RELEASE", "ROLLBACK")
+_NEEDS_NO_FAULT = "This race needs no fault: ordinary timing can cause it, and explore only changed the timing."
 
 Fact = tuple[str, Sequence[Execution]]
 """One sentence of an explanation, paired with the function calls that the sentence describes."""
@@ -41,6 +43,7 @@ class Explanation:
     timeline: Timeline
     summary: list[str]
     involved: set[Execution]
+    race: Race | None
 
     def steps(self) -> list[Step]:
         """Return the timeline's entries in order, without those that would only clutter the report."""
@@ -58,9 +61,9 @@ class Explanation:
         return "\n".join([*self.summary, *([""] if self.summary else []), *_table(steps)])
 
 
-def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanation:
+def explain(timeline: Timeline, reference: Timeline | None = None, *, is_only_delayed: bool = False) -> Explanation:
     """Build the explanation of a test run from its timeline. `reference` is the timeline of the same test without
-    faults.
+    faults, and `is_only_delayed` says that every injected fault was a delay.
     """
     faults = [step for step in timeline.steps if step.is_fault]
     faulted = [step.execution for step in faults if step.execution is not None]
@@ -68,9 +71,11 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
     facts: list[Fact] = []
     reference_calls = reference.executions if reference is not None and faults else []
     facts += islice(_repeats(executions, reference_calls), MAX_LISTED_REPEATS)
+    race = likeliest_race(executions[:MAX_COMPARED_EXECUTIONS])
+    races = [_describe_race(race)] if race else [*islice(_interleavings(executions[:MAX_COMPARED_EXECUTIONS]), 1)]
     for found in (
         _background_repeats(timeline, reference),
-        _races(executions[:MAX_COMPARED_EXECUTIONS]),
+        races,
         _mixed_versions(timeline.steps),
         _changed_results(faulted, reference_calls),
         _disagreements(timeline.executions),
@@ -83,8 +88,13 @@ def explain(timeline: Timeline, reference: Timeline | None = None) -> Explanatio
     overtaken = _overtaken(executions[:MAX_COMPARED_EXECUTIONS])
     facts += islice((fact for fact in overtaken if not facts or _overwrites(*fact[1])), 1)
     fault_sentences = [f"{step.description[0].upper()}{step.description[1:]}." for step in faults[:MAX_LISTED_FAULTS]]
+    sentences = [sentence for sentence, _ in facts]
     involved = {*faulted, *(call for _, calls in facts for call in calls)}
-    return Explanation(timeline, [*fault_sentences, *(sentence for sentence, _ in facts)], involved)
+    if race is None:  # the data may be shared in a way that the simulator cannot see
+        involved.update(other for call in faulted for other in executions if _ran_during(other, call))
+    if races and is_only_delayed:
+        return Explanation(timeline, [_NEEDS_NO_FAULT, *sentences, *fault_sentences], involved, race)
+    return Explanation(timeline, [*fault_sentences, *sentences], involved, race)
 
 
 def location(source: SourceLine | None) -> str:
@@ -171,30 +181,17 @@ def _times_and_places(runs: Sequence[Execution | Step]) -> str:
     return f"{times}: on {', then on '.join(f'`{run.instance}`' for run in runs[:4])}{', and so on' * (len(runs) > 4)}"
 
 
-def _races(executions: list[Execution]) -> Iterator[Fact]:
-    """Find possible race conditions between two calls of the user's functions.
+def _describe_race(race: Race) -> Fact:
+    place = f" at {location(race.rival.source)}" if race.rival.source else ""
+    text = (
+        f"{_describe_call(race.call)} read at {cite(race.read)} and wrote at {cite(race.write)}. "
+        f"In between, {_describe_call(race.other)} did `{race.rival.description}`{place}."
+    )
+    return text, (race.call, race.other)
 
-    In the first kind of race, call A reads some data and later writes it, and call B writes the same data in between.
-    The second kind of race is a call that starts while another call on the same instance is suspended in an `await`.
-    """
-    for call in executions:
-        for read, write in combinations(call.effects[:20], 2):
-            if read.writes or not write.writes or read.description.startswith(_TRANSACTION_CONTROL):
-                continue
-            for other in executions:
-                # SQL statements and files have no key, so two calls count as sharing data only if they made the same
-                # read.
-                if other is call or not (
-                    _key(write) or any(step.description == read.description for step in other.steps)
-                ):
-                    continue
-                for rival in [step for step in _writes(other) if _has_same_target(step, write)]:
-                    if _is_between(rival, read, write):
-                        text = (
-                            f"{_describe_call(call)} read at {cite(read)} and wrote at {cite(write)}. "
-                            f"In between, {_describe_call(other)} did `{rival.description}`."
-                        )
-                        yield text, (call, other)
+
+def _interleavings(executions: list[Execution]) -> Iterator[Fact]:
+    """Find a call that starts while another call on the same instance is suspended in an `await`."""
     for call in executions:
         for resumed in [step for step in call.steps if step.kind == AWAIT]:
             for other in executions:
@@ -232,7 +229,7 @@ def _overtaken(executions: list[Execution]) -> Iterator[Fact]:
 def _mixed_versions(steps: list[Step]) -> Iterator[Fact]:
     writers: dict[str, Execution] = {}
     for step in steps:
-        if (execution := step.execution) is None or (key := _key(step)) is None:
+        if (execution := step.execution) is None or (key := key_of(step)) is None:
             continue
         writer = writers.get(key)
         if step.writes:
@@ -325,17 +322,12 @@ def _took_effect(execution: Execution) -> float:
     return max(step.done_index for step in _writes(execution) or execution.steps)
 
 
-def _is_between(rival: Step, read: Step, write: Step) -> bool:
-    return read.index < rival.done_index and rival.done_index < write.done_index
-
-
-def _key(step: Step) -> str | None:
-    """Return the key or URL of a request, which is the second word of its description."""
-    return step.description.split()[1] if step.kind in ("store", "redis", "http") and " " in step.description else None
+def _ran_during(other: Execution, call: Execution) -> bool:
+    return other.began_ns <= (call.ended_ns or FOREVER) and call.began_ns <= (other.ended_ns or FOREVER)
 
 
 def _has_same_target(call: Step, other: Step) -> bool:
-    return call.kind == other.kind and (_key(call) == _key(other) if _key(call) else call.source == other.source)
+    return call.kind == other.kind and (key_of(call) == key_of(other) if key_of(call) else call.source == other.source)
 
 
 def _server(execution: Execution) -> str:

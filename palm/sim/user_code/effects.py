@@ -13,10 +13,10 @@ Code that performs an effect reports it with `effect`, or with `begin` and `end`
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import Literal, cast
+from typing import Any, Literal, cast
 
 from palm.sim.draws import DrawKey
 from palm.sim.kernel import NANOSECONDS
@@ -66,6 +66,7 @@ class LoseReply:
 
 
 Fault = Kill | Pause | Delay | Refuse | LoseReply
+Statement = tuple[str, Any]
 Phase = Literal["before", "after"]
 _PHASES: tuple[Phase, ...] = ("before", "after")
 
@@ -96,6 +97,7 @@ class Effect:
         outcome: A short summary of the result, which is set when the operation has finished.
         fault: The `Delay`, `Refuse` or `LoseReply` that an observer chose for a request.
         waited_for: A description of each holder of a database lock for which the operation had to wait.
+        statements: The whole text and the parameters of each SQL statement, which `description` abbreviates.
     """
 
     process: Process
@@ -107,6 +109,7 @@ class Effect:
     outcome: str = ""
     fault: Delay | Refuse | LoseReply | None = None
     waited_for: list[str] = field(default_factory=list)
+    statements: Sequence[Statement] = ()
 
 
 Observer = Callable[[Effect, Phase], Fault | None]

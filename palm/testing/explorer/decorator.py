@@ -65,8 +65,8 @@ def explore(
     Args:
         test: The test function, which may be `async`. When you call the decorator with options, as in
             `@explore(budget_s=60)`, do not pass `test`.
-        budget_s: The total CPU time to spend on the test, in seconds. With Hypothesis's `@given`, this time is divided
-            among the generated examples.
+        budget_s: The CPU time to spend on the test, in seconds, not counting set-up such as migrations. With
+            Hypothesis's `@given`, this time is divided among the generated examples.
         faults: The kinds of fault to inject. The default is all of `kill`, `duplicate`, `pause`, `delay`, `reorder`,
             `slow`, `refuse` and `lose-reply`.
         pairs: Whether to also try two faults in one run. If False, the test ends once every single fault has been

@@ -46,6 +46,11 @@ class Plan(NamedTuple):
     seed: int
     points: tuple[Point, ...] = ()
 
+    @property
+    def is_only_delayed(self) -> bool:
+        """Whether the run has faults, and all of them only change the timing."""
+        return {point.fault for point in self.points} == {"delay"}
+
     def __str__(self) -> str:
         return "/".join(map(str, (self.seed, *self.points)))
 

@@ -4,6 +4,9 @@ An *injection point* is one kind of fault at one operation of a test run. Many i
 the same source line, and differ only in which message the server is handling. The search groups injection points by
 kind of fault and source line. It tries one injection point from every group before it tries a second point from any
 group. In this order, the search reaches every source line early, even if the test sends many messages.
+
+Some races need two changes of timing: one call must start late, and another must be held up until that one has ended.
+So each run that delays the start of a function is repeated with a longer delay in the calls that overtook it.
 """
 
 from __future__ import annotations
@@ -12,10 +15,14 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Hashable, Iterator
 from dataclasses import dataclass, field
 from heapq import heappop, heappush
-from itertools import count
+from itertools import count, zip_longest
+from math import inf
 from typing import NamedTuple
 
-from palm.sim.timeline.model import STORE_NOT_READY
+from palm.sim.timeline.explain import cite
+from palm.sim.timeline.model import AWAIT, RETURN, START, STORE_NOT_READY, Step
+from palm.sim.user_code.effects import Phase
+from palm.sim.user_code.origin import SourceLine
 from palm.testing.explorer.injector import MILLISECONDS, Opportunity
 from palm.testing.explorer.plan import LONG_FAULTS, Plan, Point, faults_at
 from palm.testing.explorer.runner import Run
@@ -35,6 +42,11 @@ MAX_SECOND_FAULTS = 300
 """A limit for test runs that inject two faults. For each choice of the first fault, the search tries the second fault
 at no more than this many moments.
 """
+LINE_PRIORITY = 0.5
+"""The latest priority at which a source line gets its first fault."""
+STAGGER_WEIGHT = 0.35
+MAX_STAGGERS = 4
+"""For how many pairs of messages one function is started late while another is held up at one source line."""
 
 
 class Candidate(NamedTuple):
@@ -50,6 +62,7 @@ class Coverage:
 
     points: int = 0
     points_tried: int = 0
+    """The number of points whose fault was injected. A run may end or take another path before its fault."""
     pairs_tried: int = 0
     seeds_tried: int = 0
     runs: int = 0
@@ -58,6 +71,10 @@ class Coverage:
     messages_affected: int = 0
     unseen: str = ""
     """An effect of a server at which `explore` cannot inject faults, if there is one."""
+    lines: dict[SourceLine, bool] = field(default_factory=dict)
+    """The source lines that have a fault point, and for each whether a fault was injected there."""
+    divergence: str = ""
+    """The first step at which a run differed from the fault-free run before its own fault, if any did."""
     cpu_s: float = 0.0
     tried: Counter[Hashable] = field(default_factory=Counter)
     """The number of runs for each combination of fault kind and source line. All Hypothesis examples share this
@@ -98,6 +115,8 @@ class Search:
         self._pairs: list[Candidate] = []
         self._known_sites: set[Hashable] = set()
         self._pair_counts = Counter[Hashable]()
+        self._fault_free: dict[int, list[Step]] = {}
+        """The steps of the run without faults, for each seed."""
         self._add_singles(baseline)
         for number in range(1, OTHER_SEEDS + 1):
             priority = (number + coverage.tried["seed"]) * SEED_WEIGHT
@@ -123,14 +142,25 @@ class Search:
         """
         wanted = group[0] if isinstance(group, PairGroup) else group
         self._singles = sorted(candidate for candidate in self._singles if candidate.group == wanted)
-        self._tries_pairs = isinstance(group, PairGroup)
+        self._tries_pairs = type(group) is PairGroup
+
+    def keep_only_delays(self) -> None:
+        """Restrict the search to runs that change nothing but the timing."""
+        self._singles = sorted(item for item in self._singles if item.plan.is_only_delayed)
+        self._pairs, self._tries_pairs = [], False
 
     def record_run(self, candidate: Candidate, run: Run) -> None:
         coverage, faults = self._coverage, len(run.plan.points)
         coverage.tried[candidate.group] += 1
         coverage.seeds_tried += faults == 0
-        coverage.points_tried += faults == 1
-        coverage.pairs_tried += faults == 2
+        is_pair, is_complete = type(candidate.group) is PairGroup, 0 < faults == len(run.injected)
+        coverage.points_tried += is_complete and not is_pair
+        coverage.pairs_tried += is_complete and is_pair
+        coverage.lines.update((fault.step.source, True) for fault in run.injected if fault.step.source)
+        divergence = _divergence(run, self._fault_free[run.plan.seed]) if faults else ""
+        coverage.divergence = coverage.divergence or divergence
+        if faults == 1 and not run.injected and not divergence:
+            coverage.points -= 1  # the injector spared a store's last replica
         if run.is_error_expected:
             coverage.expected_errors[getattr(run.error, "kind", None) or type(run.error).__name__] += 1
         coverage.messages_affected += any(fault.step.execution is not None for fault in run.injected)
@@ -138,6 +168,7 @@ class Search:
             self._add_singles(run)
         elif faults == 1 and run.injected and not run.plan.points[0].overlaps:
             self._add_overlap(candidate, run)
+            self._add_staggered(candidate, run)
             if self._tries_pairs:
                 self._add_pairs(candidate, run)
 
@@ -145,11 +176,19 @@ class Search:
         """Schedule test runs that inject one fault each. `run` is a test run without faults. Faults are scheduled at
         each code location that `run` reached and no earlier run did.
         """
+        self._fault_free[run.plan.seed] = run.timeline.steps
         groups: dict[Hashable, list[tuple[Point, float]]] = defaultdict(list)
+        best_of_line: dict[SourceLine, tuple[float, Hashable]] = {}
         for opportunity in run.opportunities:
             if opportunity.site not in self._known_sites:
                 for point, weight in self._points_at(opportunity):
                     groups[point.fault, opportunity.site].append((point, weight))
+                    line = opportunity.step.source
+                    if line and weight < best_of_line.get(line, (inf,))[0]:
+                        best_of_line[line] = weight, (point.fault, opportunity.site)
+        for line, (weight, group) in best_of_line.items():
+            self._coverage.lines.setdefault(line, False)
+            groups[group][0] = groups[group][0][0], min(weight, LINE_PRIORITY)
         self._known_sites.update(opportunity.site for opportunity in run.opportunities)
         for group, points in groups.items():
             self._coverage.points += len(points)
@@ -175,6 +214,24 @@ class Search:
             self._coverage.points += 1
             plan = Plan(run.plan.seed, (point._replace(overlaps=True),))
             heappush(self._singles, Candidate(first.priority, next(self._order), plan, first.group))
+
+    def _add_staggered(self, first: Candidate, run: Run) -> None:
+        """If a function was made to start late, schedule runs that hold up another call until that one has ended."""
+        [late] = run.injected
+        if (late.point.fault, late.point.kind) != ("delay", START):
+            return
+        for step, phase, site, _ in run.opportunities:
+            if step.execution is late.step.execution or step.at_ns >= late.until_ns or not _is_midway(step, phase):
+                continue
+            group = StaggerGroup(first.group, site)
+            if (rank := self._pair_counts[group]) < MAX_STAGGERS and step.outcome != STORE_NOT_READY:
+                self._pair_counts[group] += 1
+                self._coverage.points += 1
+                # A delay lasts at least twice as long as any function, so the late call ends within this one.
+                held = Point("delay", phase, step.kind, step.number, late.point.duration_ms * 3 // 2)
+                priority = rank + STAGGER_WEIGHT + 0.3 * (not step.writes)
+                plan = Plan(run.plan.seed, (late.point, held))
+                heappush(self._singles, Candidate(priority, next(self._order), plan, group))
 
     def _add_pairs(self, first: Candidate, run: Run) -> None:
         """Schedule test runs with two faults. Each new run repeats the fault of the earlier run `first`, and then
@@ -217,6 +274,30 @@ class Search:
 class PairGroup(NamedTuple):
     first: Hashable
     second: Hashable
+
+
+class StaggerGroup(PairGroup):
+    """Two delays that count as one fault point: at the start of one function, and at a step of another."""
+
+
+def _is_midway(step: Step, phase: Phase) -> bool:
+    """Return whether this is the one moment chosen between an effect of a function call and whatever it does next."""
+    if step.execution is None or step.kind in (START, RETURN):
+        return False
+    if step.kind == AWAIT:
+        return phase == "before"
+    effects = step.execution.effects
+    return step is effects[-1] if phase == "after" else step is not effects[0]
+
+
+def _divergence(run: Run, expected: list[Step]) -> str:
+    """Describe the first step before a run's first fault that differs from the steps of the fault-free run."""
+    end = run.injected[0].event.index if run.injected else None
+    for step, other in zip_longest(run.timeline.steps[:end], expected[:end]):
+        if step is None or other is None or (step.kind, step.source) != (other.kind, other.source):
+            first, later = ("nothing more" if item is None else cite(item) for item in (other, step))
+            return f"the run without faults did {first}, and a later run did {later} instead"
+    return ""
 
 
 def longest_function_ns(run: Run) -> int:

@@ -12,6 +12,7 @@ from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.wire import Message, pop_message
 from palm.sim.services.service import Client, Request
+from palm.sim.user_code.effects import Statement
 
 _MAX_SHOWN_CHARACTERS = 300
 _MAX_SHOWN_STATEMENTS = 6
@@ -56,16 +57,17 @@ class Session:
         if not ends:
             return None
         messages, self._messages = self._messages[: ends[-1]], self._messages[ends[-1] :]
-        statements = [text for text in map(self._describe, messages) if not _SESSION_SETUP.fullmatch(text)]
-        writes = any(not _READS.match(text) or _CHANGES.search(text) for text in statements)
-        description = "; ".join(statements[:_MAX_SHOWN_STATEMENTS])
+        statements = [item for item in map(self._statement, messages) if not _SESSION_SETUP.fullmatch(item[0])]
+        writes = any(not _READS.match(text) or _CHANGES.search(text) for text, _ in statements)
+        description = "; ".join(
+            f"{text} {reprlib.repr(values)}" if values else text for text, values in statements[:_MAX_SHOWN_STATEMENTS]
+        )
         if len(description) > _MAX_SHOWN_CHARACTERS:
             description = (
                 f"{description[: _MAX_SHOWN_CHARACTERS // 2]} ... {description[-_MAX_SHOWN_CHARACTERS // 2 :]}"
             )
-        return Request(
-            description, writes, partial(self._backend.submit, Batch([*map(_rewrite, messages)], description))
-        )
+        execute = partial(self._backend.submit, Batch([*map(_rewrite, messages)], description))
+        return Request(description, writes, execute, statements)
 
     def close(self) -> None:
         self._backend.close()
@@ -84,21 +86,20 @@ class Session:
             self._has_started = True
             self._backend.submit(Batch([Message(b"", sql.rewrite_startup(opening.body))], ""))
 
-    def _describe(self, message: Message) -> str:
-        """Return the statement that a message runs, with its parameters, or "" if it runs none."""
+    def _statement(self, message: Message) -> Statement:
+        """Return the statement that a message runs, with its parameters. Its text is empty if it runs none."""
         match message.kind:
             case b"Q":
-                return _readable(message.body[:-1])
+                return _readable(message.body[:-1]), ()
             case b"P":
                 name, statement, _ = message.body.split(b"\0", 2)
                 self._prepared[name] = statement
             case b"B":
                 _, name, rest = message.body.split(b"\0", 2)
-                text, values = _readable(self._prepared.get(name, b"EXECUTE " + name)), _parameters(rest)
-                return f"{text} {reprlib.repr(values)}" if values and not _SESSION_SETUP.fullmatch(text) else text
+                return _readable(self._prepared.get(name, b"EXECUTE " + name)), _parameters(rest)
             case b"c":
-                return "COPY: the rows"
-        return ""
+                return "COPY: the rows", ()
+        return "", ()
 
 
 def _rewrite(message: Message) -> Message:

@@ -181,6 +181,8 @@ def _run(connection: Any, sql: str, parameters: Any, run: Callable[[], T], keywo
         keyword == "WITH" and bool(_CHANGES.search(sql))
     )
     with effects.effect("sqlite", _describe(sql, parameters), writes=writes, takes_time=True) as effect:
+        if effect is not None:
+            effect.statements = [(sql, parameters)]
         if state.user is not process:
             _retrying(partial(_check_unused, connection, process), process, state.timeout_ns)
             state.user = process

@@ -1,0 +1,87 @@
+"""Works out which data a step reads or writes: a key, a URL, or rows of an SQL table.
+
+The result only selects the steps that a report names, so SQL is matched with patterns and is not parsed.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from itertools import count
+from typing import Any, NamedTuple
+
+from palm.sim.timeline.model import Step
+
+_NAME = r"""(?:["`\w]+\.)?["`]?(\w+)["`]?"""
+_VALUE = r"('[^']*'|-?\d[\d.]*)"
+_READ_TABLE = re.compile(rf"\b(?:FROM|JOIN)\s+{_NAME}", re.IGNORECASE)
+_WRITTEN_TABLE = re.compile(
+    rf"\b(?:(INTO)|(?<!FOR )(?<!KEY )(?<!DO )UPDATE(?:\s+OR\s+\w+)?|DELETE\s+FROM)\s+{_NAME}", re.IGNORECASE
+)
+_EQUALITY = re.compile(rf"{_NAME}\s*=\s*{_VALUE}")
+_WHERE, _OR = (re.compile(rf"\b{keyword}\b", re.IGNORECASE) for keyword in ("WHERE", "OR"))
+_PLACEHOLDER = re.compile(r"'[^']*'|(\?(?!\d))|[$?](\d+)|(?<!:)[:@](\w+)")
+
+
+class Target(NamedTuple):
+    """The data that a request or statement touches.
+
+    Attributes:
+        name: The key, URL or table.
+        conditions: The values that a statement's WHERE clause requires of columns.
+        inserted: The values of an INSERT, whose columns need not be named.
+    """
+
+    kind: str
+    name: str
+    conditions: Mapping[str, str] = {}
+    inserted: frozenset[str] = frozenset()
+
+    def overlaps(self, other: Target) -> bool:
+        """Return False only if the two certainly touch different data."""
+        return self[:2] == other[:2] and not self._excludes(other) and not other._excludes(self)
+
+    def _excludes(self, other: Target) -> bool:
+        if self.conditions and other.inserted:
+            return other.inserted.isdisjoint(self.conditions.values())
+        return any(other.conditions.get(column, value) != value for column, value in self.conditions.items())
+
+
+def key_of(step: Step) -> str | None:
+    """Return the key or URL of a request, which is the second word of its description."""
+    return step.description.split()[1] if step.kind in ("store", "redis", "http") and " " in step.description else None
+
+
+def targets_of(step: Step) -> list[Target]:
+    """Return the data that a finished step wrote or, if it is not a write, read."""
+    if key := key_of(step):
+        return [Target(step.kind, key)]
+    found = []
+    for sql, parameters in step.statements:
+        text = _with_values(sql, parameters)
+        where = "".join(_WHERE.split(text, maxsplit=1)[1:])
+        equalities = [] if _OR.search(where) else _EQUALITY.findall(where)
+        conditions = {column.lower(): value.strip("'") for column, value in equalities}
+        values = frozenset(value.strip("'") for value in re.findall(rf"(?<!\w){_VALUE}", text))
+        if not step.writes:
+            found += [Target(step.kind, table.lower(), conditions) for table in _READ_TABLE.findall(text)]
+        for is_insert, table in _WRITTEN_TABLE.findall(text) if step.writes else ():
+            target = Target(step.kind, table.lower())
+            found.append(target._replace(inserted=values) if is_insert else target._replace(conditions=conditions))
+    return found
+
+
+def _with_values(sql: str, parameters: Any) -> str:
+    """Replace the placeholders of SQLite and PostgreSQL with their values, in quotes."""
+    positions = count()
+
+    def value_of(match: re.Match[str]) -> str:
+        if match.lastindex is not None:
+            with suppress(LookupError, TypeError):
+                value = parameters[next(positions) if match[1] else int(match[2]) - 1 if match[2] else match[3]]
+                if not isinstance(value, list | tuple | Mapping):  # a row of `executemany`
+                    return "'{}'".format(str(value).replace("'", ""))
+        return match[0]
+
+    return _PLACEHOLDER.sub(value_of, sql)
