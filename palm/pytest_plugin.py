@@ -100,6 +100,28 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> Generator[None, object, o
         return (yield)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_fixture_setup(fixturedef: pytest.FixtureDef[Any], request: Any) -> Generator[None, object, object]:
+    """Show the simulated date to a fixture that is set up before the simulation, if only simulated tests use it."""
+    if not _is_simulated(request._pyfuncitem):
+        return (yield)
+    from palm.testing.clock import before_simulation, needs_clock
+
+    tests = [request.node] if request.scope == "function" else request.session.items
+    users = (test for test in tests if fixturedef.argname in getattr(test, "fixturenames", ()))
+    if not needs_clock(fixturedef.func) or not all(map(_is_simulated, users)):
+        return (yield)
+    with before_simulation():
+        return (yield)
+
+
+def _is_simulated(item: pytest.Item) -> bool:
+    if not isinstance(item, pytest.Function):
+        return False
+    definitions = (item._fixtureinfo.name2fixturedefs.get(name, ()) for name in ("sim", "palm_sim"))
+    return _is_explored(item) or any(found[-1].func.__module__ == __name__ for found in definitions if found)
+
+
 @pytest.fixture
 def sim(request: pytest.FixtureRequest) -> Iterator[Simulation]:
     """Provide an empty simulated cluster.

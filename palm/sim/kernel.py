@@ -371,7 +371,8 @@ class Kernel:
         if threading.get_ident() != self._thread:
             raise HarnessError(
                 f"use a simulated cluster in the thread that created it, not in {threading.current_thread().name!r}: "
-                "to run coroutines, use `sim.complete(...)` with `sim.async_client()`"
+                "for concurrent calls use `sim.complete(...)` with `sim.async_client()`, and instead of FastAPI's "
+                "TestClient use `httpx.AsyncClient(transport=httpx.ASGITransport(app))` there"
             )
         if self.running:
             raise HarnessError(

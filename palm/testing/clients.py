@@ -23,7 +23,7 @@ from palm.client_core.remote import route_with_names
 from palm.client_core.steps import Steps, Value, Wake
 from palm.core.message import JobId
 from palm.core.route import RouteText
-from palm.errors import ClientKilled, PalmError
+from palm.errors import ClientKilled, HarnessError, PalmError
 from palm.named_jobs.run import AsyncRun, Run
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
@@ -50,8 +50,9 @@ class _Simulation(Protocol):
 class ClientProcess(SimWorld):
     """The simulated process in which a test's client runs. The test can kill or freeze this process."""
 
-    def __init__(self, sim: _Simulation, name: str, machine: str) -> None:
+    def __init__(self, sim: _Simulation, name: str, machine: str, *, is_async: bool) -> None:
         super().__init__(sim.cluster, name, machine)
+        self._is_async = is_async
         self.sim = sim
         self.kills = 0
 
@@ -73,16 +74,17 @@ class ClientProcess(SimWorld):
     def killed_error(self) -> ClientKilled:
         return ClientKilled(f"the process of {self.name} was killed")
 
-    async def unless_killed(self, operation: Awaitable[Value]) -> Value:
+    async def unless_killed(self, operation: Callable[[], Awaitable[Value]]) -> Value:
         """Await an operation of an async client, and raise ClientKilled if the client's simulated process is killed
         before the operation finishes.
         """
+        self._check_loop()
         kills, task = self.kills, asyncio.current_task()
         assert task is not None, "the simulated event loop runs every coroutine in a task"
         interrupt = partial(task.get_loop().call_soon_threadsafe, task.cancel)
         self.on_kill.append(interrupt)
         try:
-            return await operation
+            return await operation()
         except asyncio.CancelledError:
             if self.kills == kills or task.uncancel():
                 raise
@@ -91,8 +93,22 @@ class ClientProcess(SimWorld):
             self.on_kill.remove(interrupt)
 
     def begin(self, ready: Callable[[ClientEngine | None, PalmError | None], None]) -> None:
+        self._check_loop()
         self.sim.let_servers_start()
         super().begin(ready)
+
+    def submit(self, callback: Callable[[], None]) -> None:
+        self._check_loop()
+        super().submit(callback)
+
+    def _check_loop(self) -> None:
+        """Refuse a real event loop, on which an async client would wait forever for the simulation to run."""
+        if self._is_async and not self.sim.cluster.world.kernel.running and asyncio._get_running_loop() is not None:
+            raise HarnessError(
+                "a simulated async client cannot be used on a real event loop, such as pytest-asyncio's or that of "
+                "FastAPI's TestClient: pass the coroutine to `sim.complete(...)`, or put @explore on the async test, "
+                "and reach a web application with `httpx.AsyncClient(transport=httpx.ASGITransport(app))`"
+            )
 
     def create_signal(self) -> Signal:
         return _SettlingSignal(super().create_signal(), self)
@@ -199,7 +215,7 @@ class RecordedAsyncClient(AsyncClient):
 
     async def call(self, route: Any, payload: Any, **options: Any) -> Any:
         self.process.sim.recording.record_call(route_with_names(route), payload, options)
-        result = await self.process.unless_killed(super().call(route, payload, **options))
+        result = await self.process.unless_killed(partial(super().call, route, payload, **options))
         while not self.process.sim.is_settled():
             await asyncio.sleep(SETTLE_POLL_S)
         return result
@@ -211,4 +227,4 @@ class RecordedAsyncClient(AsyncClient):
                 return await super().run(name, next(sources), route, **options)
 
     async def _palm_run_steps(self, steps: Callable[[Wake], Steps[Value]]) -> Value:
-        return await self.process.unless_killed(super()._palm_run_steps(steps))
+        return await self.process.unless_killed(partial(super()._palm_run_steps, steps))

@@ -5,6 +5,7 @@ services.
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial
@@ -34,8 +35,9 @@ class _Owner:
 @contextmanager
 def environment(variables: Mapping[str, str]) -> Iterator[None]:
     """Set environment variables for the duration of one scenario run. The placeholder `{folder}` in a value is replaced
-    by the path of a new temporary directory.
+    by the path of a new temporary directory. The time zone is UTC unless the scenario sets `TZ`.
     """
+    variables = {"TZ": "UTC", **variables}
     owner = _Owner()
     folder = create_run_folder(owner) if any("{folder}" in value for value in variables.values()) else ""
     before = {name: os.environ.get(name) for name in variables}
@@ -44,6 +46,7 @@ def environment(variables: Mapping[str, str]) -> Iterator[None]:
         yield
     finally:
         set_environment_variables(before)
+        time.tzset()
 
 
 def start_services(scenario: Scenario, world: World) -> None:

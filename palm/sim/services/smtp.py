@@ -12,6 +12,7 @@ from typing import Any
 
 from palm.sim.services.service import Client, Request
 
+_IN_MEMORY = "django.core.mail.backends.locmem.EmailBackend"
 _REPLIES = {
     b"EHLO": b"250-mail\r\n250-STARTTLS\r\n250-AUTH PLAIN\r\n250-8BITMIME\r\n250 SMTPUTF8",
     b"STARTTLS": b"220 ready",
@@ -23,15 +24,24 @@ _REPLIES = {
 
 
 def restore_django_backend() -> Callable[[], object]:
-    """Undo the replacement of `EMAIL_BACKEND` by Django's test runners. Returns a function that replaces it again."""
+    """Undo the replacement of `MAILERS` or `EMAIL_BACKEND` by Django's test runners, unless the test has replaced them
+    again. Returns a function that redoes it.
+    """
     utils: Any = sys.modules.get("django.test.utils")
     saved: Any = utils and getattr(utils._TestState, "saved_data", None)
-    if not hasattr(saved, "email_backend"):
+    name = "MAILERS" if hasattr(saved, "mailers") else "EMAIL_BACKEND"
+    if not hasattr(saved, name.lower()):
         return lambda: None
-    undo = partial(setattr, utils.settings, "EMAIL_BACKEND", utils.settings.EMAIL_BACKEND)
-    if utils.settings.EMAIL_BACKEND == "django.core.mail.backends.locmem.EmailBackend":
-        utils.settings.EMAIL_BACKEND = saved.email_backend
-    return undo
+    current, original = getattr(utils.settings, name), getattr(saved, name.lower())
+    if name == "MAILERS":
+        restored = {
+            alias: original.get(alias, mailer) if mailer == {"BACKEND": _IN_MEMORY} else mailer
+            for alias, mailer in current.items()
+        }
+    else:
+        restored = original if current == _IN_MEMORY else current
+    setattr(utils.settings, name, restored)
+    return partial(setattr, utils.settings, name, current)
 
 
 class SmtpSession:

@@ -11,7 +11,21 @@ from random import Random
 from typing import NoReturn, Protocol
 
 
-class Environment(Protocol):
+class Clock(Protocol):
+    """The simulated time, as user code or a test sees it."""
+
+    def wall(self) -> int:
+        """Return the wall clock time, in nanoseconds since 1970."""
+        ...
+
+    def monotonic(self) -> int: ...
+
+    def pause(self, duration: int) -> None:
+        """Sleep for `duration` ns of simulated time."""
+        ...
+
+
+class Environment(Clock, Protocol):
     """The simulated clocks, random numbers and threads that running user code sees."""
 
     @property
@@ -55,18 +69,8 @@ class Environment(Protocol):
         """Return how much of the simulated processing time for the current message remains (ns)."""
         ...
 
-    def wall(self) -> int:
-        """Return the wall clock time, in nanoseconds since 1970."""
-        ...
-
-    def monotonic(self) -> int: ...
-
     def entropy(self, count: int) -> bytes:
         """Return `count` reproducible random bytes, as a replacement for `os.urandom`."""
-        ...
-
-    def pause(self, duration: int) -> None:
-        """Sleep for `duration` ns of simulated time."""
         ...
 
     def wait(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
@@ -85,6 +89,8 @@ class _Thread(threading.local):
     """The simulated environment of the running user code, or None outside user code. `palm.sim.user_code.sandbox.enter`
     sets this attribute.
     """
+    test_clocks: tuple[Clock, ...] = ()
+    """The clocks of the simulations that this thread has open. The test's own code reads the last one."""
 
 
 thread = _Thread()

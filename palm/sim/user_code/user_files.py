@@ -40,6 +40,7 @@ def has_users_class(value: object) -> bool:
     return is_user_file(getattr(sys.modules.get(type(value).__module__), "__file__", None) or "<none>")
 
 
+@lru_cache(maxsize=65_536)
 def is_library(file: str) -> bool:
     """Whether a file is Python source of an installed package other than PALM."""
     return file.endswith(".py") and not is_palm_file(file) and _is_installed(file)

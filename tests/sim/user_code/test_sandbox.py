@@ -39,6 +39,7 @@ from palm.scenario.scenario import parse
 from palm.sim.host import EPOCH_NS
 from palm.sim.kernel import NANOSECONDS
 from palm.sim.user_code import sandbox
+from palm.sim.user_code.patching.patches import set_environment_variables
 from palm.sim.world import World
 from palm.testing import simulate
 
@@ -271,18 +272,23 @@ def test_clock_gettime_and_os_times_show_simulated_time() -> None:
     assert (seen[2].user, seen[2].elapsed) == (3.0, 3.0)
 
 
-def test_local_time_is_utc_whatever_the_machine_time_zone() -> None:
+@pytest.mark.parametrize(("zone", "offset_s"), [(None, 0), ("Asia/Kathmandu", 20_700)])
+def test_local_time_is_that_of_tz_or_else_utc(zone: str | None, offset_s: int) -> None:
     """This includes naive datetimes, which use the C library. The machine's zone is restored afterwards."""
     sandbox._uninstall()
-    before, os.environ["TZ"] = os.environ.get("TZ"), "Asia/Kathmandu"
-    time.tzset()
+    before = os.environ.get("TZ")
+    os.environ["TZ"] = "America/Lima"
+    time.tzset()  # stands for the machine's zone
+    set_environment_variables({"TZ": zone})
     try:
-        noon = datetime.datetime(2024, 1, 1, 12)
-        assert run_simulated(lambda: (noon.timestamp(), datetime.datetime.fromtimestamp(1704110400), time.mktime(
-            (2024, 1, 1, 12, 0, 0, 0, 1, 0)))) == (1704110400.0, noon, 1704110400.0)  # fmt: skip
-        assert noon.timestamp() != 1704110400.0 and os.environ["TZ"] == "Asia/Kathmandu"
+        noon, stamp = datetime.datetime(2024, 1, 1, 12), 1704110400 - offset_s
+        assert run_simulated(lambda: (noon.timestamp(), datetime.datetime.fromtimestamp(stamp), time.mktime(
+            (2024, 1, 1, 12, 0, 0, 0, 1, 0)))) == (stamp, noon, stamp)  # fmt: skip
+        assert run_simulated(lambda: (time.localtime().tm_gmtoff, datetime.datetime.now().timestamp() - time.time(),
+            (datetime.datetime.now() - datetime.datetime.utcnow()).seconds)) == (offset_s, 0, offset_s)  # fmt: skip
+        assert os.environ.get("TZ") == zone
     finally:
-        os.environ.pop("TZ") if before is None else os.environ.update(TZ=before)
+        set_environment_variables({"TZ": before})
         time.tzset()
 
 

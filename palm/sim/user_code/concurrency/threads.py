@@ -14,15 +14,18 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from importlib import import_module
+from types import SimpleNamespace
 from typing import Any
 
+from palm.errors import HarnessError
 from palm.sim.user_code.concurrency.locks import Lock, RLock, allocate, lock_factory
 from palm.sim.user_code.concurrency.orphans import OwnedByProcess
 from palm.sim.user_code.effects import Process, current_process
-from palm.sim.user_code.environment import current_environment, outside_user_code
+from palm.sim.user_code.environment import Environment, current_environment, outside_user_code
+from palm.sim.user_code.environment import thread as running
 from palm.sim.user_code.origin import INHERITED, current_origin, is_importing
 from palm.sim.user_code.patching.patches import Patches
-from palm.sim.user_code.unsupported.refusals import WAIT
+from palm.sim.user_code.unsupported.refusals import TEST_WAIT, WAIT
 from palm.sim.user_code.unsupported.refused_calls import refusal
 
 _STATE = "_palm_simulated"
@@ -48,6 +51,22 @@ def install(patches: Patches) -> None:
     patches.wrap(pools, "shutdown", _shutdown)
     patches.wrap(Future, "__init__", _numbered)
     patches.set(Future, "__hash__", _hash)
+
+
+def simulate_thread_pool(pools: Any, patches: Patches) -> None:
+    """Patch `ThreadPool` in the module `multiprocessing.pool`, whose threads wake each other through a real pipe."""
+    pool, real_wait = pools.ThreadPool, pools.Pool._wait_for_updates
+
+    def create(environment: Environment, self: Any, *args: Any, **options: Any) -> None:
+        pools.Pool.__init__(self, *args, **options, context=SimpleNamespace(SimpleQueue=SimpleQueue))
+
+    def wait_for_updates(sentinels: list[Any], notifier: Any) -> None:
+        notifier.get() if isinstance(notifier, SimpleQueue) else real_wait(sentinels, notifier)
+
+    if real_wait.__module__ != __name__:  # otherwise it is already patched
+        patches.set(pools.Pool, "_wait_for_updates", staticmethod(wait_for_updates))
+        patches.simulate(pool, "__init__", create)
+        patches.simulate(pool, "_get_sentinels", lambda environment, self: [])
 
 
 class _SimThread:
@@ -164,6 +183,8 @@ def _wait(real: Callable[..., bool]) -> Callable[..., bool]:
             and (process is None or not process.state.threads)
         ):
             raise refusal(WAIT, environment.world)
+        if environment is None and timeout is None and running.test_clocks and threading.active_count() == 1:
+            raise HarnessError(TEST_WAIT)
         return real(self, timeout)
 
     return wait

@@ -1,5 +1,6 @@
-"""Replacements for the standard library's clocks, which return the simulated process's time when user code calls
-them.
+"""Replacements for the standard library's clocks, which return the simulated time when user code or a test calls them.
+
+A test keeps the real `perf_counter` and CPU clocks, so that it can measure itself.
 """
 
 from __future__ import annotations
@@ -7,35 +8,45 @@ from __future__ import annotations
 import copyreg
 import datetime as datetime_module
 import os
+import sys
 import time
 from collections.abc import Callable
 from datetime import date as _RealDate
 from datetime import datetime as _RealDatetime
 from functools import partial
+from types import FrameType
 from typing import Any
 
 from palm.sim.kernel import NANOSECONDS
-from palm.sim.user_code.environment import Environment, current_environment
+from palm.sim.user_code.environment import Clock, Environment, thread
 from palm.sim.user_code.patching.patches import Patches, set_environment_variables
+from palm.sim.user_code.user_files import TOOLS, is_library, is_user_file
 
 _WALL_CLOCKS = {getattr(time, name) for name in ("CLOCK_REALTIME", "CLOCK_TAI") if hasattr(time, name)}
-_real_gmtime, _real_strftime = time.gmtime, time.strftime
+_real_gmtime, _real_localtime, _real_strftime = time.gmtime, time.localtime, time.strftime
+_REAL_HOST = ("palm.net.", "palm.dev_registry.")
 
 
 def install(patches: Patches) -> None:
-    """Patch the standard library's clocks and `sleep`, and set the local time zone to UTC."""
-    patches.simulate(time, "time", lambda environment: environment.wall() / NANOSECONDS)
-    patches.simulate(time, "time_ns", lambda environment: environment.wall())
-    for name in ("monotonic", "perf_counter", "process_time", "thread_time"):
+    """Patch the standard library's clocks and `sleep`, and set the local time zone to the application's."""
+
+    def patch(name: str, find_clock: Callable[[], Clock | None], simulated: Callable[..., Any]) -> None:
+        patches.wrap(time, name, partial(_with_clock, find_clock, simulated))
+
+    patch("time", _wall_clock, lambda clock: clock.wall() / NANOSECONDS)
+    patch("time_ns", _wall_clock, lambda clock: clock.wall())
+    patch("monotonic", _waiting_clock, lambda clock: clock.monotonic() / NANOSECONDS)
+    patch("monotonic_ns", _waiting_clock, lambda clock: clock.monotonic())
+    patch("sleep", _waiting_clock, _sleep)
+    patch("localtime", _wall_clock, _localtime)
+    patch("gmtime", _wall_clock, lambda clock, secs=None: _real_gmtime(_seconds(clock, secs)))
+    patch("ctime", _wall_clock, lambda clock, secs=None: time.asctime(_localtime(clock, secs)))
+    patch("strftime", _wall_clock, _strftime)
+    for name in ("perf_counter", "process_time", "thread_time"):
         patches.simulate(time, name, lambda environment: environment.monotonic() / NANOSECONDS)
         patches.simulate(time, f"{name}_ns", lambda environment: environment.monotonic())
     patches.simulate(time, "clock_gettime", lambda environment, clock: _read_ns(environment, clock) / NANOSECONDS)
     patches.simulate(time, "clock_gettime_ns", _read_ns)
-    patches.simulate(time, "sleep", _sleep)
-    patches.simulate(time, "localtime", _gmtime)
-    patches.simulate(time, "gmtime", _gmtime)
-    patches.simulate(time, "ctime", lambda environment, secs=None: time.asctime(_gmtime(environment, secs)))
-    patches.simulate(time, "strftime", _strftime)
     patches.simulate(os, "times", _times)
     patches.replace(datetime_module, "datetime", Datetime)
     patches.replace(datetime_module, "date", Date)
@@ -44,7 +55,49 @@ def install(patches: Patches) -> None:
         patches.undo.append(partial(copyreg.dispatch_table.pop, real, None))
     # Naive datetimes get the time zone from the C library, which no wrapper can intercept.
     patches.undo.append(partial(_set_time_zone, os.environ.get("TZ")))
-    _set_time_zone("UTC")
+    _set_time_zone(_application_zone())
+
+
+def _application_zone() -> str:
+    """Return the zone that Django's settings module or `TZ` names, or else UTC. The machine's zone never counts."""
+    settings = getattr(sys.modules.get("django.conf"), "settings", None)
+    if settings is not None and settings.configured and settings.SETTINGS_MODULE and settings.TIME_ZONE:
+        return str(settings.TIME_ZONE)  # Django sets `TZ` only once, perhaps during an earlier simulation
+    return os.environ.get("TZ") or "UTC"
+
+
+def _with_clock(
+    find_clock: Callable[[], Clock | None], simulated: Callable[..., Any], real: Callable[..., Any]
+) -> Callable[..., Any]:
+    def call(*args: Any, **named: Any) -> Any:
+        clock = thread.current or find_clock()
+        return real(*args, **named) if clock is None else simulated(clock, *args, **named)
+
+    return call
+
+
+def _wall_clock() -> Clock | None:
+    """Return the test's clock if the caller's caller works for the test, and not for pytest or a real client."""
+    frame: FrameType | None = sys._getframe(2) if thread.test_clocks else None
+    while frame is not None and not is_user_file(frame.f_code.co_filename):
+        module = str(frame.f_globals.get("__name__"))
+        if module.startswith(_REAL_HOST) or module.partition(".")[0] in TOOLS:
+            return None
+        frame = frame.f_back
+    return None if frame is None else thread.test_clocks[-1]
+
+
+def _waiting_clock() -> Clock | None:
+    """Return the test's clock if the caller's caller is the test, or a library that the test has called.
+
+    The standard library and PALM use `monotonic` and `sleep` to wait for real threads and processes.
+    """
+    frame: FrameType | None = sys._getframe(2) if thread.test_clocks else None
+    while frame is not None and is_library(frame.f_code.co_filename):
+        if str(frame.f_globals.get("__name__")).partition(".")[0] in TOOLS:
+            return None
+        frame = frame.f_back
+    return thread.test_clocks[-1] if frame is not None and is_user_file(frame.f_code.co_filename) else None
 
 
 def _set_time_zone(name: str | None) -> None:
@@ -56,18 +109,22 @@ def _read_ns(environment: Environment, clock: int) -> int:
     return environment.wall() if clock in _WALL_CLOCKS else environment.monotonic()
 
 
-def _sleep(environment: Environment, secs: float) -> None:
+def _sleep(clock: Clock, secs: float) -> None:
     if secs < 0:
         raise ValueError("sleep length must be non-negative")
-    environment.pause(round(secs * NANOSECONDS))
+    clock.pause(round(secs * NANOSECONDS))
 
 
-def _gmtime(environment: Environment, secs: float | None = None) -> time.struct_time:
-    return _real_gmtime(environment.wall() / NANOSECONDS if secs is None else secs)
+def _seconds(clock: Clock, secs: float | None) -> float:
+    return clock.wall() / NANOSECONDS if secs is None else secs
 
 
-def _strftime(environment: Environment, format: str, moment: time.struct_time | None = None) -> str:
-    return _real_strftime(format, _gmtime(environment) if moment is None else moment)
+def _localtime(clock: Clock, secs: float | None = None) -> time.struct_time:
+    return _real_localtime(_seconds(clock, secs))
+
+
+def _strftime(clock: Clock, format: str, moment: time.struct_time | None = None) -> str:
+    return _real_strftime(format, _localtime(clock) if moment is None else moment)
 
 
 def _times(environment: Environment) -> os.times_result:
@@ -100,19 +157,17 @@ class Datetime(_RealDatetime, metaclass=_SameAsReal):
 
     @classmethod
     def now(cls, tz: datetime_module.tzinfo | None = None) -> Any:
-        environment = current_environment()
-        if environment is None:
-            return super().now(tz)
-        moment = cls.fromtimestamp(environment.wall() / NANOSECONDS, tz or datetime_module.UTC)
-        return moment if tz is not None else moment.replace(tzinfo=None)
+        clock = thread.current or _wall_clock()
+        return super().now(tz) if clock is None else cls.fromtimestamp(clock.wall() / NANOSECONDS, tz)
 
     @classmethod
     def utcnow(cls) -> Any:
-        return super().utcnow() if current_environment() is None else cls.now()
+        clock = thread.current or _wall_clock()
+        return super().utcnow() if clock is None else cls.now(datetime_module.UTC).replace(tzinfo=None)
 
     @classmethod
     def today(cls) -> Any:
-        return super().today() if current_environment() is None else cls.now()
+        return cls.now()
 
 
 class Date(_RealDate, metaclass=_SameAsReal):
@@ -123,7 +178,7 @@ class Date(_RealDate, metaclass=_SameAsReal):
 
     @classmethod
     def today(cls) -> Any:
-        return super().today() if current_environment() is None else cls.fromordinal(Datetime.now().toordinal())
+        return cls.fromordinal(Datetime.now().toordinal())
 
 
 REAL_CLASSES: dict[type, type] = {Datetime: _RealDatetime, Date: _RealDate}

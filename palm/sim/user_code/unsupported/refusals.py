@@ -47,6 +47,10 @@ WAIT = (
     "this wait would never end, because the simulated process has no other thread: "
     "start the thread first, use asyncio's Event or Queue in an `async def` function, or give the wait a timeout"
 )
+TEST_WAIT = (
+    "this wait would never end, because the servers run only while the test calls a client, `sim.run` or `time.sleep`: "
+    "call one of them first"
+)
 INPUT = "there is no keyboard input in the simulator: take what you need from the message"
 OTHER_PROCESS = "a simulated process can signal only itself: stop others with `crash` in the scenario"
 

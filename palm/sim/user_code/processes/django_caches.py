@@ -1,0 +1,32 @@
+"""Gives each simulated server process its own contents of Django's in-memory caches, which start empty."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from functools import partial
+from typing import Any
+
+from palm.sim.user_code.effects import current_process
+from palm.sim.user_code.patching.patches import Patches
+
+MODULE = "django.core.cache.backends.locmem"
+
+
+def separate_caches(backend: type, patches: Patches) -> None:
+    """Patch `LocMemCache`, whose instances all keep their entries in the same global dicts.
+
+    The test, its clients and its services count as one process.
+    """
+    tables: defaultdict[object, dict[int, Any]] = defaultdict(dict)
+
+    def own_table(name: str, cache: object) -> Any:
+        process, shared = current_process(), vars(cache)[name]
+        own = tables[process if process is not None and process.state.is_server else None]
+        return own.setdefault(id(shared), type(shared)())
+
+    def remember(name: str, cache: object, shared: object) -> None:
+        vars(cache)[name] = shared
+
+    for name in ("_cache", "_expire_info"):
+        if name not in vars(backend):
+            patches.set(backend, name, property(partial(own_table, name), partial(remember, name)))
