@@ -360,6 +360,8 @@ def test_a_task_commits_and_rolls_back_with_the_transaction_that_enqueues_it(sim
     task.result(timeout=0.5)
     assert done == ["committed"] and sim.journal.dialect == "postgresql"
     assert any(step.kind == "postgres" and "palm_tasks" in step.description for step in sim.timeline.steps)
+    sim.run(20)
+    assert sum(step.kind == "postgres" for step in sim.timeline.steps) == 2  # the claim and the outcome, and no polling
 
 
 def test_a_named_job_survives_a_kill_before_its_client_has_connected(sim, monkeypatch):

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from typing import Any, Literal, cast
 
@@ -78,6 +79,11 @@ blocking side effect is further delayed by a fraction of the function's configur
 REQUEST_KINDS = frozenset({"http", "redis", "postgres", "smtp", "journal"})
 """The kinds of side effect that are requests to a server. For these kinds, the simulator can refuse the connection or
 drop the reply.
+"""
+
+OWN_WORK: ContextVar[str | None] = ContextVar("palm.sim.own_work", default=None)
+"""The description of the operations that PALM now performs by itself, or "" if they are not reported at all. It does
+not apply to those of the user's code.
 """
 
 
@@ -170,6 +176,10 @@ def begin(kind: str, description: str, *, writes: bool = True, takes_time: bool 
     if process is None or not process.observers or is_importing():
         return None
     started = Effect(process, kind, description, writes, *current_origin())
+    if started.source is None and (own_work := OWN_WORK.get()) is not None:
+        if not own_work:
+            return None
+        started.description = own_work
     fault = _observe(started, "before")
     if kind in REQUEST_KINDS:
         started.fault = fault

@@ -261,12 +261,10 @@ class Search:
 
     def _points_at(self, opportunity: Opportunity) -> Iterator[tuple[Point, float]]:
         step = opportunity.step
-        is_palms_sql = step.kind == "postgres" and step.source is None and step.execution is None
-        is_journal = is_palms_sql or step.kind == "journal"
+        is_journal = step.kind == "journal" or (step.kind == "postgres" and not (step.source or step.execution))
         for fault, weight in faults_at(step, opportunity.phase).items():
             if opportunity.is_in_client and not is_journal and fault not in ("kill", "pause", "delay"):
                 continue  # an exception from a source or a sink ends the run by design
-            weight += is_palms_sql  # there are many, so try each of the user's lines first
             if fault in self._faults and step.outcome != STORE_NOT_READY:
                 yield Point(fault, opportunity.phase, step.kind, step.number, self._durations.get(fault, 0)), weight
 

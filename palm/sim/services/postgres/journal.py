@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial
 
 from palm.journal.pool import PooledJournal
 from palm.journal.subscriptions import channel_id
-from palm.journal.urls import database_at
-from palm.ports.journal import Transaction
+from palm.sim.database_journal import DatabaseJournal
 from palm.sim.journal import SimJournal
 from palm.sim.services.postgres.backend import Backend, Batch
 from palm.sim.services.postgres.database import Database
 from palm.sim.services.postgres.server import NAME
 from palm.sim.services.postgres.wire import Message, pop_message, startup_message
-from palm.sim.user_code.effects import current_process
 from palm.sim.user_code.environment import outside_user_code
 
 
@@ -41,7 +38,7 @@ class Journals:
         if not re.search(rf"\b{self._database.server.port}\b", url):
             return None
         with outside_user_code():
-            journal = _Journal(self, url)
+            journal = DatabaseJournal(url, self.simulated, self.listen)
             if not self._is_migrated:  # as a deployment does, so that the migrations are not steps of every run
                 self._is_migrated = True
                 self._backend.submit(Batch([startup_message(NAME, NAME)], ""))
@@ -66,22 +63,3 @@ class Journals:
 
     def hang_up(self) -> None:
         """Do nothing, because subscribers also poll the journal."""
-
-
-class _Journal(PooledJournal):
-    """The production journal, which the faults `journal.down` and `journal.full` also affect."""
-
-    def __init__(self, journals: Journals, url: str) -> None:
-        super().__init__(database_at(url))
-        self._journals = journals
-
-    @contextmanager
-    def transaction(self, *, read_only: bool = False) -> Iterator[Transaction]:
-        with super().transaction(read_only=read_only) as tx:
-            yield tx
-            if current_process() is not None:
-                self._journals.simulated.check_commit(writes=not read_only)
-
-    def subscribe(self, channel: str, callback: Callable[[str], None]) -> Callable[[], object]:
-        self._journals.listen(channel)
-        return self._journals.simulated.subscribe(channel, callback)
