@@ -53,9 +53,12 @@ class Identity:
 
 
 class SimClock:
-    """A monotonic clock that can run too fast or slow, and a wall clock that can jump."""
+    """A monotonic clock that can run too fast or slow, and a wall clock that can jump.
 
-    __slots__ = ("_kernel", "_local", "_offset", "_ppm", "_since", "wall_offset")
+    `now` leaves out the idle time that the simulation has skipped, which is `skipped`. User code reads their sum.
+    """
+
+    __slots__ = ("_kernel", "_local", "_offset", "_ppm", "_since", "skipped", "wall_offset")
 
     def __init__(self, kernel: Kernel, offset: int, ppm: int) -> None:
         self._kernel = kernel
@@ -63,7 +66,7 @@ class SimClock:
         self._local = kernel.now + offset
         self._offset = offset
         self._ppm = ppm
-        self.wall_offset = 0
+        self.wall_offset = self.skipped = 0
 
     def now(self) -> int:
         if not self._ppm:
@@ -73,6 +76,12 @@ class SimClock:
 
     def wall(self) -> int:
         return EPOCH_NS + self._kernel.now + self.wall_offset
+
+    def leave_out(self, duration: int) -> None:
+        """Make `now` ignore that the simulation has just jumped ahead by `duration` ns."""
+        self._since += duration
+        self._offset -= duration
+        self.skipped += duration
 
     def drift(self, ppm: int) -> None:
         """Make the clock run fast by `ppm` parts per million from now on. A negative `ppm` makes the clock run slow."""
@@ -93,14 +102,16 @@ class SimClock:
         return self._since - (-ahead * _MILLION // (_MILLION + self._ppm))
 
 
-class _HostTimer(Struct, eq=False):
+class HostTimer(Struct, eq=False):
     """A callback that is scheduled for a time on a simulated process's own clock. That clock may drift away from the
-    simulation's global time.
+    simulation's global time. A timer that `is_routine` belongs to PALM's protocol, and does not keep the simulation
+    from skipping idle time.
     """
 
     _host: Host
     when: int
     _callback: Callable[[], None] | None
+    is_routine: bool = True
     _timer: Timer | None = None
 
     def start(self) -> None:
@@ -133,10 +144,11 @@ class SimSignal:
     process waits, only that code's greenlet is suspended.
     """
 
-    __slots__ = ("_host", "_open", "_waiting")
+    __slots__ = ("_host", "_is_routine", "_open", "_waiting")
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, is_routine: bool) -> None:
         self._host = host
+        self._is_routine = is_routine
         self._open = False
         self._waiting: list[Callable[[], None]] = []
 
@@ -149,7 +161,7 @@ class SimSignal:
         host, kernel = self._host, self._host.kernel
         if not self._open:
             if host.stacks.is_in_thread:
-                host.wait_in(self._waiting, None if timeout_s is None else _ns(timeout_s))
+                host.wait_in(self._waiting, None if timeout_s is None else _ns(timeout_s), self._is_routine)
             elif kernel.running:
                 raise HarnessError(
                     f"{host.name}: a blocking call in an async handler or a callback would block the whole simulation; "
@@ -287,8 +299,8 @@ class Host:
         else:
             self.perform(callback)
 
-    def call_at(self, when: int, callback: Callable[[], None]) -> _HostTimer:
-        timer = _HostTimer(self, when, callback)
+    def call_at(self, when: int, callback: Callable[[], None]) -> HostTimer:
+        timer = HostTimer(self, when, callback)
         timer.start()
         return timer
 
@@ -309,8 +321,8 @@ class Host:
 
     submit = call_soon
 
-    def create_signal(self) -> SimSignal:
-        return SimSignal(self)
+    def create_signal(self, *, is_routine: bool = False) -> SimSignal:
+        return SimSignal(self, is_routine)
 
     def executor(self, name: str) -> Executor:
         """Return an executor that runs user code on one item at a time, adding this process's simulated processing time
@@ -456,6 +468,16 @@ class Host:
         elif self.alive:
             callback()
 
+    def monotonic(self) -> int:
+        """Return the time on the monotonic clock of user code, which includes skipped idle time."""
+        return self.now() + self.clock.skipped
+
+    def call_after(self, duration: int, callback: Callable[[], None], is_routine: bool = False) -> HostTimer:
+        """Schedule a callback for user code, after `duration` ns on its clock."""
+        timer = HostTimer(self, self.now() + duration, callback, is_routine)
+        timer.start()
+        return timer
+
     def loop(self) -> SimEventLoop:
         """Return the event loop for this process's async functions, creating it on first use."""
         if self._loop is None:
@@ -471,7 +493,7 @@ class Host:
                     "await asyncio.sleep, or sleep in a function"
                 )
             resume = partial(self.stacks.resume, self.stacks.current())
-            self.call_at(self.now() + duration, partial(self.call_next, resume))
+            self.call_after(duration, partial(self.call_next, resume))
             self.park()
 
     def compute(self, duration: int) -> None:
@@ -515,17 +537,17 @@ class Host:
         process resumes.
         """
         if self.stacks.can_park:
-            self.call_at(self.now() + duration, partial(self.stacks.resume, self.stacks.current()))
+            self.call_after(duration, partial(self.stacks.resume, self.stacks.current()))
             self.park()
 
-    def wait_in(self, waiting: list[Callable[[], None]], limit: int | None) -> None:
+    def wait_in(self, waiting: list[Callable[[], None]], limit: int | None, is_routine: bool = False) -> None:
         """Suspend the current greenlet until it is woken, or until `limit` ns have passed.
 
         During the wait, the list `waiting` holds a function that other code can call to wake the greenlet.
         """
         wake = self.make_waker()
         waiting.append(wake)
-        timer = None if limit is None else self.call_at(self.now() + limit, wake)
+        timer = None if limit is None else self.call_after(limit, wake, is_routine)
         try:
             self.park()
         finally:

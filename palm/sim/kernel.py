@@ -331,6 +331,15 @@ class Kernel:
         queue = self._queue
         return queue[0][0] <= self.now if queue else False
 
+    def pending(self) -> list[tuple[int, object]]:
+        """Return the time and the callback, or simpy event, of everything that is scheduled, in no particular order."""
+        events = [(when, event.call if type(event) is Timer else event) for when, _, _, event in self._queue]
+        return [(when, call) for when, call in events if call is not None]
+
+    def jump(self, duration: int) -> None:
+        """Advance the clock without running anything. The callbacks that fall due meanwhile run next, in order."""
+        self.now = self.environment._now = self.now + duration
+
     def spawn(
         self,
         coroutine: Coroutine[Any, Any, None],

@@ -113,7 +113,8 @@ class SimWorld:
 
     def create_signal(self) -> Signal:
         if self._program is not None:
-            return self._program.create_signal()  # the waiting code runs in that process
+            # The waiting code runs in that process. An idle dispatcher waits only for its next heartbeat.
+            return self._program.create_signal(is_routine=self.name.endswith("/tasks"))
         if self._host is None:
             # The host does not exist until `begin`, so look it up at the first wait.
             return _LazySignal(self)

@@ -10,15 +10,16 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import suppress
-from functools import partial
+from functools import cached_property, partial
 from itertools import tee
-from typing import Any, Protocol, Self
+from typing import Any, Protocol, Self, cast
 
 from palm.client.aclient import AsyncClient
 from palm.client.client import Client
 from palm.client.connection import ClientConnection
 from palm.client_core.jobs.async_results import AsyncJob
 from palm.client_core.jobs.job import Job, runner_of
+from palm.client_core.options import check_seconds
 from palm.client_core.remote import route_with_names
 from palm.client_core.steps import Steps, Value, Wake
 from palm.core.message import JobId
@@ -28,9 +29,13 @@ from palm.named_jobs.run import AsyncRun, Run
 from palm.ports.host import Signal
 from palm.runtime.client.engine import ClientEngine
 from palm.sim.cluster import Cluster
+from palm.sim.kernel import FOREVER, NANOSECONDS
 from palm.sim.portal import SimWorld
 from palm.sim.timeline.model import SEND, Timeline, show
 from palm.sim.user_code import effects
+from palm.tasks.operations import TaskOperations
+from palm.tasks.table import StoredTask
+from palm.testing.idle_time import IdleTime
 from palm.testing.recorder import RecordedJob, Recording
 
 SETTLE_POLL_S = 0.05
@@ -39,6 +44,7 @@ SETTLE_POLL_S = 0.05
 class _Simulation(Protocol):
     cluster: Cluster
     timeline: Timeline
+    idle_time: IdleTime
     recording: Recording
     is_settled: Callable[[], bool]
 
@@ -55,6 +61,8 @@ class ClientProcess(SimWorld):
         self._is_async = is_async
         self.sim = sim
         self.kills = 0
+        self.may_skip_until_ns = 0
+        """While the test waits for a task, the time at which that wait ends."""
 
     def bind_client(self, client: ClientConnection) -> Self:
         """Arrange for `client` to lose its in-memory state, and for its jobs to fail, whenever its simulated process is
@@ -160,6 +168,8 @@ class _SettlingSignal:
 
     def wait(self, timeout_s: float | None) -> bool:
         process, kills = self._process, self._process.kills
+        if process.may_skip_until_ns and not process.sim.cluster.world.kernel.running:
+            process.sim.idle_time.skip(process.may_skip_until_ns)
         is_set = self._signal.wait(timeout_s)
         if process.kills != kills:
             raise process.killed_error()
@@ -182,8 +192,25 @@ def _restartable(source: Any) -> Iterator[Any]:
             yield source
 
 
+class _TaskOperations(TaskOperations):
+    """Lets the simulation skip idle time while the test waits for a task, although that wait polls the journal."""
+
+    def wait(self, id: str, timeout: float | None, wake: Wake) -> Steps[StoredTask]:
+        process = cast(ClientProcess, self._core.world)
+        timeout_s = min(check_seconds("timeout", timeout or None) or self._core.timeout or 0, FOREVER / NANOSECONDS)
+        process.may_skip_until_ns = process.sim.cluster.world.kernel.now + round(timeout_s * NANOSECONDS)
+        try:
+            return (yield from super().wait(id, timeout, wake))
+        finally:
+            process.may_skip_until_ns = 0
+
+
 class RecordedClient(Client):
     process: ClientProcess
+
+    @cached_property
+    def _palm_tasks(self) -> TaskOperations:
+        return _TaskOperations(self._palm_core, is_async=False)
 
     def job(self, payloads: Iterable[Any], route: Any, **options: Any) -> Job:
         job = super().job(payloads, route, **options)

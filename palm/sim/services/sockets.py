@@ -231,7 +231,7 @@ def wait_readable(connections: Sequence[Readable], timeout_s: float | None) -> b
         wake = process.make_waker()
         for connection in connections:
             connection.on_readable = wake
-        timer = None if timeout_ns is None else process.call_at(process.now() + timeout_ns, wake)
+        timer = None if timeout_ns is None else process.call_after(timeout_ns, wake)
         process.park()
         if timer is not None:
             timer.cancel()

@@ -119,7 +119,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     # -- the interface of an asyncio event loop ------------------------------------------------------------------
 
     def time(self) -> float:
-        return self._scheduler.now() / NANOSECONDS
+        return self._scheduler.monotonic() / NANOSECONDS
 
     def call_soon(
         self, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
@@ -137,14 +137,14 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
     def call_later(
         self, delay: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
-        return self._call_at_ns(self._scheduler.now() + round(delay * NANOSECONDS), callback, args, context)
+        return self._call_at_ns(self._scheduler.monotonic() + round(delay * NANOSECONDS), callback, args, context)
 
     def call_at(
         self, when: float, callback: Callable[[Unpack[Ts]], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:
         when_ns = round(when * NANOSECONDS)
         if when > self.time():  # anyio asks again until the clock has passed its deadline, however close that is
-            when_ns = max(when_ns, self._scheduler.now() + 1)
+            when_ns = max(when_ns, self._scheduler.monotonic() + 1)
         return self._call_at_ns(when_ns, callback, args, context)
 
     def create_future(self) -> asyncio.Future[Any]:
@@ -245,7 +245,7 @@ class SimEventLoop(OwnedByProcess, asyncio.AbstractEventLoop):
         self, when: int, callback: Callable[..., object], args: tuple[Any, ...], context: Context | None
     ) -> asyncio.TimerHandle:
         handle = _TimerHandle(when / NANOSECONDS, callback, args, self, context)
-        handle.timer = self._scheduler.call_at(when, partial(self._call, handle))
+        handle.timer = self._scheduler.call_after(when - self._scheduler.monotonic(), partial(self._call, handle))
         return handle
 
     def _timer_handle_cancelled(self, handle: _TimerHandle) -> None:

@@ -1,0 +1,129 @@
+"""Skips the stretches of a simulation in which the cluster does nothing but exchange heartbeats.
+
+Three days of heartbeats would cost minutes of CPU time. So once nothing has happened for a while, the simulation jumps
+to shortly before the next thing that can happen: a timer of the user's code or of a fault, a task that falls due, or
+the end of the test's wait. Every clock that users can read makes the jump. The clocks of PALM's protocol and the
+registry's leases leave it out, so that no process takes its peers for dead.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import closing
+from math import inf
+
+from palm.errors import JournalError
+from palm.sim.cluster import Cluster
+from palm.sim.host import HostTimer
+from palm.sim.kernel import FOREVER, NANOSECONDS
+from palm.sim.timeline.model import Timeline
+from palm.sim.user_code.system.import_time import EPOCH_NS
+from palm.tasks.states import IS_FINISHED
+
+QUIET_NS = 30 * NANOSECONDS
+"""How long nothing must have happened before a skip. Failure detection and recovery end well within this time."""
+MARGIN_NS = 10 * NANOSECONDS
+"""How long before the next event a skip ends, so that dispatchers and stores have caught up by then."""
+MIN_SKIP_NS = 300 * NANOSECONDS
+"""Shorter waits are simulated in full, which is cheap."""
+
+_NEXT_TIMES = (
+    f"SELECT MIN(CASE state WHEN 'scheduled' THEN due_at ELSE 0 END) FROM palm_tasks WHERE NOT {IS_FINISHED}",
+    f"SELECT MIN(start_by) FROM palm_tasks WHERE NOT {IS_FINISHED}",
+    "SELECT MIN(next_at) FROM palm_schedules",
+)
+
+
+class IdleTime:
+    """Runs one simulation, and skips its idle time.
+
+    Attributes:
+        skipped_ns: The total time that has been skipped.
+        routine: The periodic callbacks, other than those of PALM's protocol, that do not prevent a skip.
+    """
+
+    def __init__(self, cluster: Cluster, timeline: Timeline) -> None:
+        self.skipped_ns = 0
+        self.routine: list[Callable[[], None]] = [cluster.world.registry.on_tick]
+        self._cluster = cluster
+        self._kernel = cluster.world.kernel
+        self._timeline = timeline
+        self._activity = 0, 0
+        self._quiet_since_ns = 0
+
+    def run(self, until_ns: int, is_done: Callable[[], bool] | None = None) -> bool:
+        """Run the simulation until the given time, or until `is_done` returns True. Returns whether it did."""
+        kernel = self._kernel
+        while True:
+            end_ns = min(until_ns, kernel.now + QUIET_NS)
+            if is_done is None:
+                kernel.run(end_ns)
+            elif kernel.run_until(is_done, end_ns):
+                return True
+            if end_ns == until_ns:
+                return False
+            self.skip(until_ns)
+
+    def skip(self, until_ns: int) -> None:
+        """Jump ahead if the cluster has been idle, but not beyond `until_ns`. Call this method regularly."""
+        kernel = self._kernel
+        activity = len(self._timeline.steps), len(self._cluster.recorder.entries)
+        if activity != self._activity:
+            self._activity, self._quiet_since_ns = activity, kernel.now
+        if kernel.now - self._quiet_since_ns < QUIET_NS or until_ns - kernel.now < MIN_SKIP_NS:
+            return
+        self._quiet_since_ns = kernel.now
+        # A heartbeat may be in flight, or a dispatcher in the middle of a poll.
+        if kernel.run_until(lambda: self._next_timer_ns() - kernel.now > NANOSECONDS, kernel.now + NANOSECONDS):
+            task_ns = self._next_task_ns()
+            duration = min(until_ns, task_ns, self._next_timer_ns()) - MARGIN_NS - kernel.now
+            if duration >= MIN_SKIP_NS and not self._has_work():
+                self._jump(duration)
+
+    def _next_timer_ns(self) -> int:
+        return min((when for when, call in self._kernel.pending() if not self._is_routine(call)), default=FOREVER)
+
+    def _is_routine(self, call: object) -> bool:
+        owner = getattr(call, "__self__", None)
+        return owner.is_routine if isinstance(owner, HostTimer) else call in self.routine
+
+    def _next_task_ns(self) -> int:
+        try:
+            with closing(self._cluster.world.journal.at()) as journal, journal.transaction(read_only=True) as tx:
+                times = [time_s for sql in _NEXT_TIMES for (time_s,) in tx.execute(sql) if time_s is not None]
+        except JournalError:
+            return 0
+        return round(min(FOREVER, min(times, default=inf) * NANOSECONDS - EPOCH_NS))
+
+    def _has_work(self) -> bool:
+        """Return whether anything is waiting on the protocol's clocks, such as a message or a rate limit."""
+        cluster = self._cluster
+        jobs = (job for engine in cluster.engines.values() for job in engine.node.jobs.values())
+        servers = [one.serving for group in cluster.instances.values() for one in group if one.serving and one.is_up]
+        return (
+            bool(self._timeline.running)
+            or cluster.world.registry.members.leader is None
+            or any(job.open_messages for job in jobs)
+            or any(server.node.in_flight for server in servers)
+            or any(
+                queue.next_call_at > server.host.now()
+                for server in servers
+                for queue in server._scheduler._run_queues.values()
+            )
+        )
+
+    def _jump(self, duration: int) -> None:
+        world = self._cluster.world
+        for _, call in world.kernel.pending():
+            if isinstance(timer := getattr(call, "__self__", None), HostTimer) and not timer.is_routine:
+                timer.when -= duration
+        world.kernel.jump(duration)
+        for host in world.processes.values():
+            host.clock.leave_out(duration)
+        world.registry.etcd.promote(world.kernel.now)  # this renews all leases
+        for group in self._cluster.instances.values():
+            for instance in group:
+                if instance.serving is not None and instance.serving.store.primary is not None:
+                    instance.serving.store.primary.wall_offset_ns += duration  # keys expire by the wall clock
+        self.skipped_ns += duration
+        self._quiet_since_ns = world.kernel.now

@@ -1,0 +1,95 @@
+"""Skipping idle time changes nothing that users can observe."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import threading
+import time
+
+import pytest
+
+import palm
+from palm import RegisteredServer
+from palm.errors import WaitTimeout
+from palm.testing import Simulation, idle_time
+
+DAY = 86_400
+
+
+class Mail(RegisteredServer):
+    def __init__(self, log):
+        self.seen = log
+
+    def remind(self, name: str) -> str:
+        self.seen.append((name, self.store.get("key"), time.time(), time.monotonic()))
+        return name
+
+    def in_thread(self, delay: float) -> None:
+        threading.Timer(delay, self.remind, ["thread"]).start()
+
+    async def on_loop(self, delay: float) -> None:
+        loop = asyncio.get_running_loop()
+        loop.call_at(loop.time() + delay, lambda: self.seen.append(("loop", None, time.time(), loop.time())))
+
+    @palm.function(rate="40/h")
+    def rarely(self, name: str) -> str:
+        return self.remind(name)
+
+
+def serve(sim, log):
+    sim.serve(lambda: Mail(log), name="mail", instances=2)
+    return sim.client()
+
+
+@pytest.mark.parametrize(("wait", "journal"), [("run", ""), ("sleep", ""), ("result", ""), ("run", "postgres")])
+def test_a_task_that_is_delayed_by_three_days_takes_few_events(wait, journal, monkeypatch):
+    with Simulation(seed=3) as sim:
+        if journal == "postgres":
+            monkeypatch.setenv("PALM_JOURNAL", sim.postgres())
+        task = serve(sim, log := []).enqueue("mail.remind", "ann", delay=3 * DAY)
+        if wait == "run":
+            sim.run(3 * DAY)
+        elif wait == "sleep":
+            sim.complete(asyncio.sleep(3 * DAY), timeout=4 * DAY)
+        else:
+            with pytest.raises(WaitTimeout, match=f"after {DAY} s"):
+                task.result(timeout=DAY)
+            assert sim.now == pytest.approx(DAY, abs=1)
+        assert task.result(timeout=3 * DAY) == b"ann"
+        assert log[0][3] == pytest.approx(3 * DAY, abs=1) and sim.count("lease-expired") == 0
+        assert sim.cluster.world.kernel.events < 20_000  # a full simulation has millions
+
+
+def observations(seed):
+    """Set timers of every kind at random times, and return what happened when."""
+    draw, log = random.Random(seed), []
+    moments = draw.sample(range(150, 1300, 150), 8)
+    with Simulation(seed=seed) as sim:
+        client = serve(sim, log)
+        client.store("mail").put("key", b"set", ttl=moments.pop() + 50)
+        client.call("mail.in_thread", moments.pop())
+        client.call("mail.on_loop", moments.pop())
+        first = client.enqueue("mail.remind", "task", delay=moments.pop())
+        client.enqueue("mail.remind", "next", after=[first])
+        client.enqueue("mail.rarely", "rare", delay=moments[0])
+        client.enqueue("mail.rarely", "rare", delay=moments.pop(0))
+        client.every("*/15 * * * *", "mail.remind", "cron")
+        sim.at(moments.pop(), lambda: log.append(("at", None, time.time(), time.monotonic())))
+        sim.inject("freeze", who="mail[1]", at=moments.pop(), seconds=2)
+        sim.run(1400)
+        client.call("mail.remind", "end")
+        counts = [sim.count(event) for event in ("elected", "lease-expired", "redelivered")]
+        return log, counts, sim.idle_time.skipped_ns
+
+
+@pytest.mark.parametrize("seed", [1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 12))])
+def test_a_run_with_skips_equals_a_full_simulation(seed, monkeypatch):
+    monkeypatch.setattr(idle_time, "MIN_SKIP_NS", 10**10)
+    log, counts, skipped_ns = observations(seed)
+    monkeypatch.setattr(idle_time, "MIN_SKIP_NS", 10**18)
+    full_log, full_counts, _ = observations(seed)
+    assert skipped_ns > 300 * 10**9 and counts == full_counts
+    assert [entry[:2] for entry in log] == [entry[:2] for entry in full_log]
+    for entry, expected in zip(log, full_log, strict=True):
+        assert entry[2:] == pytest.approx(expected[2:], abs=0.5, rel=0)
