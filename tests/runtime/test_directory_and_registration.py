@@ -156,7 +156,7 @@ def test_registry_that_is_down_at_first_is_listed_when_it_recovers() -> None:
         b"",
         b"[" * 3_000,
         encode_instance(ONE).replace(b'"pid":0', b'"pid":1e999'),
-        encode_instance(ONE) + b" " * 5_000,
+        encode_instance(ONE) + b" " * 300_000,
         encode_instance(TWO),
     ],
 )

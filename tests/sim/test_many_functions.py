@@ -1,37 +1,39 @@
-"""A server's registry record lists its functions, and clients ignore a record over the size limit."""
+"""A server keeps its types, and stays visible to older releases for as long as its function names allow."""
 
 import pytest
 
-from palm import ButterflyServer, NoSuchServer, RegisteredServer
+import palm
+from palm.core.message import Instance, Peer
+from palm.payloads.declared import DeclaredTypes, StringForm
 from palm.testing import simulate
+from palm.wire.record import OLD_RECORD_BYTES, encode_instance
 
 
-def server_with(count, kind=RegisteredServer):
-    def type_of(self, value: int | str) -> str:
-        return type(value).__name__
+def server_with(count: int, kind: type) -> type:
+    def look_up(self, code: int | str) -> str:
+        return type(code).__name__
 
-    return type("Many", (kind,), {f"process_customer_order_{number:03}": type_of for number in range(count)})
-
-
-def warnings_of(sim):
-    return [line.text for line in sim.cluster.instances["many"][0].serving.ring.query(text="registry record")]
+    functions = {f"look_up_customer_by_{number:04}": look_up for number in range(count)}
+    return type("Api", (kind,), {**functions, "__module__": __name__})
 
 
-@pytest.mark.parametrize("kind", [RegisteredServer, ButterflyServer])
-def test_server_with_a_hundred_functions_is_found_with_its_types(kind):
-    with simulate(server_with(100, kind), name="many", instances=2) as sim:
-        assert sim.client().call("many.process_customer_order_099", "123", returns=str) == "str"
-        assert warnings_of(sim) == []
+@pytest.mark.parametrize(
+    ("count", "kind"), [(130, palm.ButterflyServer), (135, palm.RegisteredServer), (1000, palm.RegisteredServer)]
+)
+def test_string_stays_a_string_whether_the_client_lists_or_watches(count: int, kind: type) -> None:
+    function = f"look_up_customer_by_{count - 1:04}"
+    with simulate(server_with(count, kind), name="api", instances=1, seed=1) as sim:
+        client = sim.client()
+        sim.let_servers_start()
+        assert client.call(f"api.{function}", "123", returns=str) == "str"
+        early = client.map(["123"], f"later.{function}", returns=str)
+        sim.run(1)
+        sim.serve(server_with(count, kind), name="later", instances=1)
+        assert list(early) == ["str"]
 
 
-def test_server_near_the_limit_warns_and_serves():
-    with simulate(server_with(115), name="many") as sim:
-        assert sim.client().call("many.process_customer_order_000", 123, returns=str) == "int"
-        [warning] = warnings_of(sim)
-        assert "115 functions of many" in warning
-
-
-def test_server_over_the_limit_does_not_start():
-    with pytest.raises(NoSuchServer, match="failed to start: .*150 functions of many .* the limit is 4096: split"):
-        with simulate(server_with(150), name="many") as sim:
-            sim.client().call("many.process_customer_order_000", 123)
+def test_record_that_can_fit_the_old_limit_does() -> None:
+    functions = tuple(f"look_up_customer_by_{number:04}" for number in range(140))
+    instance = Instance(server="api", peer=Peer("a" * 32), address="tcp://10.0.0.1:1", functions=functions)
+    declared = dict.fromkeys(instance.functions, DeclaredTypes(StringForm.UNION))
+    assert len(encode_instance(instance)) == len(encode_instance(instance, declared)) <= OLD_RECORD_BYTES

@@ -110,7 +110,7 @@ def test_prefixes_end_with_a_slash() -> None:
         b'"text"',
         b"1e999",
         b"[" * 3_000,
-        changed(kind="x" * 5 * 1024),
+        changed(kind="x" * MAX_RECORD_BYTES),
         changed(server="two"),
         changed(server=["one"]),
         changed(server=None),
@@ -144,7 +144,7 @@ def test_prefixes_end_with_a_slash() -> None:
         encode_instance(GOOD).replace(b'"pid":3', b'"pid":Infinity'),
         encode_instance(GOOD).replace(b'"pid":3', b'"pid":1e999'),
         encode_instance(GOOD).replace(b'"pid":3', b'"pid":NaN'),
-        encode_instance(GOOD).replace(b'"pid":3', b'"pid":' + b"9" * 4_000),
+        encode_instance(GOOD).replace(b'"pid":3', b'"pid":' + b"9" * 5_000),
     ],
 )
 def test_invalid_record_decodes_to_none(value: bytes) -> None:

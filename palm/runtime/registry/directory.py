@@ -14,7 +14,7 @@ from palm.payloads.declared import UNDECLARED, DeclaredTypes
 from palm.ports.host import Host
 from palm.ports.registry import Record, Revision
 from palm.runtime.registry.mirror import RESYNC_INTERVAL_NS, Mirror
-from palm.wire.record import decode_declared, decode_instance, instances_prefix
+from palm.wire.record import decode_declared, decode_instance, instances_prefix, is_types_key, types_key
 
 GOLDEN_RATIO = 0.6180339887498949
 
@@ -122,6 +122,10 @@ class Directory:
 
     def _on_change(self, server: str, key: str, value: bytes | None) -> None:
         instances = self._instances[server]
+        if is_types_key(key):  # a listing has this key after the instance's own, and a watch before it
+            if value is not None and (owner := instances.get(key.rpartition("/")[0])) is not None:
+                self._record_declared_types(owner, b"", value)
+            return
         known, instance = instances.get(key), None if value is None else decode_instance(key, value)
         if instance is None:  # a malformed record counts as a deleted one
             if known is not None:
@@ -129,16 +133,17 @@ class Directory:
                 self._post(InstanceDown(server, known.peer))
         elif instance != known:
             if known is None and value is not None:
-                self._record_declared_types(instance, value)
+                separate = self._mirrors[server].records.get(types_key(key))
+                self._record_declared_types(instance, value, None if separate is None else separate.value)
             instances[key] = instance
             if server in self._listed:
                 self._post(InstanceUp(instance))
 
-    def _record_declared_types(self, instance: Instance, record: bytes) -> None:
+    def _record_declared_types(self, instance: Instance, record: bytes, separate: bytes | None) -> None:
         """Record the payload and result types that an instance declares for its functions. If instances declare
         different types, as during a rolling upgrade, the instance that started last takes precedence because it runs
         the new code.
         """
         others = self._instances[instance.server].values()
         if all(other.started_ms <= instance.started_ms for other in others):
-            self._declared[instance.server] = decode_declared(instance, record)
+            self._declared[instance.server] = decode_declared(instance, record, separate)

@@ -12,10 +12,10 @@ from palm.payloads.declared import DeclaredTypes
 from palm.ports.host import Host
 from palm.ports.registry import Revision
 from palm.runtime.registry.registration import Registration
-from palm.wire.record import MAX_RECORD_BYTES, encode_instance
+from palm.wire.record import MAX_RECORD_BYTES, OLD_RECORD_BYTES, encode_declared, encode_instance, types_key
 
-_ROLE_BYTES = 180
-"""How much a record can grow, apart from its functions' types, when the instance takes part in an election."""
+_GROWTH_BYTES = 450
+"""How much a record can grow when the instance takes part in an election, and reports on a restart."""
 
 
 class InstanceRecord:
@@ -41,17 +41,17 @@ class InstanceRecord:
     async def register(self, warn: Callable[[str], None]) -> Revision:
         """Start the registration with this record, and claim the server's name. See `Registration.start`.
 
-        Raises StartFailed if the record is so large that clients would ignore it, and calls `warn` if it nearly is.
+        Raises StartFailed if the record is so large that clients would ignore it, and calls `warn` if those of older
+        releases may.
         """
         size, count = len(encode_instance(self._instance)), len(self._instance.functions)
-        problem = (
-            f"the names of the {count} functions of {self._instance.server} make its registry record {size} bytes "
-            f"long, and the limit is {MAX_RECORD_BYTES}: split the server, or shorten the names"
-        )
-        if size > MAX_RECORD_BYTES:
-            raise StartFailed(problem)
-        if size + len(",".join(map(str, self._declared.values()))) + _ROLE_BYTES > MAX_RECORD_BYTES:
-            warn(f"{problem}. This close to the limit, clients may quote strings wrongly or fail to find the instance.")
+        cause = f"the {count} function names of {self._instance.server} make its registry record {size} bytes long"
+        if size + _GROWTH_BYTES > MAX_RECORD_BYTES:
+            raise StartFailed(f"{cause}, and the limit is {MAX_RECORD_BYTES}: split the server, or shorten the names")
+        types = encode_declared(self._instance, self._declared)
+        if size + len(types) + _GROWTH_BYTES > OLD_RECORD_BYTES:
+            warn(f"{cause}, so clients of PALM 0.4.0 or earlier may quote strings wrongly or not find the instance")
+            self._registration.companions = {types_key(self._registration.key): types.encode()}
         await self._registration.update(self._encode(), claims=(self._cluster, self._instance))
         return await self._registration.start()
 
