@@ -13,15 +13,18 @@ from typing import Any
 from palm.core.limits import PAYLOAD_CEILING_BYTES
 from palm.payloads.values import BadPayload
 
-MAX_EXPANDED_BYTES = PAYLOAD_CEILING_BYTES
-"""Compression admits no table that would be too large for every server without it."""
+MAX_EXPANSION = 100
+MAX_EXPANDED_BYTES = 2 << 30
+"""A stream may expand to the size of the largest payload, or by `MAX_EXPANSION` up to this size. Real data compresses
+by a factor of 2 to 20, whereas a stream that is made to exhaust memory expands by thousands.
+"""
 
 _MESSAGE_HEADER, _DICTIONARY_DATA = 2, 1
 _BATCH_NODES, _BATCH_BUFFERS, _BATCH_COMPRESSION = 1, 2, 3
 
 
 def check_expanded_size(arrow: Any, payload: bytes) -> None:
-    """Raise BadPayload if the stream would expand to more than `MAX_EXPANDED_BYTES`."""
+    """Raise BadPayload if the stream would expand by more than the limits allow."""
     size = values = 0
     for message in arrow.ipc.MessageReader.open_stream(payload):
         if message.type == "schema":
@@ -38,9 +41,10 @@ def check_expanded_size(arrow: Any, payload: bytes) -> None:
         values += sum(count for count, _ in _pairs(metadata, batch, _BATCH_NODES))
     # A stored value takes at least one bit. Each of the others becomes a pointer when it is converted.
     size += 8 * max(0, values - 8 * size)
-    if size > MAX_EXPANDED_BYTES:
+    limit = max(PAYLOAD_CEILING_BYTES, min(MAX_EXPANSION * len(payload), MAX_EXPANDED_BYTES))
+    if size > limit:
         raise BadPayload(
-            f"the Arrow stream would expand to {size} bytes, over the limit of {MAX_EXPANDED_BYTES}: "
+            f"the Arrow stream would expand to {size} bytes, over the limit of {limit} for a payload of its size: "
             "split the table into several messages"
         )
 

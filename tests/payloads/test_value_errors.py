@@ -106,6 +106,11 @@ def test_arrow_stream_is_refused_before_it_expands():
     assert codec_of(pyarrow.Table).decode(stream(zeros, compression="zstd"))["a"].chunk(0) == zeros
 
 
+def test_ordinarily_compressed_arrow_stream_may_exceed_the_largest_payload():
+    readings = pyarrow.array(numpy.random.default_rng(1).integers(0, 200, 1 << 20))
+    assert codec_of(pyarrow.Table).decode(stream(*[readings] * 9, compression="lz4")).nbytes == 72 << 20
+
+
 def test_bytes_do_not_disturb_the_search_for_nan():
     """An integer over 64 bits and a None make the search take its slow path."""
     value = {"raw": b"x", "large": 2**70, "note": None}
