@@ -14,6 +14,12 @@ from typing import Callable
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
+def user_signals() -> list[signal.Signals]:
+    """Return the signals that PALM leaves to a server's own handlers, except those that this process ignores."""
+    numbers = signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGWINCH, signal.SIGHUP
+    return [one for one in numbers if one not in stop_signals() and signal.getsignal(one) is not signal.SIG_IGN]
+
+
 def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a server: SIGINT, SIGTERM and SIGHUP (a closed terminal). SIGHUP is left out if
     `nohup` or the user's program has already changed its handler.

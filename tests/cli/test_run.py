@@ -362,6 +362,27 @@ def test_workers_exit_when_the_supervisor_is_killed() -> None:
         wait_gone(workers)
 
 
+def test_supervisor_forwards_signals_to_its_only_worker(tmp_path: Path) -> None:
+    """SIGHUP stops a server unless its file installs a handler when it is imported."""
+    path = tmp_path / "server.py"
+    path.write_text(
+        "import os, signal, palm\n"
+        "def note(number, frame): os.write(1, b'signal %d in %d\\n' % (number, os.getpid()))\n"
+        "signal.signal(signal.SIGHUP, note)\n"
+        "class S(palm.RegisteredServer):\n"
+        "    def __init__(self): signal.signal(signal.SIGUSR1, note)\n"
+        "    def f(self, message): return message\n"
+    )
+    with forking_cluster() as real_cluster:
+        supervisor = real_cluster.start("run", str(path), "--workers", "1")
+        supervisor.wait_for("serves at")
+        [worker] = children_of(supervisor.pid)
+        for number in signal.SIGUSR1, signal.SIGHUP:
+            os.kill(supervisor.pid, number)
+            supervisor.wait_for(f"signal {number} in {worker.pid}")
+        assert supervisor.process.poll() is None
+
+
 def test_invalid_option_exits_with_2() -> None:
     completed = palm("run", LETTERS, "--workers", "0")
     assert completed.returncode == 2 and b"not a number from 1 to 1024" in completed.stderr
