@@ -20,6 +20,9 @@ _NEAR_MISS = re.compile(
 )
 """Matches text that was probably meant as a URL, such as one that an environment file has left in quotes."""
 
+_SQLITE_FILE = re.compile(r"(?!(host|hostaddr|dbname|user|password|service)=)\w[\w=@/.+-]*\.(db|sqlite3?)")
+"""Matches a relative path that names an SQLite file even if it has `=` or `@`, as a connection string does."""
+
 _URL_ADVICE = "use sqlite:///relative/path.db, sqlite:////absolute/path.db or postgresql://user@host/database"
 
 _REGISTERED: dict[str, Database] = {}
@@ -50,6 +53,8 @@ def database_at(url: str) -> Database:
     """
     if url in _REGISTERED:
         return _REGISTERED[url]
+    if _SQLITE_FILE.fullmatch(url):
+        return SqliteDatabase(url)
     parts = _URL.fullmatch(url)
     if parts is None and _KEYWORDS.match(url):
         return _postgres_database(url)

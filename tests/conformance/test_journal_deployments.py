@@ -333,6 +333,8 @@ def test_near_miss_is_refused_without_being_quoted(text: str) -> None:
     assert "Zq7" not in str(caught.value) and caught.value.__context__ is None
 
 
-@pytest.mark.parametrize("path", ["postgres.db", "my shop/j.db", "/srv/a=b/me@x:1/j.db", "./host=x", "~/j.db"])
+@pytest.mark.parametrize(
+    "path", ["postgres.db", "my shop/j.db", "/srv/a=b/me@x:1/j.db", "./host=x", "~/j.db", "a=b.db", "me@host/j.db"]
+)
 def test_unusual_path_is_still_a_sqlite_file(path: str) -> None:
     assert open_journal(path).dialect == "sqlite"
