@@ -41,7 +41,8 @@ class Window:
         idle: Close all open windows after this many seconds of real time without an event. By default a window stays
             open until a newer event arrives or the source is finished.
         ahead: An event fails if its time is more than this many seconds ahead of both the clock and the watermark,
-            because it would make the events after it late. The default is a year, and None lifts the limit.
+            because it would make the events after it late. The default is a year, and None lifts the limit. The default
+            also accepts a stream that is ahead as a whole, such as one that counts milliseconds.
 
     Raises:
         palm.errors.BadRequest: A value is out of range.

@@ -23,6 +23,7 @@ from palm.named_jobs.progress import Ending, Inputs, Progress
 from palm.named_jobs.records import pack, results_of, unpack
 from palm.named_jobs.row_values import has_long_number, restore_numbers
 from palm.named_jobs.sender_context import SenderContext
+from palm.named_jobs.streams.horizon import Horizon
 from palm.named_jobs.streams.partitions import Event, Operation, PartitionedSender, State
 from palm.named_jobs.streams.tables import StateKey, StateTable
 from palm.named_jobs.streams.watermarks import NO_WATERMARK, Watermarks
@@ -136,6 +137,7 @@ class WindowedStage:
         self.classify = self._server.classify
         self._value_encoding = description.value_encoding
         self._ahead_us = inf if description.ahead_s is None else description.ahead_s * US_PER_S
+        self._horizon = Horizon(self._ahead_us)
         self._shape = f"windows of {_seconds(window.size_us)} s every {_seconds(window.step_us)} s"
         self._watermarks = Watermarks(NO_WATERMARK, {}, window.idle_s)
         self._reopened_until = NO_WATERMARK
@@ -148,7 +150,9 @@ class WindowedStage:
     def process(self, events: list[Event], changes: Changes) -> list[Event]:
         ends_of, late_us, watermarks = self.window.ends_of, self.window.late_us, self._watermarks
         by_partition, combined = watermarks.by_partition, watermarks.combined
-        clock_limit_us = time.time() * US_PER_S + self._ahead_us
+        events = self.classify(events)
+        times_us = (event.time_us for event in events)
+        clock_limit_us, may_advance = self._horizon.judge(times_us, watermarks.highest, time.time())
         accepted, late_events = [], []
         previous, self._states = self._states, {}
 
@@ -157,7 +161,7 @@ class WindowedStage:
                 state = self._states[state_key] = previous.get(state_key) or State(*state_key)
             return state
 
-        for event in self.classify(events):
+        for event in events:
             if event.time_us > clock_limit_us and event.time_us > watermarks.highest + self._ahead_us:
                 event.error = self._future_error(event)
                 continue
@@ -176,7 +180,7 @@ class WindowedStage:
                 self._reopened_until, self.has_closed_windows = max(self._reopened_until, ends[-1]), True
             if event.states:
                 accepted.append(event)
-            if event.time_us - late_us > own:
+            if event.time_us - late_us > own and may_advance:
                 by_partition[partition] = event.time_us - late_us
         self._server.apply(accepted, list(self._states.values()), changes, self._reopened_until)
         for event, end in late_events:
@@ -287,7 +291,7 @@ class WindowedStage:
         return MessageFailed(
             f"event {event.id} has the time {_seconds(event.time_us)}, which is more than {_seconds(self._ahead_us)} s "
             f"ahead of the clock and of the watermark of {self._job.route[self.index]}: `time` must return seconds, "
-            "not milliseconds (to lift the limit, set ahead=None in its Window)"
+            "not milliseconds, like the other events (to lift the limit, set ahead=None in its Window)"
         )
 
 

@@ -116,6 +116,26 @@ def test_time_in_milliseconds_fails_alone_unless_the_limit_is_lifted(ahead, fail
         assert ("not milliseconds" in str(next(run.failures()).error)) == (not ahead)
 
 
+@pytest.mark.parametrize("gap_s", [0, 2])
+def test_stream_may_count_milliseconds_throughout(gap_s):
+    """The events arrive together or one by one, and the last one comes a day later."""
+    start, sink = 1_800_000_000_000, Results()
+    times = [start, start + 1, start + 12, start + 86_400_000]
+    with simulate(Count, name="count") as sim:
+        source = Topic([(index * gap_s, 0, at) for index, at in enumerate(times)])
+        assert sim.client().run("job", source, "count.add", into=sink).ledger.failed == 0
+    assert sink.windows == [(start, 2), (start + 10, 1), (start + 86_400_000, 1)]
+
+
+@pytest.mark.parametrize("gap_s", [0, 2])
+def test_first_event_in_milliseconds_makes_no_other_late(gap_s):
+    sink = Results()
+    with simulate(Count, name="count") as sim:
+        source = Topic([(index * gap_s, 0, at) for index, at in enumerate([1_800_000_000_000, 1, 2, 11])])
+        sim.client().run("job", source, "count.add", into=sink)
+    assert sink.windows[:2] == [(0, 2), (10, 1)]
+
+
 def test_events_can_walk_into_the_future_with_the_watermark():
     with simulate(Count, name="count") as sim:
         run = sim.client().run("job", [[at, 1] for at in range(0, 4_000_000_000, 30_000_000)], "count.add")
