@@ -30,6 +30,7 @@ from typing import AsyncIterator, Callable, Iterator, TypeVar
 import lmdb
 
 from palm.errors import StorageError
+from palm.net.system import forks
 from palm.net.threads.shared_loop import shared_loop_of
 from palm.ports.storage import Changes, next_chunk
 
@@ -94,7 +95,7 @@ class LmdbStorage:
             shutil.rmtree(self._staging, ignore_errors=True)
             self._env = self._open()
         except (lmdb.Error, OSError) as error:
-            os.close(self._lock_fd)
+            forks.close_fd(self._lock_fd)
             context = f"the store of {server!r} cannot open {self.path}"
             raise StorageError(f"{context}: {_reason(error)} ({_REMEDY})") from error
 
@@ -141,7 +142,7 @@ class LmdbStorage:
             self._queue.put(None)
             await self._loop.run_in_executor(None, self._thread.join)
         self._env.close()
-        os.close(self._lock_fd)
+        forks.close_fd(self._lock_fd)
 
     # -- the thread ---------------------------------------------------------------------------------------------------
 
@@ -283,10 +284,11 @@ def _lock_directory(base: Path, server: str) -> tuple[Path, int]:
     ):
         path.mkdir(parents=True, exist_ok=True)
         lock_fd = os.open(path / "claim", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        forks.register_fd(lock_fd)
         try:
             fcntl.flock(lock_fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            os.close(lock_fd)
+            forks.close_fd(lock_fd)
             continue
         return path, lock_fd
     raise StorageError(

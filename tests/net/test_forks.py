@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import signal
 import socket
+import subprocess
+import sys
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -101,3 +104,39 @@ def test_processes_started_in_a_child_end_with_it(deployment: Cluster, client: C
     assert all(map(is_alive, started))
     server.kill()
     wait_until(lambda: not any(map(is_alive, started)), 20, lambda: f"of {started} some live")
+
+
+LOCKS = """
+import asyncio, fcntl, os, sys
+from palm.net.storage import LmdbStorage
+from palm.net.system import forks
+from palm.net.system.temp_folder import locked_temp_folder
+
+async def main():
+    forks.install_hooks(lambda: None)
+    (started, report_start), (ended, report_end) = os.pipe(), os.pipe()
+    first = LmdbStorage(sys.argv[1], "server")
+    with locked_temp_folder() as folder:
+        handle = os.open(folder, os.O_RDONLY)
+        if not os.fork():
+            os.close(report_end)
+            reused = [os.open(os.devnull, os.O_RDONLY) for _ in range(20)]
+            if os.fork():
+                os.wait()
+            else:
+                os.write(report_start, b"%d" % len(list(map(os.fstat, reused))))
+                os.read(ended, 1)
+            os._exit(0)
+        os.close(report_start)
+        assert os.read(started, 2) == b"20", "the grandchild has closed its parent's own files"
+    fcntl.flock(handle, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    await first.aclose()
+    assert LmdbStorage(sys.argv[1], "server").path == first.path
+
+asyncio.run(main())
+"""
+
+
+def test_forked_child_holds_none_of_the_servers_locks(tmp_path: Path) -> None:
+    done = subprocess.run([sys.executable, "-c", LOCKS, tmp_path], capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, done.stderr

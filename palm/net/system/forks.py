@@ -2,7 +2,7 @@
 
 User code can fork with `os.fork` or `multiprocessing`. The child inherits the server's signal handlers, descriptors and
 sockets, and its only thread is in the middle of a user's function. The child must not handle the server's signals, keep
-the server's ports open, or continue running after the user's function returns.
+the server's ports or locks, or continue running after the user's function returns.
 """
 
 from __future__ import annotations
@@ -64,14 +64,16 @@ def register_addresses(*addresses: int | str) -> None:
 def register_fd(fd: int) -> None:
     """Register a file descriptor that forked children must close. Use this function if another process detects this
     process's exit by seeing the descriptor close. If a forked child kept its copy of the descriptor open, the other
-    process would not notice the exit.
+    process would not notice the exit. The same holds for a descriptor with an `flock`, which a child would inherit.
     """
     _fds.add(fd)
 
 
 def close_fd(fd: int) -> None:
-    _fds.remove(fd)
-    os.close(fd)
+    """Close a registered descriptor, unless the fork that created this process has already closed it."""
+    if fd in _fds:
+        _fds.remove(fd)
+        os.close(fd)
 
 
 def exit_with_outcome(outcome: Any) -> None:
@@ -121,8 +123,8 @@ def no_grpc_in_children() -> Iterator[None]:
 
 
 def _close_inherited_descriptors() -> None:
-    for fd in _fds:
-        os.close(fd)
+    while _fds:  # a grandchild must not close other files that have reused these numbers
+        os.close(_fds.pop())
     for name in os.listdir("/dev/fd"):
         try:
             sock = socket.socket(fileno=int(name))

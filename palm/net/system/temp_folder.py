@@ -54,16 +54,19 @@ def locked_temp_folder() -> Iterator[str]:
 
     The directory is locked while it is in use. The kernel releases the lock if the process dies.
     """
+    from palm.net.system import forks  # imported late, because `palm health` runs often and does not need it
+
     parent = folder_for_sockets(f"{PREFIX}12345678/1234567890")
     _remove_abandoned(parent)
     with tempfile.TemporaryDirectory(prefix=PREFIX, dir=parent) as path:
         lock = os.open(path, os.O_RDONLY)
+        forks.register_fd(lock)
         try:
             with suppress(OSError):  # on a file system without locks, cleanup cannot lock it either
                 flock(lock, LOCK_EX)
             yield path
         finally:
-            os.close(lock)
+            forks.close_fd(lock)
 
 
 def _remove_abandoned(parent: str) -> None:
