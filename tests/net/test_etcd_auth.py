@@ -159,6 +159,23 @@ async def test_calls_and_watches_work_over_mutual_tls(secure: Cluster) -> None:
         assert change.record.mod_revision == revision
 
 
+@pytest.mark.parametrize("variable", ["SSL_CERT_FILE", "SSL_CERT_DIR"])
+@in_loop
+async def test_without_a_ca_the_systems_roots_are_trusted(
+    secure: Cluster, variable: str, tmp_path, monkeypatch
+) -> None:
+    certificates = secure.certificates
+    endpoints = (f"https://{secure.endpoints[0]}",)
+    settings = EtcdSettings(endpoints=endpoints, cert=certificates.client_cert, key=certificates.client_key)
+    async with opened(settings) as registry:
+        with pytest.raises(AuthRefused, match="(?i)certificate"):
+            await registry.get(PREFIX)
+    root = shutil.copy(certificates.ca, tmp_path / "0123abcd.0")
+    monkeypatch.setenv(variable, str(root if variable == "SSL_CERT_FILE" else tmp_path))
+    async with opened(settings) as registry:
+        await registry.get(PREFIX)
+
+
 @in_loop
 async def test_certificates_in_windows_encodings_are_accepted(secure: Cluster, tmp_path: Path) -> None:
     """The files have a byte order mark or are UTF-16, as `openssl ... > ca.pem` writes them in PowerShell."""

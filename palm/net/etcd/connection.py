@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from palm.core.text.lines import to_utf8
@@ -261,7 +262,21 @@ def _check_not_forked(pid: int) -> None:
 
 def _read_credentials(settings: EtcdSettings) -> grpc.ChannelCredentials:
     ca, key, cert = (_read_pem(name, getattr(settings, name)) for name in ("ca", "key", "cert"))
-    return grpc.ssl_channel_credentials(root_certificates=ca, private_key=key, certificate_chain=cert)
+    return grpc.ssl_channel_credentials(ca or _system_roots(), private_key=key, certificate_chain=cert)
+
+
+def _system_roots() -> bytes | None:
+    """Return the root certificates that OpenSSL trusts, or None for gRPC's own if the system has none."""
+    import ssl  # most processes never need it
+
+    paths, roots = ssl.get_default_verify_paths(), []
+    files = [paths.cafile] if paths.cafile else []
+    if paths.capath and (paths.openssl_capath_env in os.environ or not files):  # by default it repeats the file
+        files += sorted(map(str, Path(paths.capath).glob("*.[0-9]")))
+    for file in (*files, os.environ.get("GRPC_DEFAULT_SSL_ROOTS_FILE_PATH", "")):
+        with suppress(OSError):
+            roots.append(Path(file).read_bytes())
+    return b"\n".join(roots) or None
 
 
 def _read_pem(name: str, path: str) -> bytes | None:
