@@ -73,7 +73,7 @@ def start_child(
     among that many processes.
     """
     # PARENT is cleared, because the child detects that its parent has exited through a pipe.
-    variables = {**thread_limit_env(max_children_count), **environment(), PARENT: ""}
+    variables = {**environment(), **thread_limit_env(max_children_count), PARENT: ""}
     if options.program.command:
         started_worker = options.program.started_workers.pop() if options.program.started_workers else None
         adapter = ExternalAdapter(config, partial(execute_request, server), options.db, started_worker)

@@ -65,6 +65,40 @@ def test_sigterm_ends_pid_1_while_it_is_loading(hook: str, code: int, tmp_path: 
         assert process.wait(60) == code
 
 
+ORPHANS = """
+import os, subprocess, time
+
+orphan = int(subprocess.check_output("sleep 0.1 >/dev/null & echo $!", shell=True))
+while True:
+    try:
+        os.kill(orphan, 0)  # succeeds for a zombie
+    except ProcessLookupError:
+        os._exit(40 + subprocess.call("exit 2", shell=True))
+    time.sleep(0.05)
+"""
+
+
+def test_pid_1_reaps_orphans_and_leaves_the_statuses_of_other_children_alone(tmp_path: Path) -> None:
+    (tmp_path / "orphans.py").write_text(ORPHANS)
+    with container(
+        *command("run", "orphans.py", "--etcd", f"127.0.0.1:{free_ports(1)[0]}"), folder=tmp_path
+    ) as process:
+        assert process.wait(60) == 42
+
+
+@pytest.mark.skipif(not os.path.exists("/proc/net/if_inet6"), reason="this kernel has no IPv6")
+@pytest.mark.parametrize(("hosts", "ip"), [("::1 pod", "::1"), ("::1 pod\n127.0.0.1 pod", "127.0.0.1")])
+def test_advertised_name_is_reached_over_ipv6_only_if_it_has_no_ipv4_address(hosts: str, ip: str, tmp_path) -> None:
+    (tmp_path / "hosts").write_text(f"{hosts}\n")
+    with cluster() as made:
+        made.serve("--ip", ip, "--advertise", "pod")
+        call = command("call", "letters.echo", "x", "--etcd", made.endpoint, "--timeout", "30")
+        with container(
+            "sh", "-c", 'mount --bind hosts /etc/hosts && exec "$@"', "sh", *call, folder=tmp_path
+        ) as process:
+            assert process.wait(60) == 0
+
+
 READ_ONLY = """
 import subprocess, sys, palm
 

@@ -9,14 +9,17 @@ dropped silently; they are returned to the transport as undeliverable.
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import deque
 from contextlib import suppress
 from itertools import count
+from socket import AF_INET6, SOCK_STREAM
 from typing import Callable, Final, Literal
 
 import zmq
 from zmq.utils.monitor import parse_monitor_message
 
+from palm.core.backoff import Backoff
 from palm.core.peers.address import without_key
 from palm.net.zmq.channel import ZmqChannel
 from palm.net.zmq.keys import KeyPair
@@ -26,6 +29,10 @@ from palm.net.zmq.reader import FrameReader
 from palm.net.zmq.send_backlog import SendBacklog
 from palm.ports.transport import DIALED_PORTS, Address, Frame, Peer, Sink, TransportCounters
 from palm.wire.fragments import Fragmenter, can_reassemble
+
+LOOKUP_BACKOFF: Final = Backoff(first_ns=100_000_000, max_ns=5_000_000_000)
+"""The pause before a host name is looked up again. It matches ZeroMQ's pause between connection attempts."""
+_HOST_NAME: Final = re.compile(r"tcp://(?![\d.]+:)([^\[:]+):\d+")
 
 EXPIRY_BATCH_S: Final = 0.02
 """Queued frames whose timeouts fall within this many seconds of each other are reported as undeliverable together. A
@@ -109,8 +116,10 @@ class ZmqLink:
         self._channel = ZmqChannel(
             socket, FrameReader(socket, counters, settings.max_frame_bytes, dialed=peer), settings.drain, sink
         )
-        if endpoint.startswith("tcp://["):
-            socket.set(zmq.IPV6, 1)
+        self._is_ipv6 = endpoint.startswith("tcp://[")
+        socket.set(zmq.IPV6, self._is_ipv6)
+        name = _HOST_NAME.fullmatch(endpoint)
+        self._lookup = name and self._loop.create_task(self._use_ipv6_if_needed(endpoint, name[1]))
         if endpoint.startswith("tcp://"):
             DIALED_PORTS[id(self)] = endpoint.rpartition(":")[2]
             with suppress(zmq.ZMQError):  # invalid address: treat it as unreachable, and let frames time out
@@ -168,8 +177,8 @@ class ZmqLink:
         """
         if self._timer is not None:
             self._timer.cancel()
-        if self._probe_task is not None:
-            self._probe_task.cancel()
+        for task in filter(None, (self._probe_task, self._lookup)):
+            task.cancel()
         self._loop.remove_reader(self.descriptor)
         if not self._channel.closed:
             self._channel.socket.disable_monitor()
@@ -228,8 +237,27 @@ class ZmqLink:
             elif self._probe_task is None and not self._is_gone:
                 self._probe_task = self._loop.create_task(self._probe_port())
 
+    async def _use_ipv6_if_needed(self, endpoint: str, name: str) -> None:
+        """Connect over IPv6 if the name has no IPv4 address.
+
+        ZeroMQ tries only one address of a name. With its IPv6 option that is an IPv6 address if there is one, on which
+        a server does not listen by default.
+        """
+        for failures in count(1):
+            with suppress(OSError, ValueError):  # the name of a new pod may not resolve yet
+                addresses = await self._loop.getaddrinfo(name, None, type=SOCK_STREAM)
+                break
+            await asyncio.sleep(LOOKUP_BACKOFF.delay_ns(failures) / 1e9)
+        if not self._channel.closed and all(family == AF_INET6 for family, *_ in addresses):
+            socket, self._is_ipv6 = self._channel.socket, True
+            with suppress(zmq.ZMQError):
+                socket.disconnect(endpoint)
+                socket.set(zmq.IPV6, 1)
+                socket.connect(endpoint)
+            self._channel.check_events_later()
+
     async def _probe_port(self) -> None:
-        is_gone = await is_refused(without_key(self.address)[0])
+        is_gone = await is_refused(without_key(self.address)[0], self._is_ipv6)
         self._probe_task = None
         if is_gone and not self.is_up:
             self._is_gone = True

@@ -20,13 +20,13 @@ its established connections first, and its listening socket slightly later.
 CONNECT_TIMEOUT_S: Final = 2.0
 
 
-async def is_refused(address: Address) -> bool:
+async def is_refused(address: Address, is_ipv6: bool) -> bool:
     """Return True if the host at `address` (tcp://HOST:PORT) refuses a connection within about 0.3 s."""
     host, _, port = address.removeprefix("tcp://").rpartition(":")
     for pause_s in RETRY_DELAYS_S:
         await asyncio.sleep(pause_s)
         try:
-            await _connect(host.strip("[]"), int(port))
+            await _connect(host.strip("[]"), int(port), socket.AF_INET6 if is_ipv6 else socket.AF_INET)
         except ConnectionRefusedError:
             return True
         except (OSError, ValueError):  # no route, a timeout or an invalid address
@@ -34,8 +34,7 @@ async def is_refused(address: Address) -> bool:
     return False
 
 
-async def _connect(host: str, port: int) -> None:
-    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+async def _connect(host: str, port: int, family: socket.AddressFamily) -> None:
     with socket.socket(family, socket.SOCK_STREAM) as probe:
         probe.setblocking(False)
         await asyncio.wait_for(asyncio.get_running_loop().sock_connect(probe, (host, port)), CONNECT_TIMEOUT_S)
