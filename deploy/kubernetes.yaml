@@ -125,13 +125,17 @@ spec:
     metadata:
       labels: { app: gateway }
     spec:
-      terminationGracePeriodSeconds: 45
+      terminationGracePeriodSeconds: 55 # longer than preStop plus --drain (30 s)
       securityContext: { runAsNonRoot: true, fsGroup: 1000 }
       containers:
         - name: gateway
           image: palm
           imagePullPolicy: IfNotPresent
-          args: [gateway, --host, 0.0.0.0, --behind-proxy, --token-file, /run/secrets/palm/token, --json-logs]
+          # The empty host means all addresses, IPv4 and IPv6. --wait lets a call wait for a server that is scaled to zero.
+          args: [gateway, --host, "", --behind-proxy, --token-file, /run/secrets/palm/token, --wait, "60", --json-logs]
+          lifecycle:
+            preStop: # new connections keep arriving until every node has removed the pod from its Service
+              exec: { command: [sleep, "10"] }
           env:
             - { name: PALM_ETCD, value: "etcd:2379" }
           securityContext: { readOnlyRootFilesystem: true, allowPrivilegeEscalation: false }

@@ -11,6 +11,7 @@ from typing import Any
 
 import yaml
 
+from palm.cli.main import make_parser
 from palm.wire import etcd as wire
 from tests.support.etcd import call, etcd
 from tests.support.tools import require
@@ -82,3 +83,10 @@ def test_systemd_accepts_the_unit(tmp_path: Path) -> None:
     unit.write_text((DEPLOY / "palm.service").read_text().replace("/srv/app/bin/palm", sys.executable))
     done = subprocess.run([require("systemd"), "verify", "--man=no", unit], capture_output=True, text=True)
     assert done.returncode == 0 and "palm.service" not in done.stderr, done.stderr
+
+
+def test_the_gateway_pod_keeps_serving_until_it_has_left_its_service_and_then_has_time_to_drain() -> None:
+    pod = workloads()["gateway"]["template"]["spec"]
+    program, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"]
+    drain_s = make_parser(["gateway"]).parse_args(pod["containers"][0]["args"]).drain
+    assert program == "sleep" and 5 <= int(seconds) < pod["terminationGracePeriodSeconds"] - drain_s

@@ -128,8 +128,12 @@ groups:
           summary: Tasks of server {{ $labels.server }} are waiting, and no process dispatches them.
           description: Start the server with `palm run --journal`.
 
+      # The second line covers a server's first scrape, and the third covers gateways of earlier releases.
       - alert: PalmTasksFailed
-        expr: max by (server) (delta(palm_tasks{state="failed"}[15m])) > 0
+        expr: |
+          max by (server) (palm_task_last_failure_timestamp_seconds > min_over_time(palm_task_last_failure_timestamp_seconds[15m]))
+          or max by (server) (abs(time() - (palm_task_last_failure_timestamp_seconds > 0)) < 900)
+          or max by (server) (delta(palm_tasks{state="failed"}[15m])) > 0
         labels: { severity: warning }
         annotations:
           summary: Tasks of server {{ $labels.server }} have failed.

@@ -14,7 +14,7 @@ from aiohttp.typedefs import Handler
 from palm.gateway.body import defer_continue
 from palm.gateway.calls import CallRoutes
 from palm.gateway.dead_letters import DeadLetterRoutes
-from palm.gateway.drain import Drain
+from palm.gateway.drain import SHUTDOWN_ERRORS_S, Drain
 from palm.gateway.function_schemas import function_schemas
 from palm.gateway.guard import Guard
 from palm.gateway.journal_watch import JournalWatch
@@ -23,6 +23,7 @@ from palm.gateway.monitoring import Monitoring
 from palm.gateway.openapi import openapi
 from palm.gateway.problems import error_response, problem_response
 from palm.gateway.remote import RemoteClient
+from palm.gateway.request_params import path_prefix
 from palm.gateway.response import HEADERS
 from palm.gateway.stream import WebSocketRoute
 from palm.gateway.tasks import TaskRoutes
@@ -34,11 +35,6 @@ _PLAIN_CALL = re.compile(r"/call/[\w,-][\w.,-]*", re.ASCII)
 
 READY_TIMEOUT_S = 0.8
 """The time limit for the readiness check. Kubernetes waits only one second for a probe."""
-
-SHUTDOWN_ERRORS_S = 0.5
-"""The time that the gateway allows at shutdown for sending error responses. These responses go to requests that did not
-finish within the shutdown grace period.
-"""
 
 
 class Gateway:
@@ -134,6 +130,7 @@ class Gateway:
         instances = await self._client.instances()
         functions = {f"{instance.server}.{function}" for instance in instances for function in instance.functions}
         document = openapi(functions, await function_schemas(self._client, instances))
+        document["servers"] = [{"url": path_prefix(request) or "."}]  # relative to the document's own URL
         return web.Response(body=json.dumps(document).encode(), content_type="application/json")
 
     async def _health(self, request: web.Request) -> web.Response:

@@ -12,6 +12,10 @@ from aiohttp import web
 
 from palm.errors import JobCancelled
 
+SHUTDOWN_ERRORS_S = 0.5
+"""The time that the gateway allows at shutdown for sending error responses. These responses go to requests that did not
+finish within the shutdown grace period.
+"""
 _POLL_S = 0.05
 _INTERRUPTED = "the gateway shut down before the request finished; messages without a result may or may not have run"
 

@@ -43,6 +43,8 @@ class JournalView(NamedTuple):
     functions: Mapping[str, Collection[str]] = {}
     by_name: Sequence[tuple[str, Backlog]] = ()
     error: str = ""
+    last_failures: Mapping[str, float] | None = None
+    """When a task of each server last failed, in Unix time. It is None until the journal has been read."""
 
     def as_dict(self) -> dict[str, Any]:
         missing = missing_functions_of(self.schedules, self.functions)
@@ -103,12 +105,25 @@ class JournalWatch:
                     table.paused(),
                     table.functions(),
                     table.backlogs_by_name(),
+                    last_failures=self._last_failures(),
                 )
                 self._failures = failures
                 pause_s = max(pause_s, IDLE_FACTOR * (time.monotonic() - started_at))
+            else:
+                self._view = self._view._replace(last_failures={})
         except PalmError as error:
             self._view = self._view._replace(error=str(error))
         self._stale_at = time.monotonic() + pause_s
+
+    def _last_failures(self) -> dict[str, float]:
+        """Return the time of each server's latest failure, and remember it after the task has left the journal."""
+        known = dict(self._view.last_failures or {})
+        with self._table.journal.transaction(read_only=True) as tx:
+            rows = tx.execute(
+                "SELECT server, max(finished_at) FROM palm_tasks WHERE namespace = ? AND state = 'failed' GROUP BY 1",
+                [self._table.namespace],
+            )
+        return known | {server: max(at or 0, known.get(server, 0)) for server, at in rows}
 
 
 def _task(info: TaskInfo) -> dict[str, Any]:

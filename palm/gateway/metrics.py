@@ -169,6 +169,9 @@ def _task_metrics(journal: JournalView, totals: ClusterTotals) -> Iterator[str]:
         yield from _family("palm_django_tasks", "gauge", "Django tasks in the journal, by dotted name and state", named)
     dispatchers = [(_labels(server=backlog.server), backlog.dispatchers) for backlog in backlogs.values()]
     yield from _family("palm_task_dispatchers", "gauge", "Processes that dispatch the server's tasks", dispatchers)
+    if (times := journal.last_failures) is not None:
+        failures = [(_labels(server=server), times.get(server, 0)) for server in sorted({*backlogs, *times})]
+        yield from _family("palm_task_last_failure_timestamp_seconds", "gauge", "When a task last failed", failures)
 
 
 def _route_labels(route: str) -> str:

@@ -21,6 +21,7 @@ TIMEOUT = "Palm-Timeout"
 PRIORITY = "Palm-Priority"
 
 _TRACEPARENT = istr("traceparent")
+_PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 _QUOTED = re.compile(r'"(?:[^"\\]|\\.)*"?')
 _WEIGHT = re.compile(r";\s*q\s*=\s*(\d+\.?\d*|\.\d+)")
 
@@ -41,6 +42,12 @@ def route(request: web.Request, text: str | None = None) -> RouteText:
     stages = [stage.strip() for stage in text.split(",")] if "," in text else text.strip()
     require_route(granted_scopes(request), stages)
     return stages
+
+
+def path_prefix(request: web.Request) -> str:
+    """Return the path under which a proxy serves the gateway, from the `X-Forwarded-Prefix` header, or ""."""
+    prefix = request.headers.get("X-Forwarded-Prefix", "").rstrip("/")
+    return prefix if _PATH_PREFIX.fullmatch(prefix) else ""
 
 
 def timeout(request: web.Request) -> float | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import re
-import ssl
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -14,8 +13,10 @@ from palm.core.peers.address import is_loopback
 from palm.errors import BadRequest
 from palm.gateway.app import Gateway
 from palm.gateway.body import CHUNK_BYTES
+from palm.gateway.certificate import Certificate
 from palm.gateway.http_log import hide_request_text
 from palm.gateway.memory import MemoryBudget
+from palm.gateway.problems import log
 from palm.gateway.remote import RemoteClient
 from palm.gateway.rpc import RpcServer
 from palm.gateway.tokens import Scope, Tokens
@@ -27,6 +28,9 @@ CLOSE_S = 0.1
 """aiohttp's shutdown timeout. aiohttp waits up to twice this long for connections that are still busy after the grace
 period.
 """
+
+RELOAD_INTERVAL_S = 2.0
+"""How often the files of the tokens and the certificate are read again."""
 
 MAX_FIELD_BYTES = 32 * 1024
 """The limit on one HTTP header. It is generous, so that oversized baggage is dropped instead of failing its request."""
@@ -64,16 +68,6 @@ class ListenSettings:
                 "if only a proxy that terminates TLS can reach this address"
             )
 
-    def tls_context(self) -> ssl.SSLContext | None:
-        if not self.tls_cert:
-            return None
-        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-        try:
-            context.load_cert_chain(self.tls_cert, self.tls_key or None)
-        except (OSError, ssl.SSLError) as error:
-            raise BadRequest(f"the certificate {self.tls_cert} or its key cannot be used: {error}") from error
-        return context
-
 
 async def serve(
     client: RemoteClient,
@@ -95,7 +89,7 @@ async def serve(
         OSError: The HTTP address cannot be used.
     """
     tokens = Tokens(settings.token_files)
-    tls = settings.tls_context()
+    tls = Certificate(settings.tls_cert, settings.tls_key) if settings.tls_cert else None
     hide_request_text()
     gateway = Gateway(client, namespace, tokens, memory, settings.public_urls)
     runner = web.AppRunner(
@@ -111,14 +105,15 @@ async def serve(
     assert runner.server is not None, "the runner is set up"
     gateway.bypass_router(runner.server)
     rpc = None if settings.grpc_port is None else RpcServer(client, tokens, memory)
+    followers = [asyncio.create_task(_follow(files.reload)) for files in (tokens, tls) if files is not None]
     try:
-        site = web.TCPSite(runner, settings.host, settings.port, ssl_context=tls)
+        site = web.TCPSite(runner, settings.host, settings.port, ssl_context=None if tls is None else tls.context)
         await site.start()
         host, port = runner.addresses[0][:2]
         name = f"[{host}]" if ":" in host else host
         url = f"{'https' if tls else 'http'}://{name}:{port}/"
         if rpc is not None:
-            bound = await rpc.start(host, settings.grpc_port or 0, settings.tls_cert, settings.tls_key)
+            bound = await rpc.start(host, settings.grpc_port or 0, tls)
             url += f" and by gRPC at {name}:{bound}"
         on_ready(url)
         await stop.wait()
@@ -126,4 +121,20 @@ async def serve(
         grace_s = max(drain_s - EXIT_S, drain_s / 2)
         await asyncio.gather(gateway.drain(runner.server, grace_s), *([] if rpc is None else [rpc.stop(grace_s)]))
     finally:
+        for follower in followers:
+            follower.cancel()
         await asyncio.gather(runner.cleanup(), *([] if rpc is None else [rpc.stop(0)]))
+
+
+async def _follow(reload: Callable[[], None]) -> None:
+    """Keep calling `reload`, and log each new reason why it fails."""
+    problem = ""
+    while True:
+        await asyncio.sleep(RELOAD_INTERVAL_S)
+        try:
+            reload()
+            problem = ""
+        except BadRequest as error:
+            if str(error) != problem:
+                log.warning("%s; the previous one stays in use", error)
+            problem = str(error)

@@ -41,7 +41,6 @@ MAX_LISTED = 1_000
 _CONDITIONS = ("expires", "key", "after", "overlap")
 """Query parameters that keep a task from starting. A misspelt or misplaced one is refused instead of ignored."""
 
-_PATH_PREFIX = re.compile(r"(/[\w~-][\w.~-]*)+", re.ASCII)
 
 NO_JOURNAL = "the gateway was started without --journal, so the task is in a file that servers do not read by default"
 
@@ -267,8 +266,7 @@ def _respond(
 
 def _url(request: web.Request, id: str) -> str:
     """Return the URL path of a task's status, including a proxy's prefix from the `X-Forwarded-Prefix` header."""
-    prefix = request.headers.get("X-Forwarded-Prefix", "").rstrip("/")
-    return f"{prefix if _PATH_PREFIX.fullmatch(prefix) else ''}/tasks/{quote(id, safe='')}"
+    return f"{request_params.path_prefix(request)}/tasks/{quote(id, safe='')}"
 
 
 def _query(request: web.Request, *names: str) -> list[str]:

@@ -5,6 +5,7 @@ operating it.
 from __future__ import annotations
 
 import hmac
+import os
 from collections.abc import Mapping
 from enum import Flag, auto
 
@@ -46,12 +47,33 @@ class Tokens:
     """
 
     def __init__(self, files: Mapping[Scope, str]) -> None:
+        self._files = files
+        self._tokens: dict[Scope, bytes] = {}
         self._scopes: dict[bytes, Scope] = {}
-        for scope, file in files.items():
-            token = read_token(file).encode()
-            if token in self._scopes:
-                raise BadRequest(f"{OPTIONS[scope]} {file} repeats the token of another file: give each its own token")
-            self._scopes[token] = scope | Scope.READ if Scope.OPERATE in scope else scope
+        self._use({scope: read_token(file).encode() for scope, file in files.items()})
+        self._regular_files = {scope: file for scope, file in files.items() if os.path.isfile(file)}
+        """The files that can be read again, unlike pipes."""
+
+    def reload(self) -> None:
+        """Read the files again. Raises BadRequest if one cannot be used, in which case its last token stays valid."""
+        tokens, errors = dict(self._tokens), []
+        for scope, file in self._regular_files.items():
+            try:
+                tokens[scope] = read_token(file).encode()
+            except BadRequest as error:
+                errors.append(error)
+        self._use(tokens)
+        if errors:
+            raise errors[0]
+
+    def _use(self, tokens: dict[Scope, bytes]) -> None:
+        scopes: dict[bytes, Scope] = {}
+        for scope, token in tokens.items():
+            if token in scopes:
+                option = f"{OPTIONS[scope]} {self._files[scope]}"
+                raise BadRequest(f"{option} repeats the token of another file: give each its own token")
+            scopes[token] = scope | Scope.READ if Scope.OPERATE in scope else scope
+        self._tokens, self._scopes = tokens, scopes
 
     @property
     def are_required(self) -> bool:

@@ -16,8 +16,10 @@ from typing import Any
 import pytest
 import yaml
 
-from palm import Client
+from palm import Client, HandlerFailed
 from tests.gateway.conftest import gateway
+from tests.gateway.raw_http import RawPost
+from tests.gateway.test_platform_rules import pod_gateway
 from tests.support.cluster import cluster, wait_until
 from tests.support.etcd import free_ports
 from tests.support.tools import require
@@ -37,6 +39,57 @@ def test_alert_rules_pass_their_unit_tests() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     rules = re.findall(r"alert: (\w+)", (FILES / "alerts.yml").read_text())
     assert set(rules) == set(re.findall(r'alertname="(\w+)"', (FILES / "alerts_test.yml").read_text()))
+
+
+def scrape(url: str) -> dict[str, str]:
+    request = urllib.request.Request(f"{url}/metrics", headers={"Authorization": "Bearer secret"})
+    with urllib.request.urlopen(request, timeout=30) as response:
+        return dict(re.findall(r"(?m)^(palm\S+) (\S+)$", response.read().decode()))
+
+
+def assert_on_scrapes(folder: Path, before: dict, after: dict, expression: str, values: dict[str, int]) -> None:
+    """Check an expression's value at each time, given 30 minutes of one scrape and then 30 of another."""
+    series = [{"series": name, "values": f"{before.get(name, '_')}x30 {value}x30"} for name, value in after.items()]
+    checks = [
+        {"expr": expression, "eval_time": at, "exp_samples": [{"labels": "{}", "value": value}]}
+        for at, value in values.items()
+    ]
+    test = {"interval": "1m", "input_series": series, "promql_expr_test": checks}
+    (folder / "test.yml").write_text(yaml.safe_dump({"rule_files": [str(FILES / "alerts.yml")], "tests": [test]}))
+    done = subprocess.run(["promtool", "test", "rules", folder / "test.yml"], capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_failed_task_raises_the_alert_although_the_count_of_failed_tasks_stays_level(tmp_path: Path) -> None:
+    journal, last = f"sqlite:///{tmp_path}/journal.db", 'palm_task_last_failure_timestamp_seconds{server="letters"}'
+    with cluster() as made, Client(made.endpoint, journal=journal) as client:
+        made.serve("--journal", journal)
+        url, scrapes = gateway(made, "--journal", journal).url, [{last: "0"}]
+        for _ in range(2):
+            task = client.enqueue("letters.odd", b"3")
+            with pytest.raises(HandlerFailed):
+                task.result(timeout=30)
+            wait_until(lambda: scrape(url).get(last, "0") != scrapes[-1][last], 30, str, every_s=0.3)
+            scrapes.append(scrape(url))
+            task.delete()
+    level = {'palm_tasks{server="letters",state="failed"}': "1"}
+    firing = 'count(ALERTS{alertname="PalmTasksFailed"}) or vector(0)'
+    assert_on_scrapes(tmp_path, scrapes[1] | level, scrapes[2] | level, firing, {"29m": 0, "32m": 1, "50m": 0})
+
+
+@pytest.mark.parametrize("timeout_s", [60, 0.3])
+def test_http_call_wakes_a_server_without_pods_even_if_it_gives_up(timeout_s: float, tmp_path: Path) -> None:
+    query = yaml.safe_load((ROOT / "deploy/keda.yaml").read_text())["spec"]["triggers"][0]["metadata"]["query"]
+    with cluster() as made:
+        url = pod_gateway(made, tmp_path).url
+        before = scrape(url)
+        headers = "Authorization: Bearer secret", f"Palm-Timeout: {timeout_s}", "Content-Length: 0"
+        with RawPost(url, "/call/shout.loud", *headers) as call:
+            assert timeout_s > 1 or call.response.status == 503
+            sign = 'palm_backlog_messages{server="shout"}' if timeout_s > 1 else "palm_messages_expired_total"
+            wait_until(lambda: any(sign in name for name in scrape(url)), 30, lambda: str(scrape(url)), every_s=0.3)
+            after = scrape(url)
+    assert_on_scrapes(tmp_path, before, after, f"({query}) > bool 0", {"29m": 0, "31m": 1, "50m": int(timeout_s > 1)})
 
 
 @contextmanager
@@ -101,4 +154,5 @@ def test_prometheus_sees_the_backlog_of_a_server_that_is_scaled_to_zero(tmp_path
             subprocess.run(["promtool", "check", "metrics"], input=answer.read(), check=True)
     exported = {re.sub(r"_(bucket|count|sum)$", "", name) for name in exported}
     assert set(re.findall(r"\bpalm_\w+", (FILES / "alerts.yml").read_text() + keda_query)) <= exported
+    exported.add("palm_django_tasks")  # it has no series unless the journal has tasks of Django
     assert set(re.findall(r"`(palm_\w+)`", (ROOT / "docs/monitoring.md").read_text())) == exported

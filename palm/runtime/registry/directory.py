@@ -55,6 +55,7 @@ class Directory:
         """The names of the servers whose instances have been read from the registry at least once."""
         self._declared: dict[str, dict[str, DeclaredTypes]] = {}
         """The declared payload and result types, by server and function."""
+        self._at_most_once: dict[str, set[str]] = {}
 
     def follow(self, server: str) -> None:
         """Start posting `InstanceUp` and `InstanceDown` events for the instances of a server. A `InstancesListed` event
@@ -77,6 +78,10 @@ class Directory:
     def declared(self, stage: Stage) -> DeclaredTypes:
         """Return a function's payload and result types, as declared by the most recently registered instance."""
         return self._declared.get(stage.server, {}).get(stage.function, UNDECLARED)
+
+    def is_at_most_once(self, stage: Stage) -> bool:
+        """Whether a function is `at_most_once`. The answer outlasts the last instance of its server."""
+        return stage.function in self._at_most_once.get(stage.server, ())
 
     def reload(self) -> None:
         """Read the instances of all watched servers from the registry again."""
@@ -136,6 +141,8 @@ class Directory:
                 separate = self._mirrors[server].records.get(types_key(key))
                 self._record_declared_types(instance, value, None if separate is None else separate.value)
             instances[key] = instance
+            if instance.once or server in self._at_most_once:
+                self._at_most_once[server] = {function for other in instances.values() for function in other.once}
             if server in self._listed:
                 self._post(InstanceUp(instance))
 
